@@ -833,8 +833,7 @@ class Wal:
             else:
                 if self._votes(flush):
                     failpoints.hit("term.vote.before")
-                if self._reserve is not None and self._reserve.segment_bytes > self._file.size:
-                    self._file.truncate(self._file.size)  # frees the reserved blocks after the end
+                self._free_reserved_blocks()
                 file = _publish(self._disk, flush.new_segment, flush.data, "wal.roll", self._reserve)
                 self._file.close()
                 self._file = file
@@ -843,6 +842,11 @@ class Wal:
         except StorageError as error:
             self._failure = str(error)
             raise
+
+    def _free_reserved_blocks(self) -> None:
+        """Free the blocks after the end of the current segment. Its content does not change."""
+        if self._reserve is not None and self._reserve.segment_bytes > self._file.size:
+            self._file.truncate(self._file.size)
 
     def _write(self, flush: Flush) -> None:
         if self._votes(flush):
@@ -893,6 +897,11 @@ class Wal:
 
     def close(self) -> None:
         """Close the file. Data that was not flushed is lost, as in a crash."""
+        if self._reserve is not None and self._reserve.is_released and self._failure is None:
+            try:
+                self._free_reserved_blocks()
+            except StorageError as error:
+                _log.warning("event=disk_reserve_not_released why=%r", str(error))
         self._file.close()
         self._failure = self._failure or "the log is closed"
 

@@ -35,7 +35,7 @@ _SPARE: Final = "reserve"
 _FREE_SHARE: Final = 16
 #: With less free space, the disk counts as full, and no spare is made.
 _FULL_BYTES: Final = 16 * MIB
-#: With more free space, a replica that stops removes its spare.
+#: With more free space, a replica that stops releases its reserve.
 _PLENTY_BYTES: Final = 4096 * MIB
 
 
@@ -45,6 +45,7 @@ class LogReserve:
     Attributes:
         spare_bytes: the capacity of the spare; 0: there is none.
         segment_bytes: the size up to which the current segment can grow without free space.
+        is_released: the reserve is closed, and the next start will not need it.
     """
 
     def __init__(self, data_dir: Path, reserve_bytes: int) -> None:
@@ -56,6 +57,7 @@ class LogReserve:
         self._problem = 0
         self.spare_bytes = 0
         self.segment_bytes = 0
+        self.is_released = False
 
     def open(self) -> None:
         """Adopt the spare of the previous run, or make one. Call this before the log is opened."""
@@ -113,11 +115,12 @@ class LogReserve:
                 raise StorageError(f"cannot rename {self._spare}: {error.strerror}", errno=error.errno or 0) from error
 
     def close(self) -> None:
-        """Stop refilling. Keep the spare if the next start may need it."""
+        """Stop refilling. Keep the spare if the next start may need it. Call this before the log is closed."""
         with self._lock:
             self._is_closed = True
             try:
                 if self.spare_bytes and shutil.disk_usage(self._root).free > _PLENTY_BYTES:
+                    self.is_released = True
                     self._spare.unlink(missing_ok=True)
             except OSError as error:
                 self._report(error)

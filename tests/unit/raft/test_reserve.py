@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.directories import disk_bytes
 from controlplane.base.errors import StorageError
 from controlplane.raft import reserve as reserve_module
 from controlplane.raft.disk import RealDisk
@@ -66,8 +67,8 @@ class Log:
         self.written.append(command)
 
     def close(self) -> None:
-        self.wal.close()
         self.reserve.close()
+        self.wal.close()
         self.disk.close()
 
     def restart(self) -> None:
@@ -143,3 +144,17 @@ def test_the_log_works_on_a_file_system_without_preallocation(tmp_path: Path, mo
     log.restart()
     log.close()
     assert len(list((tmp_path / "wal").iterdir())) == 2
+
+
+@pytest.mark.parametrize("has_plenty", [True, False])
+def test_a_stopped_replica_keeps_its_reserve_only_on_a_nearly_full_disk(
+    small: Path, monkeypatch: pytest.MonkeyPatch, has_plenty: bool
+) -> None:
+    """The last segment of each stopped replica kept half of the reserve."""
+    monkeypatch.setattr(reserve_module, "_PLENTY_BYTES", MIB if has_plenty else 100 * MIB)
+    log = Log(small / "data")
+    log.write(10 * KIB)
+    log.close()
+    assert disk_bytes(small) // (100 * KIB) == (0 if has_plenty else 10)
+    log.restart()
+    log.close()
