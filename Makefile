@@ -83,7 +83,8 @@ down: setup ## Stop the cluster; its data stays in .quarterdeck
 	@$(BIN)/qd local down
 
 clean: ## Stop the cluster and remove .quarterdeck, .venv and caches
-	@if [ -x $(BIN)/qd ] && [ -d .quarterdeck ]; then $(BIN)/qd local down --destroy; fi
+	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/machines/network ]; then $(BIN)/qd chaos heal; fi
+	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy; fi
 	@rm -rf .quarterdeck $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

@@ -32,11 +32,13 @@ from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.machine.settings import MachineSettings, pki_of
 from node.runtime.helper.linux import setns
 
-__all__ = ["FOLDER", "MACHINES_MAX", "MachineCluster", "check_possible", "has_machines", "remove_machines"]
+__all__ = ["CLIENT", "FOLDER", "MACHINES_MAX", "MachineCluster", "check_possible", "has_machines", "remove_machines"]
 
 #: The name of the cluster's folder, inside that of the local cluster.
 FOLDER: Final = "machines"
 MACHINES_MAX: Final = 9
+#: The name of the container in whose network the clients of the Service connect. Each machine has one.
+CLIENT: Final = "client"
 #: The size of each machine's disk. It is in memory, and takes only as much as it holds.
 _DISK_MIB: Final = 1024
 #: The networks of ``controlplane.local.hosts`` from which the cluster takes a free one.
@@ -78,7 +80,7 @@ class MachineCluster(LocalCluster):
     """
 
     def __init__(self, root: Path, count: int, release: str = "") -> None:
-        root = root.absolute()
+        root = root.resolve()
         names = [f"m{number}" for number in range(1, count + 1)]
         self._network = _free_network(root)
         self.machines = Machines(root / "hosts", Hosts(names, network=self._network, owner=str(root)))
@@ -130,11 +132,12 @@ class MachineCluster(LocalCluster):
         """Return the machines that have the cluster's address now."""
         return self.machines.hosts.holders(self.address)
 
-    def socket_on(self, name: str) -> socket.socket:
-        """Return a non-blocking TCP socket in a machine's network, which its pods with ``image: host`` use too. Raises
-        OSError."""
-        namespace = Path("/run/netns", self.machines.hosts.enter(name)[-1])
-        with open("/proc/thread-self/ns/net", "rb") as ours, namespace.open("rb") as theirs:
+    def socket_in_pod(self, name: str) -> socket.socket:
+        """Return a non-blocking TCP socket in the network of a machine's client pod. Raises OSError."""
+        pods = local_pods.containers(self.node_dir(name), self.machines.boot_id(name)).values()
+        if (pid := next((pod[CLIENT] for pod in pods if CLIENT in pod), None)) is None:
+            raise ProcessLookupError(f"the client pod on {name} does not run")
+        with open("/proc/thread-self/ns/net", "rb") as ours, open(f"/proc/{pid}/ns/net", "rb") as theirs:
             setns(theirs.fileno())
             try:
                 return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
@@ -179,7 +182,7 @@ def has_machines(root: Path) -> bool:
 def remove_machines(root: Path) -> bool:
     """Remove the machines of the cluster in this folder with their processes and disks, and keep the runs. Any process
     can do this. Return whether there were machines."""
-    root = root.absolute()
+    root = root.resolve()
     record, folder = root / "network", root / "hosts"
     if existed := has_machines(root):
         network, names = json.loads(record.read_text())

@@ -1,7 +1,7 @@
 title: the machine that holds the address is cut off from the others
 description: >-
   Clients reach both sides of the partition, and each side may take the address. After the partition has healed,
-  exactly one machine has the address within the budget.
+  exactly one machine has the address within the budget, and the clients reach that machine.
 tags: [machines]
 steady-state-hypothesis:
   title: the control plane serves and the application answers
@@ -42,3 +42,4 @@ extensions:
     budgets:
       downtime: true  # the gaps of the API are not the subject here
       address_settled_s: 2
+      address_gap_s: 1.5

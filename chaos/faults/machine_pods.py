@@ -5,6 +5,7 @@ Each fault has its own namespace, and undoing deletes it. The greedy pods also s
 
 from __future__ import annotations
 
+import shutil
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -20,11 +21,13 @@ from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
-__all__ = ["FAULTS"]
+__all__ = ["FAULTS", "fill_proof"]
 
 _PATIENCE_S: Final = 120.0
 _POLL_S: Final = 0.25
 _SPINNERS_MAX: Final = 50
+#: A disk counts as filled if this share of it is used.
+_FILLED: Final = 0.8
 _MOUNTS: Final = [{"name": "data", "mountPath": "/mnt"}]
 #: Appends up to 50 MB a second, and goes on when the disk is full.
 _FILL: Final = "while :; do head -c 10M /dev/zero >> /mnt/file 2> /dev/null; sleep 0.2; done"
@@ -133,6 +136,17 @@ class FillDisk(_PodsOnMachines):
     def _objects(self, node: str, params: Mapping[str, JSON]) -> list[tuple[str, str, dict[str, Any]]]:
         pod = _pod(node, _greedy(_FILL, volumeMounts=_MOUNTS), volumes=[{"name": "data", "emptyDir": {}}])
         return [("Deployment", "fill", replicated(f"fill-{node}", 1, pod))]
+
+    async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        disks = {name: shutil.disk_usage(cluster.local.node_dir(name)) for name in injection.victims}
+        return fill_proof({name: disk.used / disk.total for name, disk in disks.items()}, await self._pods(cluster))
+
+
+def fill_proof(used: Mapping[str, float], pods: Sequence[Pod]) -> Mapping[str, JSON]:
+    """Return whether each machine's disk is nearly full, or its writing pod was evicted. ``used`` has the used share of
+    each disk."""
+    evicted = {pod.spec.nodeName for pod in pods if pod.status.reason == "Evicted"}
+    return {"bit": all(share >= _FILLED or name in evicted for name, share in used.items()), "evicted": len(evicted)}
 
 
 class Spin(_PodsOnMachines):

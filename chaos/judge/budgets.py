@@ -33,7 +33,7 @@ class TrialBudgets:
         sessions_lost: sessions that each node agent may lose.
         memory_mib: growth of a replica's resident memory.
         address_gap_s: longest time without a timely answer at a published address of the application.
-        service_failed, ingress_failed, paths_failed: failed requests on each path to the Service (from inside, or
+        service_failed, ingress_failed, paths_failed: failed requests on each path to the Service (from a pod, or
             through a NodePort), on each path through a machine's Ingress, and on each path of any kind.
         failing_s: from the fault until no request fails any more.
         reset_s: from the fault until the kept connections to the victims' pods have ended.

@@ -19,16 +19,18 @@ from chaos.judge.findings import Finding, Verdict, judge
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = [
-    "INGRESS", "NODE_PORT", "PUBLISHED", "SENDING", "SERVICE", "STILL_OPEN", "WAITING", "path_findings",
+    "INGRESS", "NODE_PORT", "PUBLISHED", "RATE_PER_S", "SENDING", "SERVICE", "STILL_OPEN", "WAITING", "path_findings",
     "without_lost_clients",
 ]  # fmt: skip
 
-#: The parts of requests: to a published address, to a Service from inside, and to a machine's NodePort or Ingress.
+#: The parts of requests: to a published address, to a Service from a pod, and to a machine's NodePort or Ingress.
 PUBLISHED, SERVICE, NODE_PORT, INGRESS = "published", "service", "node-port", "ingress"
 #: The parts of kept connections: the client sends requests, or only waits for an answer.
 SENDING, WAITING = "kept-sending", "kept-waiting"
 #: The error of a kept connection that its own client gave up.
 STILL_OPEN: Final = "still open"
+#: The requests a second on each path.
+RATE_PER_S: Final = 10.0
 _REQUESTS: Final = (PUBLISHED, SERVICE, NODE_PORT, INGRESS)
 #: Fewer requests than those of one second prove nothing.
 _REQUESTS_MIN: Final = 10
@@ -106,7 +108,8 @@ def _by_path(ops: Iterable[Op], parts: Collection[str]) -> dict[str, list[Op]]:
 
 
 def _address_gap(ops: Sequence[Op], incident: _Incident, limit_s: float, stalls: Sequence[Stalled]) -> Finding:
-    """Judge the longest time without a timely answer at each published address."""
+    """Judge the longest time without a timely answer at each published address. An address that answers only now and
+    then has short gaps, so no more requests may fail than in one gap of the limit's length."""
     paths = _by_path(ops, (PUBLISHED,))
     gaps = {
         name: longest_gap((op.return_ns for op in own if op.outcome == "ok"), incident.period)
@@ -118,10 +121,27 @@ def _address_gap(ops: Sequence[Op], incident: _Incident, limit_s: float, stalls:
         + (", until the fault was undone" if gap.holds(incident.active.end_ns) else "")
         for name, gap in over.items()
     ]
+    failed = {name: [op for op in own if op.outcome != "ok"] for name, own in paths.items() if name not in over}
+    most = limit_s * RATE_PER_S
+    broken += [
+        f"{name}: {len(own)} requests failed, more than in a gap of {limit_s:g} s"
+        for name, own in failed.items()
+        if len(own) > most
+    ]
     rule = f"{incident.says}: every published address answered again within {limit_s:g} s"
     note = f"longest gap {max(gap.seconds for gap in gaps.values()):.2f} s" if gaps else ""
     found = judge(rule, sum(map(len, paths.values())), broken, at_least=_REQUESTS_MIN, note=note)
-    return doubted(found, all(gap.seconds - gap.stalled_s(stalls) <= limit_s for gap in over.values()))
+    active = incident.active
+    if not broken and any(gap.holds(active.end_ns) and gap.seconds > active.seconds / 2 for gap in gaps.values()):
+        note += f", which ended only after the fault was undone; the fault lasted {active.seconds:.1f} s"
+        return Finding(rule, Verdict.INCONCLUSIVE, found.checked, note=note)
+    gaps_explained = all(gap.seconds - gap.stalled_s(stalls) <= limit_s for gap in over.values())
+    return doubted(found, gaps_explained and _are_explained(failed, most, stalls))
+
+
+def _are_explained(failed: Mapping[str, Sequence[Op]], most: float, stalls: Sequence[Stalled]) -> bool:
+    """Whether each path is within its limit without the failures that a stall of the load explains."""
+    return all(sum(not spoiled_by_stall(op, stalls) for op in own) <= most for own in failed.values())
 
 
 def _failures(
@@ -138,7 +158,7 @@ def _failures(
     broken = [describe(name) for name, own in failed.items() if len(own) > most]
     note = f"{max(map(len, failed.values()), default=0)} failed on the worst path"
     found = judge(rule, sum(map(len, paths.values())), broken, at_least=_REQUESTS_MIN, note=note)
-    return doubted(found, all(sum(not spoiled_by_stall(op, stalls) for op in own) <= most for own in failed.values()))
+    return doubted(found, _are_explained(failed, most, stalls))
 
 
 def _reset(ops: Sequence[Op], part: str, incident: _Incident, limit_s: float, stalls: Sequence[Stalled]) -> Finding:

@@ -1,7 +1,8 @@
 """The application of experiments on machines: one web pod for each machine, a LoadBalancer Service and an Ingress.
 
 The server takes no precautions. It has no ``preStop`` hook, and SIGTERM ends it at once. It answers with the name of
-its node, but never answers a request for :data:`WAIT_PATH`.
+its node, but never answers a request for :data:`WAIT_PATH`. Each machine also has an idle pod, whose network the
+clients of the Service use.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
+from chaos.cluster.machine_cluster import CLIENT
 from controlplane.client import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -40,7 +42,10 @@ loop = asyncio.new_event_loop()
 loop.run_until_complete(loop.create_server(Web, os.environ["POD_IP"], {_POD_PORT}))
 loop.run_forever()
 """
-_VERSIONS: Final = {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "Ingress": "networking.k8s.io/v1"}
+_VERSIONS: Final = {
+    **dict.fromkeys(("DaemonSet", "Deployment", "StatefulSet"), "apps/v1"),
+    "Ingress": "networking.k8s.io/v1",
+}
 
 
 def manifest(kind: str, name: str, spec: dict[str, Any], namespace: str = NAMESPACE) -> dict[str, Any]:
@@ -72,7 +77,10 @@ def application(pods: int) -> list[dict[str, Any]]:
     port = {"port": _SERVICE_PORT, "targetPort": _POD_PORT, "nodePort": NODE_PORT}
     backend = {"service": {"name": WORKLOAD, "port": {"number": _SERVICE_PORT}}}
     rule = {"host": WORKLOAD, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}
+    client = replicated(CLIENT, pods, {"containers": [container("sleep", "infinity", name=CLIENT)]})
+    del client["replicas"]
     return [
+        manifest("DaemonSet", CLIENT, client),
         manifest("Deployment", WORKLOAD, replicated(WORKLOAD, pods, {"containers": [server]})),
         manifest("Service", WORKLOAD, {"type": "LoadBalancer", "selector": {"app": WORKLOAD}, "ports": [port]}),
         manifest("Ingress", WORKLOAD, {"rules": [rule]}),

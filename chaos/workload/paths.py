@@ -1,7 +1,8 @@
 """The users of an application on machines: one client on each path to it, and clients that keep their connections.
 
 Each path gets ten requests a second, whether or not the earlier ones have ended. A request has its own connection and
-no retry. The paths through a machine rest while the machine is away. ``chaos.judge.paths`` judges the records.
+no retry. The paths through a machine rest from its loss until the next steady state. ``chaos.judge.paths`` judges
+the records.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.flood.tenant import administrator
 from chaos.history import Op, Recorder
-from chaos.judge.paths import INGRESS, NODE_PORT, PUBLISHED, SENDING, SERVICE, STILL_OPEN, WAITING
+from chaos.judge.paths import INGRESS, NODE_PORT, PUBLISHED, RATE_PER_S, SENDING, SERVICE, STILL_OPEN, WAITING
 from chaos.workload.application import WAIT_PATH
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
@@ -28,14 +29,13 @@ __all__ = ["PATH_PARTS", "ClientPath", "PathClients", "find_paths", "request"]
 
 #: The parts of a load that this module provides.
 PATH_PARTS: Final = frozenset({"paths", "kept"})
-_RATE_PER_S: Final = 10.0
 _INGRESS_PORT: Final = 80
 
 
 @dataclass(frozen=True, slots=True)
 class ClientPath:
     """A route from a client to the application. ``via`` is the machine that the client depends on, and is empty for a
-    published address. The client of the part ``service`` is on that machine, and all others are outside."""
+    published address. The client of the part ``service`` is in a pod on that machine. All others are outside."""
 
     name: str
     part: str
@@ -58,7 +58,7 @@ async def find_paths(local: MachineCluster) -> list[ClientPath]:
     for name in local.names:
         address = local.machines.hosts.address(name)
         paths += [
-            ClientPath(f"Service from {name}", SERVICE, (service["spec"]["clusterIP"], port["port"]), name),
+            ClientPath(f"Service from a pod on {name}", SERVICE, (service["spec"]["clusterIP"], port["port"]), name),
             ClientPath(f"NodePort of {name}", NODE_PORT, (address, port["nodePort"]), name),
             ClientPath(f"Ingress of {name}", INGRESS, (address, _INGRESS_PORT), name),
         ]
@@ -67,7 +67,10 @@ async def find_paths(local: MachineCluster) -> list[ClientPath]:
 
 async def request(local: MachineCluster, path: ClientPath, timeout_s: float) -> str | None:
     """Send one request. Return None if it was answered in time, or otherwise a description of the failure."""
-    sock = local.socket_on(path.via) if path.part == SERVICE else None
+    try:
+        sock = local.socket_in_pod(path.via) if path.part == SERVICE else None
+    except OSError as error:
+        return str(error)
     return await fetch(*path.address, timeout_s=timeout_s, sock=sock)
 
 
@@ -107,7 +110,7 @@ class PathClients:
         return any(to in away and via not in away for _, via, to in self._kept)
 
     async def _repeat(self, path: ClientPath, stopping: asyncio.Event) -> None:
-        recorder, pace = self._recorder, Pace(_RATE_PER_S, self._clock)
+        recorder, pace = self._recorder, Pace(RATE_PER_S, self._clock)
 
         async def record(number: int) -> None:
             if path.via in self._local.away:
@@ -134,19 +137,19 @@ class PathClients:
         while not stopping.is_set():
             async with asyncio.TaskGroup() as group:
                 keeping = group.create_task(self._keep(part, path, to))
-                await self._clock.sleep(1 / _RATE_PER_S)
+                await self._clock.sleep(1 / RATE_PER_S)
                 while not stopping.is_set() and path.via not in self._local.away:
-                    await self._clock.sleep(1 / _RATE_PER_S)
+                    await self._clock.sleep(1 / RATE_PER_S)
                 keeping.cancel()
 
     async def _keep(self, part: str, path: ClientPath, to: str) -> None:
         """Connect until the pod on machine ``to`` answers, and keep that connection. No connection is opened while a
         machine is away, because a proxy could learn from it what the measured clients must find out."""
         while True:
-            await self._clock.sleep(1 / _RATE_PER_S)
+            await self._clock.sleep(1 / RATE_PER_S)
             if self._local.away:
                 continue
-            with closing(self._local.socket_on(path.via)) as sock, suppress(OSError):  # the next attempt follows
+            with suppress(OSError), closing(self._local.socket_in_pod(path.via)) as sock:  # another attempt follows
                 async with asyncio.timeout(self._timeout_s):
                     await asyncio.get_running_loop().sock_connect(sock, path.address)
                     reached = await _ask(sock, "/")
@@ -161,7 +164,7 @@ class PathClients:
         try:
             while True:
                 await _ask(sock, WAIT_PATH if part == WAITING else "/")
-                await self._clock.sleep(1 / _RATE_PER_S)
+                await self._clock.sleep(1 / RATE_PER_S)
         except OSError as error:
             why = error.strerror or str(error)
         finally:

@@ -27,10 +27,10 @@ def running(node_dir: Path, boot: str = "") -> dict[str, list[int]]:
     return found
 
 
-def containers(node_dir: Path) -> dict[str, dict[str, int]]:
-    """Return the process groups of the running containers, by pod uid and container name."""
+def containers(node_dir: Path, boot: str = "") -> dict[str, dict[str, int]]:
+    """Return the process groups of the running containers, by pod uid and container name. See :func:`running`."""
     found: dict[str, dict[str, int]] = {}
-    for uid, name, pgid in _alive(node_dir):
+    for uid, name, pgid in _alive(node_dir, boot):
         found.setdefault(uid, {})[name] = pgid
     return found
 

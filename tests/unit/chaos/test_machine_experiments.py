@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -10,13 +11,18 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.selectors import ObservedCluster, TargetError, resolve
 from chaos.experiment.file import names, parse, read
 from chaos.experiment.slack import eased
+from chaos.faults.machine_pods import fill_proof
+from chaos.judge.paths import SERVICE
 from chaos.run.actions import catalogue
+from chaos.workload.paths import ClientPath, request
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.cli.main import cli
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 KNOWN = catalogue()
 MACHINES = ("m1", "m2", "m3")
@@ -24,7 +30,7 @@ SEEN = ObservedCluster(MACHINES, MACHINES, holders=("m2",))
 PLUG = {"address_gap_s": 1.5, "service_failed": 2, "ingress_failed": 0, "reset_s": 10}
 WRITES = {"operations_failed": 0, "operations_unknown": 0, "elections": 0}
 LIMITS: dict[str, dict[str, Any]] = {
-    "address-partition": {"address_settled_s": 2},
+    "address-partition": {"address_settled_s": 2, "address_gap_s": 1.5},
     "link-blip": {"kept_pods_ended": 0},
     "maintenance": {"paths_failed": 0},
     "plug-holder": PLUG,
@@ -97,3 +103,25 @@ def test_a_run_that_is_impossible_says_why_and_creates_nothing(
     result = CliRunner().invoke(cli, ["--folder", str(tmp_path / "cluster"), "chaos", *words])
     assert (result.exit_code, message in " ".join(result.stderr.split())) == (2, True), result.output
     assert list(tmp_path.iterdir()) == []
+
+
+def test_every_name_of_the_folder_leads_to_the_same_machines(tmp_path: Path) -> None:
+    """The folder's path marks the owner of a network. Under another name, ``heal`` left the machines running."""
+    (tmp_path / "link").symlink_to(tmp_path)
+    assert MachineCluster(tmp_path / "link" / "machines", 3).root == tmp_path.resolve() / "machines"
+
+
+def test_the_client_of_the_service_never_falls_back_to_the_network_of_its_machine(tmp_path: Path) -> None:
+    path = ClientPath("Service from a pod on m1", SERVICE, ("127.0.0.1", 1), "m1")
+    assert asyncio.run(request(MachineCluster(tmp_path, 3), path, 1)) == "the client pod on m1 does not run"
+
+
+@pytest.mark.parametrize(
+    ("evicted_on", "used", "bit"),
+    [(MACHINES, 0.1, True), ((), 0.99, True), ((), 0.1, False), (("m1", "m2"), 0.1, False)],
+)
+def test_the_disks_count_as_filled_only_if_each_is_full_or_has_lost_its_pod(
+    evicted_on: tuple[str, ...], used: float, bit: bool
+) -> None:
+    pods = [Pod(spec={"nodeName": name}, status={"reason": "Evicted"}) for name in evicted_on]
+    assert fill_proof(dict.fromkeys(MACHINES, used), pods)["bit"] is bit

@@ -169,3 +169,16 @@ def test_the_file_of_a_history_gives_the_same_findings(tmp_path: Path) -> None:
     ).history()
     (trial,) = judge_history(load(write(tmp_path / "history.jsonl", history))).trials
     assert verdicts([finding for finding in trial.findings if finding.rule.startswith("plug 1")]) == [FAIL, PASS, FAIL]
+
+
+def test_an_address_that_answers_only_now_and_then_fails() -> None:
+    """The rule passed although nine of ten requests failed, because no gap was longer than a second."""
+    ops = requests(PUBLISHED, failing=[(second + 0.05, second + 0.95) for second in range(10, 22)])
+    (finding,) = judged(ops, address_gap_s=1.5)
+    assert finding.violations == ("published : 108 requests failed, more than in a gap of 1.5 s",)
+
+
+def test_an_address_that_returns_only_with_its_machine_proves_nothing() -> None:
+    """With a large slack, the machine was back before the limit, so an address that never moved passed."""
+    ops = requests(PUBLISHED, failing=[(10.1, 21)])
+    assert verdicts(judged(ops, plug(10, 18), address_gap_s=15)) == [INCONCLUSIVE]
