@@ -15,6 +15,7 @@ from pathlib import Path
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
@@ -107,8 +108,11 @@ class AgentNetwork:
 
     def _make_proxy(self, client: ApiClient, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config
+        has_replica = any(split_address(one)[0] == config.host_ip for one in config.endpoints)
         zone = config.labels.get(ZONE_LABEL, "")
-        place = ProxyLocation(config.host_ip, config.name, zone, config.api_listen, ports_of_api(config.endpoints))
+        place = ProxyLocation(
+            config.host_ip, config.name, zone, config.api_listen, ports_of_api(config.endpoints), has_replica
+        )
         if config.proxy_mode == "userspace":
             return UserspaceProxy(
                 client, clock=clock, rand=rand, report=self._report_service, place=place, silence=self._silence

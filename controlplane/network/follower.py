@@ -137,8 +137,6 @@ class PodNetwork:
         self._failures: dict[NetworkPeer, int] = {}
         #: Describes why pods of this machine and of others cannot reach each other. Empty if they can.
         self.problem = ""
-        #: Whether there are other nodes, and all of them are silent.
-        self.is_isolated = False
 
     @property
     def annotations(self) -> dict[str, str]:
@@ -149,6 +147,11 @@ class PodNetwork:
     def pod_mtu(self) -> int:
         """The size of the largest packet of a pod."""
         return self._plan.uplink.pod_mtu
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether there are other nodes, and none of them answers."""
+        return self._pulse.is_isolated
 
     def node(self, name: str) -> Node | None:
         """Return the Node with this name, or None if it is not known."""
@@ -235,7 +238,6 @@ class PodNetwork:
             return [*(peer.pods for peer in peers), *(IPv4Network(peer.address) for peer in peers)]
 
         assert self._on_silence is not None
-        self.is_isolated = len(silent) == len(self._pulsed) > 0
         self._on_silence(ranges(silent), ranges(dead))
         log.info("event=silent_machines count=%d silent=%s dead=%s", len(silent), names(silent), names(dead))
 

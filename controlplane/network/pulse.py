@@ -39,6 +39,9 @@ DEAD_S: Final = 7.5
 _DEAD_ROUNDS: Final = 10
 #: A silent machine must answer in this many consecutive rounds, so that a lossy link stays unused.
 _RETURN_ROUNDS: Final = 5
+#: A dead machine has probably rebooted. Its old endpoints refuse connections until the control plane has removed them,
+#: which it could not do while the majority was lost.
+_REVIVAL_ROUNDS: Final = 40
 #: An answer counts if it arrives within this many rounds.
 _WAIT_ROUNDS: Final = 6
 #: The limit of a round for the machines that take turns, and again for the doubtful ones.
@@ -87,6 +90,8 @@ class _Machine:
     missed_since_s: float = 0.0
     is_silent: bool = False
     is_dead: bool = False
+    #: The number of consecutive answers that end the silence.
+    needed: int = _RETURN_ROUNDS
 
 
 class Pulse:
@@ -116,6 +121,12 @@ class Pulse:
         self._doubtful: dict[IPv4Address, None] = {}
         #: The machines with probes that are not judged yet.
         self._waiting: set[IPv4Address] = set()
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether there are other machines, and none of them answers."""
+        machines = self._machines.values()
+        return bool(machines) and all(one.is_silent and one.answered < _RETURN_ROUNDS for one in machines)
 
     def follow(self, addresses: Collection[IPv4Address]) -> None:
         """Set the machines to probe."""
@@ -175,13 +186,15 @@ class Pulse:
         if newest:
             machine.has_answered, machine.missed, machine.is_dead = True, 0, False
             machine.answered += 1
-            machine.is_silent &= machine.answered < _RETURN_ROUNDS
+            machine.is_silent &= machine.answered < machine.needed
         else:
             machine.missed_since_s = machine.missed_since_s if machine.missed else now_s
             machine.missed, machine.answered = machine.missed + 1, 0
             machine.is_silent |= machine.has_answered and machine.missed >= _SILENT_ROUNDS
             is_long = machine.missed >= _DEAD_ROUNDS and now_s - machine.missed_since_s >= DEAD_S
             machine.is_dead = machine.is_silent and is_long
+        if machine.is_dead or not machine.is_silent:
+            machine.needed = _REVIVAL_ROUNDS if machine.is_dead else _RETURN_ROUNDS
         is_hopeless = machine.is_dead or (not machine.has_answered and machine.missed >= _DEAD_ROUNDS)
         if is_hopeless or not (machine.missed or machine.is_silent):
             self._doubtful.pop(address, None)

@@ -250,5 +250,5 @@ class ServiceProxy(ABC):
 
     def _report_ports_of_api(self, service: Service) -> None:
         for port in (one.port for one in service.spec.ports if is_port_of_api(one, self._table.place)):
-            why = f"port {port} belongs to the API, so it is not served at external addresses: choose another port"
+            why = f"port {port} belongs to the API, so it is not served at the API's addresses: choose another port"
             self._report(service, "PortInUse", why)

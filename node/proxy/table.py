@@ -110,7 +110,9 @@ class ProxyLocation:
         node, zone: the names of this machine's node and zone; empty: unknown.
         api: ``host:port``, an additional address for the Service of the API; empty: none. Its host also serves the
             node ports, so that they are on 127.0.0.1 in every local cluster.
-        api_ports: the TCP ports of the replicas. No Service gets them at an address for external clients.
+        api_ports: the TCP ports of the replicas. No Service gets them at an address for external clients, except at
+            the own address of a node without a replica.
+        has_replica: a replica listens at ``ip``.
     """
 
     ip: str = ""
@@ -118,6 +120,7 @@ class ProxyLocation:
     zone: str = ""
     api: str = ""
     api_ports: frozenset[int] = frozenset()
+    has_replica: bool = False
 
 
 class ServiceTable:
@@ -231,11 +234,10 @@ def _ports_of(
         is_free = not is_port_of_api(port, place)
         for ip in spec.externalIPs if is_free else ():
             found[Frontend(ip, port.port, protocol)] = outside
-        for ip in balancers if is_free and spec.type == "LoadBalancer" else ():
-            sources = tuple(spec.loadBalancerSourceRanges)
-            found[Frontend(ip, port.port, protocol)] = replace(
-                outside, sources=sources, yields=on_nodes and ip == place.ip
-            )
+        for ip in balancers if spec.type == "LoadBalancer" else ():
+            is_own, sources = on_nodes and ip == place.ip, tuple(spec.loadBalancerSourceRanges)
+            if is_free or (is_own and not place.has_replica):
+                found[Frontend(ip, port.port, protocol)] = replace(outside, sources=sources, yields=is_own)
         found[Frontend(spec.clusterIP, port.port, protocol)] = replace(inside, local=internal)
         if place.api and (meta.namespace, meta.name) == (NAMESPACE, NAME) and api_address(service) is not None:
             found[Frontend(*split_address(place.api), protocol)] = inside

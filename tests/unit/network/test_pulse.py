@@ -66,11 +66,21 @@ def test_a_machine_is_silent_before_a_client_tries_again_and_dead_within_nine_se
     assert others.dead == set()
     others.run(1.5)
     assert others.dead == {FIRST}
-    others.off = set()
-    others.run(0.3)
-    assert (others.silent, others.dead) == ({FIRST}, set())
-    others.run(0.9)
-    assert others.silent == set()
+
+
+def test_a_machine_that_was_dead_stays_unused_for_longer_than_one_that_was_silent() -> None:
+    """Regression: when a lost majority returned, the old endpoints of the rebooted machines refused connections."""
+    others = Others(1)
+    others.run(1.0)
+    for off_s, unused_s in ((10.0, 5.0), (2.0, 0.6)):
+        others.off = {FIRST}
+        others.run(off_s)
+        assert others.pulse.is_isolated
+        others.off = set()
+        others.run(unused_s)
+        assert (others.silent, others.dead, others.pulse.is_isolated) == ({FIRST}, set(), unused_s < 1.0)
+        others.run(1.5)
+        assert others.silent == set()
 
 
 def test_a_machine_that_has_never_answered_is_not_silent() -> None:
