@@ -83,4 +83,4 @@ def test_a_replica_that_joins_is_told_every_setting_of_the_cluster(tmp_path: Pat
         patch.setattr("controlplane.server.app.run", lambda config: seen.update(joined=config))
         arguments = ["--name", "r1", "--data-dir", "unused", "--initial-cluster", "r1=h:1@h:2@h:3,r2=h:4@h:5@h:6"]
         main.main([*arguments, *ours.join_flags()], standalone_mode=False)
-    assert replace(seen["joined"], log_level=ours.log_level) == ours
+    assert replace(seen["joined"], log_level=ours.log_level, disk_reserve_bytes=0) == ours  # these are its own
