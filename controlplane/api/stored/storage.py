@@ -2,9 +2,13 @@
 
 Keys and values have the same form as in Kubernetes. Most kinds have the key
 ``/registry/<resource>/[<namespace>/]<name>``. The value is ``k8s\\0`` and a ``runtime.Unknown`` that holds the object's
-message. The stored message has no resource version, because this is the key's mod revision. Answers get it as a
-trailing ``metadata`` field, which protobuf merges into the first one. Bytes and embedded messages share a wire type, so
-``Object``, ``ListResponse`` and ``WatchEvent`` are built around the stored bytes without encoding the objects again.
+message. The stored message has no resource version, because this is the key's mod revision. Bytes and embedded
+messages share a wire type, so ``Object``, ``ListResponse`` and ``WatchEvent`` are built around the message's bytes
+without encoding the objects for each reader.
+
+An answer has each singular field once. Protobuf allows several copies and merges them, but protobufjs keeps only the
+last. So :func:`read` and :func:`encode` return *canonical* bytes, as the protobuf library writes them and without a
+resource version, and :func:`object_bytes` inserts the version into their ``metadata``.
 """
 
 from __future__ import annotations
@@ -185,7 +189,7 @@ def decode(kind: Kind, raw: bytes, revision: int) -> Any:
 
 
 def read(kind: Kind, kv: KeyValue) -> bytes:
-    """The message's bytes in a stored value, as in :func:`raw_message`, if they are a valid object.
+    """The canonical bytes of the message in a stored value, if it is a valid object.
 
     Clients of the etcd API may write any value below ``/registry/``, so every value is checked before it is passed on.
     One message that cannot be parsed would make a whole list unreadable, and a message under the key of another object
@@ -215,12 +219,14 @@ def _read(kind: Kind, kv: KeyValue) -> bytes:
                 obj = kind.from_stored(obj)
         except (ValueError, RecursionError) as error:
             raise _unreadable(kind, kv.key, _why_closed(kv.value) or str(error)) from error
-        raw = obj.SerializeToString(deterministic=True)
-    namespace, name = obj.metadata.namespace, obj.metadata.name
+    metadata = obj.metadata
+    namespace, name = metadata.namespace, metadata.name
     is_at_its_key = kv.key == storage_key(kind, namespace, name) or kv.key == old_key_of(kind, namespace, name)
     if not is_at_its_key or (namespace and not kind.namespaced):
         raise _unreadable(kind, kv.key, f"its namespace {namespace!r} and name {name!r} do not match its key")
-    return raw
+    metadata.ClearField("resourceVersion")  # kube-apiserver stores an empty one
+    canonical: bytes = obj.SerializeToString(deterministic=True)
+    return canonical
 
 
 def _parsed_leniently(kind: Kind, key: bytes, raw: bytes) -> Any:
@@ -275,11 +281,12 @@ def _unreadable(kind: Kind, key: bytes, why: str) -> UnreadableError:
 
 
 def object_bytes(kind: Kind, raw: bytes, revision: int) -> bytes:
-    """An ``Object`` that holds the message with the resource version ``revision``."""
+    """An ``Object`` that holds the message with the resource version ``revision``. ``raw`` must be canonical."""
     version = b"%d" % revision
-    # metadata (1) { resourceVersion (6) = version }
-    trailer = b"".join((b"\x0a", varint(2 + len(version)), b"\x32", varint(len(version)), version))
-    return b"".join((_tag(kind.field_number), varint(len(raw) + len(trailer)), raw, trailer))
+    # The message of every kind begins with metadata (1). Its resourceVersion (6) takes a tag and a length of one byte.
+    start, size = read_varint(raw, 1) if raw[:1] == b"\x0a" else (0, 0)
+    head = b"\x0a%b\x32%c%b" % (varint(size + 2 + len(version)), len(version), version)
+    return b"".join((_tag(kind.field_number), varint(len(head) + len(raw) - start), head, raw[start:]))
 
 
 def list_response_bytes(items: list[bytes], revision: int, continue_token: str = "", remaining: int = 0) -> bytes:

@@ -22,7 +22,10 @@ _POOL = DescriptorPool()
 
 
 def parse_utf8(kind: type[Message], raw: bytes) -> Any:
-    """Parse a message for reading only. Return None if the bytes are damaged or a string is not valid UTF-8."""
+    """Parse a message. Return None if the bytes are damaged or a string is not valid UTF-8.
+
+    The result has the fields of ``kind``, but another class, so it cannot be copied into other messages.
+    """
     try:
         return _checked(kind.DESCRIPTOR).FromString(raw)
     except DecodeError:
@@ -49,4 +52,5 @@ def _add(file: FileDescriptor) -> None:
     if file.package != "google.protobuf":  # its definition of options is part of every pool as it is
         described.syntax, described.edition = "editions", EDITION_2023
         described.options.features.utf8_validation = FeatureSet.VERIFY
+        described.options.features.repeated_field_encoding = FeatureSet.EXPANDED  # as proto2 writes numbers
     _POOL.AddSerializedFile(described.SerializeToString())

@@ -7,9 +7,11 @@ import pytest
 from controlplane.api.registry import KINDS, kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.kube.errors import ApiError
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import pod
+from tests.wire_format import duplicates
 
 PODS = kind_of_resource("pods")
 
@@ -70,8 +72,32 @@ def test_answers_are_assembled_as_protobuf_would_write_them(kind: object) -> Non
     wrapped = api_pb2.Object()
     getattr(wrapped, row.field).CopyFrom(obj)
     assert api_pb2.Object.FromString(item) == wrapped
+    assert duplicates(api_pb2.Object.DESCRIPTOR, item) == []
     listed = api_pb2.ListResponse.FromString(storage.list_response_bytes([item, item], 5, "token", 3))
     assert list(listed.items) == [wrapped, wrapped]
     assert (listed.resource_version, listed.continue_token, listed.remaining_item_count) == ("5", "token", 3)
     event = api_pb2.WatchEvent.FromString(storage.watch_event_bytes(api_pb2.WatchEvent.DELETED, item, 77))
     assert (event.type, event.object, event.resource_version) == (api_pb2.WatchEvent.DELETED, wrapped, "77")
+
+
+def test_answers_have_each_field_once_even_if_the_stored_value_repeats_it() -> None:
+    """protobufjs keeps only the last copy of a field, so a Node client got objects without names."""
+    first, second = pod("a"), PODS.message()
+    first.metadata.resourceVersion = "3"
+    first.metadata.labels["k"], second.metadata.labels["k"] = "old", "new"
+    first.spec.nodeName, second.spec.nodeName = "old", "new"
+    stored = Unknown(raw=first.SerializeToString() + second.SerializeToString())
+    stored.typeMeta.kind = "Pod"
+    kv = KeyValue(key=b"/registry/pods/default/a", value=b"k8s\0" + stored.SerializeToString())
+    item = storage.object_bytes(PODS, storage.read(PODS, kv), 9)
+    assert duplicates(api_pb2.Object.DESCRIPTOR, item) == []
+    assert api_pb2.Object.FromString(item).pod == storage.decode(PODS, stored.raw, 9)
+
+
+def test_reading_returns_the_bytes_that_were_encoded() -> None:
+    """A write compares them to find out whether it changes the object."""
+    made = pod("a")
+    made.metadata.labels.update({f"k{number}": "v" for number in range(20)})
+    made.spec.securityContext.supplementalGroups.extend([1, 2])
+    value, raw = storage.encode(PODS, made)
+    assert storage.read(PODS, KeyValue(key=b"/registry/pods/default/a", value=value)) == raw
