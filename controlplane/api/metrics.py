@@ -1,5 +1,4 @@
-"""Metrics of the resource API. They have kube-apiserver's names and HTTP codes, so that its dashboards and alerts
-work."""
+"""Metrics of the resource API. They have kube-apiserver's names and HTTP codes."""
 
 from __future__ import annotations
 
@@ -9,8 +8,9 @@ from typing import Final
 from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.api.registry import Kind
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, StatusError
 from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge, Observations, PlainHistogram, Series
+from controlplane.kube.errors import ApiError
 
 __all__ = [
     "COMPONENT",
@@ -25,6 +25,7 @@ __all__ = [
     "WEBHOOK_SECONDS",
     "count_request",
     "http_code",
+    "http_code_of",
     "inflight",
     "labels_of",
 ]
@@ -69,6 +70,11 @@ _HTTP: Final = {
     Code.ALREADY_EXISTS: 409, Code.PERMISSION_DENIED: 403, Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 412,
     Code.ABORTED: 409, Code.OUT_OF_RANGE: 410, Code.UNIMPLEMENTED: 501, Code.UNAVAILABLE: 503,
 }  # fmt: skip
+#: HTTP codes for reasons, where they do not follow from the gRPC code.
+_HTTP_OF_REASON: Final = {
+    "BadRequest": 400, "Unauthorized": 401, "MethodNotAllowed": 405, "RequestEntityTooLarge": 413,
+    "UnsupportedMediaType": 415, "NotAcceptable": 406, "InternalError": 500,
+}  # fmt: skip
 
 
 def http_code(code: Code) -> str:
@@ -76,8 +82,14 @@ def http_code(code: Code) -> str:
     return str(_HTTP.get(code, 500))
 
 
-def count_request(labels: tuple[str, ...], dry_run: str, code: Code, took_s: float) -> None:
-    """Record a finished request. ``labels`` come from :func:`labels_of`."""
+def http_code_of(error: StatusError) -> int:
+    """Return the HTTP code of an error, for its Status, the metrics and the log."""
+    chosen = (error.http_code or _HTTP_OF_REASON.get(error.reason)) if isinstance(error, ApiError) else None
+    return chosen or _HTTP.get(error.code, 500)
+
+
+def count_request(labels: tuple[str, ...], dry_run: str, code: int, took_s: float) -> None:
+    """Record a finished request with its HTTP code. ``labels`` come from :func:`labels_of`."""
     requests, seconds, sli_seconds = _series(labels, dry_run, code)
     requests.value += 1
     seconds.observe(took_s)
@@ -85,8 +97,8 @@ def count_request(labels: tuple[str, ...], dry_run: str, code: Code, took_s: flo
 
 
 @lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it
-def _series(labels: tuple[str, ...], dry_run: str, code: Code) -> tuple[Series, Observations, Observations]:
-    requests = REQUESTS.labels(*labels, dry_run, http_code(code))
+def _series(labels: tuple[str, ...], dry_run: str, code: int) -> tuple[Series, Observations, Observations]:
+    requests = REQUESTS.labels(*labels, dry_run, str(code))
     return requests, REQUEST_SECONDS.labels(*labels), REQUEST_SLI_SECONDS.labels(*labels)
 
 

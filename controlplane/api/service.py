@@ -167,7 +167,7 @@ class ResourceService:
         labels = metrics.labels_of(call.verb, _subresource(call, message), kind, one=call.one)
         dry_run = "All" if hasattr(message, "options") and message.options.dry_run else ""
         begin_s = self._clock.monotonic()
-        code = Code.INTERNAL
+        code = 500
         inflight = metrics.inflight(writes=call.writes)
         inflight.value += 1
         try:
@@ -187,10 +187,10 @@ class ResourceService:
                     request.answers_with(answer.size_bytes)
                 if reads_peers(request.identity, message):
                     answer = reduced_list(answer)
-            code = Code.OK
+            code = 200
             return answer
         except StatusError as error:
-            code = error.code
+            code = metrics.http_code_of(error)
             raise
         finally:
             inflight.value -= 1
@@ -327,7 +327,7 @@ class ResourceService:
                 code = 200
                 return answer
             except StatusError as error:
-                code = int(metrics.http_code(error.code))
+                code = metrics.http_code_of(error)
                 raise
             finally:
                 request.end(code)
@@ -496,7 +496,7 @@ def _details(error: ApiError, message: str) -> Any:
             status="Failure",
             message=message,
             reason=error.reason,
-            code=error.http_code or int(metrics.http_code(error.code)),
+            code=metrics.http_code_of(error),
             details=meta_v1_pb2.StatusDetails(
                 causes=[meta_v1_pb2.StatusCause(reason=c.reason, message=c.message, field=c.field) for c in causes]
             ),

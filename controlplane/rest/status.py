@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.metrics import http_code
+from controlplane.api.metrics import http_code_of
 from controlplane.api.registry import Kind
 from controlplane.base.errors import Code
 from controlplane.base.http import json_response
@@ -15,11 +15,6 @@ from controlplane.kube.errors import ApiError, ErrorSubject, FieldCause
 
 __all__ = ["about", "failure", "invalid_patch", "no_such_method", "no_such_resource", "respond", "success"]
 
-#: HTTP status codes for reasons, where they do not follow from the gRPC code.
-_HTTP_OF_REASON: Final = {
-    "BadRequest": 400, "Unauthorized": 401, "MethodNotAllowed": 405, "RequestEntityTooLarge": 413,
-    "UnsupportedMediaType": 415, "NotAcceptable": 406,
-}  # fmt: skip
 #: Default reasons for errors that have none.
 _REASONS: Final = {
     Code.UNAUTHENTICATED: "Unauthorized", Code.PERMISSION_DENIED: "Forbidden", Code.NOT_FOUND: "NotFound",
@@ -35,7 +30,7 @@ def failure(error: ApiError) -> dict[str, Any]:
     reason = _reason(error)
     status: dict[str, Any] = {
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure", "message": error.message,
-        "reason": reason, "code": error.http_code or _HTTP_OF_REASON.get(reason) or int(http_code(error.code)),
+        "reason": reason, "code": http_code_of(error),
     }  # fmt: skip
     is_overload = reason == "TooManyRequests" and not error.causes and not error.http_code
     details = {

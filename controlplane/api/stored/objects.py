@@ -37,6 +37,7 @@ from controlplane.kube.errors import (
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.store.errors import no_space
 from controlplane.store.kv import KVStore
 
 __all__ = [
@@ -305,5 +306,7 @@ def _translated(error: StatusError) -> ApiError:
         return UnavailableError(error.code, error.message, reason="ServiceUnavailable", unknown_outcome=unknown)
     if error.code is Code.OUT_OF_RANGE:
         return ExpiredError(error.code, error.message, reason="Expired")
-    reason = "TooManyRequests" if error.code is Code.RESOURCE_EXHAUSTED else "InternalError"
+    # Clients repeat a request after TooManyRequests, which does not help if the store is full.
+    is_overload = error.code is Code.RESOURCE_EXHAUSTED and error.message != no_space().message
+    reason = "TooManyRequests" if is_overload else "InternalError"
     return ApiError(error.code, error.message, reason=reason, unknown_outcome=unknown)
