@@ -194,9 +194,12 @@ fix: setup-dev ## Format, and mend what the linter can mend
 	@$(BIN)/ruff check --fix $(SOURCES)
 	@$(BIN)/ruff format $(SOURCES)
 
-# protoc maps proto/ to the import path controlplane/pb, so that generated modules import each other there.
+# protoc derives a Python module's name from its file's name. So it gets a copy of proto/ in which every file, and
+# every import of one, is below controlplane/pb. Descriptors and server reflection have these longer names too.
 define PROTOC
-$(BIN)/python -m grpc_tools.protoc -Icontrolplane/pb=proto --python_out=$(1) --grpc_python_out=$(1) \
+cp -r proto $(1)/proto
+find $(1)/proto -name '*.proto' -exec sed -i '/^import "google\//!s|^import "|&controlplane/pb/|' {} +
+$(BIN)/python -m grpc_tools.protoc -Icontrolplane/pb=$(1)/proto --python_out=$(1) --grpc_python_out=$(1) \
 	--plugin=$(BIN)/protoc-gen-mypy --plugin=$(BIN)/protoc-gen-mypy_grpc --mypy_out=quiet:$(1) --mypy_grpc_out=quiet:$(1) \
 	$$(cd proto && find . -name '*.proto' | LC_ALL=C sort | sed 's|^\./|controlplane/pb/|')
 grep -L 'class .*Stub' $$(find $(1)/controlplane/pb -name '*_pb2_grpc.py') | while read -r f; do rm -f "$$f" "$${f}i"; done

@@ -26,14 +26,14 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/k8s/coordination_v1.proto\x12\x1ak8s.io.api.coordination.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x8c\x01\n\x05Lease\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x39\n\x04spec\x18\x02 \x01(\x0b\x32%.k8s.io.api.coordination.v1.LeaseSpecB\x04\x90\xb5\x18\x01\"\xae\x02\n\tLeaseSpec\x12\x1c\n\x0eholderIdentity\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\"\n\x14leaseDurationSeconds\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x44\n\x0b\x61\x63quireTime\x18\x03 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTime\x12\x42\n\trenewTime\x18\x04 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTime\x12\x1e\n\x10leaseTransitions\x18\x05 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x16\n\x08strategy\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1d\n\x0fpreferredHolder\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x42\x1a\x8a\xb5\x18\x16\x63oordination.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/k8s/coordination_v1.proto\x12\x1ak8s.io.api.coordination.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x8c\x01\n\x05Lease\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x39\n\x04spec\x18\x02 \x01(\x0b\x32%.k8s.io.api.coordination.v1.LeaseSpecB\x04\x90\xb5\x18\x01\"\xae\x02\n\tLeaseSpec\x12\x1c\n\x0eholderIdentity\x18\x01 \x01(\tB\x04\x88\xb5\x18\x01\x12\"\n\x14leaseDurationSeconds\x18\x02 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x44\n\x0b\x61\x63quireTime\x18\x03 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTime\x12\x42\n\trenewTime\x18\x04 \x01(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.MicroTime\x12\x1e\n\x10leaseTransitions\x18\x05 \x01(\x05\x42\x04\x88\xb5\x18\x01\x12\x16\n\x08strategy\x18\x06 \x01(\tB\x04\x88\xb5\x18\x01\x12\x1d\n\x0fpreferredHolder\x18\x07 \x01(\tB\x04\x88\xb5\x18\x01\x42\x90\x01\n\"quarterdeck.pb.k8s.coordination.v1B\x13\x43oordinationV1ProtoP\x01Z9quarterdeck.invalid/pb/k8s/coordination/v1;coordinationv1\x8a\xb5\x18\x16\x63oordination.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.coordination_v1_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\026coordination.k8s.io/v1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\"quarterdeck.pb.k8s.coordination.v1B\023CoordinationV1ProtoP\001Z9quarterdeck.invalid/pb/k8s/coordination/v1;coordinationv1\212\265\030\026coordination.k8s.io/v1'
   _globals['_LEASE'].fields_by_name['metadata']._loaded_options = None
   _globals['_LEASE'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_LEASE'].fields_by_name['spec']._loaded_options = None

@@ -25,11 +25,12 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63ontrolplane/pb/k8s/go.proto\x12\tk8s.io.go\x1a google/protobuf/descriptor.proto:0\n\x07pointer\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\x08:.\n\x05value\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\x08:0\n\x07written\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\x08:0\n\x07implied\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:0\n\x07inlined\x12\x1d.google.protobuf.FieldOptions\x18\xd5\x86\x03 \x01(\x08:3\n\x0b\x61pi_version\x12\x1c.google.protobuf.FileOptions\x18\xd1\x86\x03 \x01(\t')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x63ontrolplane/pb/k8s/go.proto\x12\tk8s.io.go\x1a google/protobuf/descriptor.proto:0\n\x07pointer\x12\x1d.google.protobuf.FieldOptions\x18\xd1\x86\x03 \x01(\x08:.\n\x05value\x12\x1d.google.protobuf.FieldOptions\x18\xd2\x86\x03 \x01(\x08:0\n\x07written\x12\x1d.google.protobuf.FieldOptions\x18\xd3\x86\x03 \x01(\x08:0\n\x07implied\x12\x1d.google.protobuf.FieldOptions\x18\xd4\x86\x03 \x01(\t:0\n\x07inlined\x12\x1d.google.protobuf.FieldOptions\x18\xd5\x86\x03 \x01(\x08:3\n\x0b\x61pi_version\x12\x1c.google.protobuf.FileOptions\x18\xd1\x86\x03 \x01(\tBK\n\x1aquarterdeck.pb.k8s.optionsB\x07GoProtoP\x01Z\"quarterdeck.invalid/pb/k8s/options')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.go_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\032quarterdeck.pb.k8s.optionsB\007GoProtoP\001Z\"quarterdeck.invalid/pb/k8s/options'
 # @@protoc_insertion_point(module_scope)

@@ -24,13 +24,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"controlplane/pb/k8s/resource.proto\x12$k8s.io.apimachinery.pkg.api.resource\"\x1a\n\x08Quantity\x12\x0e\n\x06string\x18\x01 \x01(\t')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"controlplane/pb/k8s/resource.proto\x12$k8s.io.apimachinery.pkg.api.resource\"\x1a\n\x08Quantity\x12\x0e\n\x06string\x18\x01 \x01(\tBS\n\x1bquarterdeck.pb.k8s.resourceB\rResourceProtoP\x01Z#quarterdeck.invalid/pb/k8s/resource')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.resource_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\033quarterdeck.pb.k8s.resourceB\rResourceProtoP\001Z#quarterdeck.invalid/pb/k8s/resource'
   _globals['_QUANTITY']._serialized_start=76
   _globals['_QUANTITY']._serialized_end=102
 # @@protoc_insertion_point(module_scope)

@@ -26,14 +26,14 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'controlplane/pb/k8s/scheduling_v1.proto\x12\x18k8s.io.api.scheduling.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xba\x01\n\rPriorityClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x13\n\x05value\x18\x02 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x15\n\rglobalDefault\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x1e\n\x10preemptionPolicy\x18\x05 \x01(\tB\x04\x88\xb5\x18\x01\x42\x18\x8a\xb5\x18\x14scheduling.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\'controlplane/pb/k8s/scheduling_v1.proto\x12\x18k8s.io.api.scheduling.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\xba\x01\n\rPriorityClass\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12\x13\n\x05value\x18\x02 \x01(\x05\x42\x04\x98\xb5\x18\x01\x12\x15\n\rglobalDefault\x18\x03 \x01(\x08\x12\x13\n\x0b\x64\x65scription\x18\x04 \x01(\t\x12\x1e\n\x10preemptionPolicy\x18\x05 \x01(\tB\x04\x88\xb5\x18\x01\x42\x86\x01\n quarterdeck.pb.k8s.scheduling.v1B\x11SchedulingV1ProtoP\x01Z5quarterdeck.invalid/pb/k8s/scheduling/v1;schedulingv1\x8a\xb5\x18\x14scheduling.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.scheduling_v1_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\024scheduling.k8s.io/v1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n quarterdeck.pb.k8s.scheduling.v1B\021SchedulingV1ProtoP\001Z5quarterdeck.invalid/pb/k8s/scheduling/v1;schedulingv1\212\265\030\024scheduling.k8s.io/v1'
   _globals['_PRIORITYCLASS'].fields_by_name['metadata']._loaded_options = None
   _globals['_PRIORITYCLASS'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_PRIORITYCLASS'].fields_by_name['value']._loaded_options = None

@@ -26,14 +26,14 @@ from controlplane.pb.k8s import go_pb2 as controlplane_dot_pb_dot_k8s_dot_go__pb
 from controlplane.pb.k8s import meta_v1_pb2 as controlplane_dot_pb_dot_k8s_dot_meta__v1__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/k8s/storagemigration_v1.proto\x12\x1ek8s.io.api.storagemigration.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x89\x02\n\x17StorageVersionMigration\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12O\n\x04spec\x18\x02 \x01(\x0b\x32;.k8s.io.api.storagemigration.v1.StorageVersionMigrationSpecB\x04\x90\xb5\x18\x01\x12S\n\x06status\x18\x03 \x01(\x0b\x32=.k8s.io.api.storagemigration.v1.StorageVersionMigrationStatusB\x04\x90\xb5\x18\x01\"j\n\x1bStorageVersionMigrationSpec\x12K\n\x08resource\x18\x01 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.GroupResourceB\x04\x90\xb5\x18\x01\"}\n\x1dStorageVersionMigrationStatus\x12\x43\n\nconditions\x18\x01 \x03(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.Condition\x12\x17\n\x0fresourceVersion\x18\x02 \x01(\tB\x1e\x8a\xb5\x18\x1astoragemigration.k8s.io/v1')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n-controlplane/pb/k8s/storagemigration_v1.proto\x12\x1ek8s.io.api.storagemigration.v1\x1a\x1c\x63ontrolplane/pb/k8s/go.proto\x1a!controlplane/pb/k8s/meta_v1.proto\"\x89\x02\n\x17StorageVersionMigration\x12H\n\x08metadata\x18\x01 \x01(\x0b\x32\x30.k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMetaB\x04\x90\xb5\x18\x01\x12O\n\x04spec\x18\x02 \x01(\x0b\x32;.k8s.io.api.storagemigration.v1.StorageVersionMigrationSpecB\x04\x90\xb5\x18\x01\x12S\n\x06status\x18\x03 \x01(\x0b\x32=.k8s.io.api.storagemigration.v1.StorageVersionMigrationStatusB\x04\x90\xb5\x18\x01\"j\n\x1bStorageVersionMigrationSpec\x12K\n\x08resource\x18\x01 \x01(\x0b\x32\x33.k8s.io.apimachinery.pkg.apis.meta.v1.GroupResourceB\x04\x90\xb5\x18\x01\"}\n\x1dStorageVersionMigrationStatus\x12\x43\n\nconditions\x18\x01 \x03(\x0b\x32/.k8s.io.apimachinery.pkg.apis.meta.v1.Condition\x12\x17\n\x0fresourceVersion\x18\x02 \x01(\tB\xa4\x01\n&quarterdeck.pb.k8s.storagemigration.v1B\x17StoragemigrationV1ProtoP\x01ZAquarterdeck.invalid/pb/k8s/storagemigration/v1;storagemigrationv1\x8a\xb5\x18\x1astoragemigration.k8s.io/v1')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.k8s.storagemigration_v1_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\212\265\030\032storagemigration.k8s.io/v1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n&quarterdeck.pb.k8s.storagemigration.v1B\027StoragemigrationV1ProtoP\001ZAquarterdeck.invalid/pb/k8s/storagemigration/v1;storagemigrationv1\212\265\030\032storagemigration.k8s.io/v1'
   _globals['_STORAGEVERSIONMIGRATION'].fields_by_name['metadata']._loaded_options = None
   _globals['_STORAGEVERSIONMIGRATION'].fields_by_name['metadata']._serialized_options = b'\220\265\030\001'
   _globals['_STORAGEVERSIONMIGRATION'].fields_by_name['spec']._loaded_options = None

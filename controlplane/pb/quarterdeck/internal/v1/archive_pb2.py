@@ -24,13 +24,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/archive.proto\x12\x17quarterdeck.internal.v1\"\xc7\x01\n\rSegmentHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x15\n\rprevious_term\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x10\n\x08revision\x18\x06 \x01(\x03\x12\x14\n\x0c\x63losed_at_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x61rchived_by\x18\x08 \x01(\t\x12\x12\n\nbody_bytes\x18\t \x01(\x04\"\x87\x01\n\rArchivedEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x15\n\rapplied_at_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nstate_hash\x18\x05 \x01(\x0c\x12\x12\n\x05\x62\x61tch\x18\x06 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_batchb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/archive.proto\x12\x17quarterdeck.internal.v1\"\xc7\x01\n\rSegmentHeader\x12\x12\n\ncluster_id\x18\x01 \x01(\x06\x12\x13\n\x0b\x66irst_index\x18\x02 \x01(\x04\x12\x12\n\nlast_index\x18\x03 \x01(\x04\x12\x15\n\rprevious_term\x18\x04 \x01(\x04\x12\x11\n\tlast_term\x18\x05 \x01(\x04\x12\x10\n\x08revision\x18\x06 \x01(\x03\x12\x14\n\x0c\x63losed_at_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x61rchived_by\x18\x08 \x01(\t\x12\x12\n\nbody_bytes\x18\t \x01(\x04\"\x87\x01\n\rArchivedEntry\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x15\n\rapplied_at_ms\x18\x03 \x01(\x03\x12\x10\n\x08revision\x18\x04 \x01(\x03\x12\x12\n\nstate_hash\x18\x05 \x01(\x0c\x12\x12\n\x05\x62\x61tch\x18\x06 \x01(\x0cH\x00\x88\x01\x01\x42\x08\n\x06_batchBg\n\x1aquarterdeck.pb.internal.v1B\x0c\x41rchiveProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.quarterdeck.internal.v1.archive_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\032quarterdeck.pb.internal.v1B\014ArchiveProtoP\001Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1'
   _globals['_SEGMENTHEADER']._serialized_start=83
   _globals['_SEGMENTHEADER']._serialized_end=282
   _globals['_ARCHIVEDENTRY']._serialized_start=285

@@ -24,13 +24,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n7controlplane/pb/quarterdeck/internal/v1/integrity.proto\x12\x17quarterdeck.internal.v1\"\x1a\n\tHashQuery\x12\r\n\x05index\x18\x01 \x01(\x04\")\n\nHashAnswer\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n7controlplane/pb/quarterdeck/internal/v1/integrity.proto\x12\x17quarterdeck.internal.v1\"\x1a\n\tHashQuery\x12\r\n\x05index\x18\x01 \x01(\x04\")\n\nHashAnswer\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x42i\n\x1aquarterdeck.pb.internal.v1B\x0eIntegrityProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'controlplane.pb.quarterdeck.internal.v1.integrity_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\032quarterdeck.pb.internal.v1B\016IntegrityProtoP\001Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1'
   _globals['_HASHQUERY']._serialized_start=84
   _globals['_HASHQUERY']._serialized_end=110
   _globals['_HASHANSWER']._serialized_start=112
