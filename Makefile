@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests tools deploy
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -68,7 +68,7 @@ export QD_NATIVE := off
 endif
 
 # Hints then name what make takes (controlplane/local/hints.py).
-cluster status down clean demo chaos soak scale: export QD_RUN_BY_MAKE := 1
+cluster status prometheus down clean demo chaos soak scale: export QD_RUN_BY_MAKE := 1
 
 cluster: setup ## Start a local cluster, run examples/web.yaml on it, leave it running
 	@$(BIN)/qd local up $(LOCAL_UP) $(call said,RUNTIME,--runtime $(RUNTIME)) --apply examples/$(if $(filter cri,$(RUNTIME)),images.yaml,web.yaml)
@@ -78,6 +78,9 @@ endif
 
 status: setup ## Show replicas, nodes and pods of the running cluster
 	@$(BIN)/qd status
+
+prometheus: setup ## Run Prometheus for the running cluster, and print the address of a graph
+	@$(BIN)/qd prometheus --run
 
 down: setup ## Stop the cluster; its data stays in .quarterdeck
 	@$(BIN)/qd local down

@@ -1,4 +1,5 @@
-# Scrapes a local cluster of three replicas and three nodes at the default PORT_BASE (7400).
+# Scrapes a local cluster of three replicas and three nodes at the default PORT_BASE (7400), with fixed targets.
+# For any other cluster, and for discovery of added nodes, use qd prometheus or make prometheus.
 #   prometheus --config.file=deploy/prometheus.yml --web.listen-address=127.0.0.1:9090 --storage.tsdb.path=/tmp/qd-prometheus
 #
 # One process has several roles but is scraped only once. Its job has the name that dashboards for its main role expect.
@@ -16,7 +17,15 @@ scrape_configs:
         labels:
           cluster: local
   - job_name: kubelet
-    static_configs:
-      - targets: ["127.0.0.1:7503", "127.0.0.1:7505", "127.0.0.1:7507"]
-        labels:
-          cluster: local
+    honor_labels: true
+    static_configs: &agents
+      - {targets: ["127.0.0.1:7503"], labels: {cluster: local, node: node-1}}
+      - {targets: ["127.0.0.1:7505"], labels: {cluster: local, node: node-2}}
+      - {targets: ["127.0.0.1:7507"], labels: {cluster: local, node: node-3}}
+    relabel_configs: &path
+      - {source_labels: [__metrics_path__], target_label: metrics_path}
+  - job_name: cadvisor
+    metrics_path: /metrics/cadvisor
+    honor_labels: true
+    static_configs: *agents
+    relabel_configs: *path

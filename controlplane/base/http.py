@@ -1,6 +1,6 @@
 """The HTTP port of every process: ``/metrics``, ``/livez``, ``/readyz``, ``/healthz``, ``/health``, ``/version``.
 
-Paths, query parameters and responses are the same as in Kubernetes and etcd, so existing probes and dashboards work.
+Paths, query parameters and responses are the same as in Kubernetes and etcd, so existing probes work.
 ``?verbose`` lists each check, ``?exclude=NAME`` skips a check, and ``/readyz/NAME`` runs only one.
 
 These paths return no secrets and accept no commands. Other modules may add routes that return secrets or accept

@@ -46,6 +46,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "images": ("controlplane.cli.images", "images", "List, pull and remove images of this machine's nodes"),
     "status": ("controlplane.cli.status", "status", "Show replicas, nodes and pods of the cluster"),
     "console": ("chaos.console", "console", "Show the cluster live in a browser"),
+    "prometheus": ("controlplane.cli.prometheus", "prometheus", "Print a configuration for Prometheus, or run it"),
     "failpoints": ("controlplane.cli.failpoints", "failpoints", "List the failpoints that tests can arm"),
     "recover": (
         "controlplane.cli.recover",

@@ -1,4 +1,4 @@
-"""Metrics of the etcd API, with etcd's own names and types, so that etcd's dashboards and alerts work unchanged.
+"""Metrics of the etcd API, with the names and types that etcd's dashboards and alerts use.
 
 Counters count the requests that this replica served. :class:`StateMetrics` reads values that the store and Raft already
 have when the metrics port is scraped, so that writes have no additional cost. The modules for disk and peers have their
@@ -110,11 +110,13 @@ class ClientBytes:
 
     def collect(self) -> Iterator[Metric]:
         """Called by the registry at each scrape."""
-        for direction in ("received", "sent"):
-            count = getattr(self._server, f"{direction}_bytes", None)
+        received, sent = getattr(self._server, "received_bytes", None), getattr(self._server, "sent_bytes", None)
+        for name, text, count in (
+            ("etcd_network_client_grpc_received_bytes", "Bytes received on the client port.", received),
+            ("etcd_network_client_grpc_sent_bytes", "Bytes sent on the client port.", sent),
+        ):
             if count is not None:
-                name = f"etcd_network_client_grpc_{direction}_bytes"
-                yield CounterMetricFamily(name, f"Bytes {direction} on the client port.", value=count)
+                yield CounterMetricFamily(name, text, value=count)
 
 
 class StateMetrics:

@@ -48,6 +48,7 @@ from controlplane.local.hosts import Hosts
 from controlplane.local.hosts import missing as hosts_missing
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches, stat_of
+from controlplane.local.prometheus import PROMETHEUS
 from controlplane.local.relay import RelayFiles
 from controlplane.local.spec import (
     CONTAINERD,
@@ -461,6 +462,7 @@ class LocalCluster:
         if (compiler := self.processes.pid(native.COMPILER)) is not None:
             pods.kill({native.COMPILER: [compiler]})  # and its child processes
             self.processes.stop([native.COMPILER])
+        self.processes.stop([PROMETHEUS])
         nodes = [node.name for node in self.spec.nodes]
         replicas = [replica.name for replica in self.spec.replicas]
         killed = self.processes.stop(nodes, timeout_s=_AGENT_STOP_TIMEOUT_S)

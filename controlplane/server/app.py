@@ -69,7 +69,7 @@ from controlplane.config import AuditConfig, ReplicaConfig
 from controlplane.etcd import metrics as etcd_metrics
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
@@ -79,6 +79,7 @@ from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.member import find_founding
+from controlplane.server.object_counts import BUILT_IN_STORE_PERIOD_S, ETCD_PERIOD_S, ObjectCounts
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
@@ -102,6 +103,7 @@ if TYPE_CHECKING:
         Forwarding,
         ManagerProcess,
         ObservabilityServer,
+        ScrapeTargets,
         WebhookCalls,
     )
 
@@ -277,6 +279,11 @@ class App:
             heartbeat_s=config.heartbeat_ms / 1000, clock=machine_clock, api_clock=clock,
         )  # fmt: skip
         self.backend.describe = self.diagnosis.add_to
+        self._object_counts = ObjectCounts(
+            self.backend.kv, self.api.served_kinds, machine_clock,
+            period_s=ETCD_PERIOD_S if raft is None else BUILT_IN_STORE_PERIOD_S,
+        )  # fmt: skip
+        self._scrape_targets: ScrapeTargets | None = None
         self._rand = rand
         #: The term in which this replica leads, according to Raft. None: another replica leads.
         self._led_term: int | None = None
@@ -347,6 +354,7 @@ class App:
         await self.backend.start()
         for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server), self.diagnosis):
             self._collect(collector)
+        self._collect(self._object_counts)
         await self._health.set_serving(True)
         is_returning = self._is_returning()
         if not is_returning:
@@ -417,7 +425,15 @@ class App:
             proxy=forwarding.proxy,
             aggregator=forwarding.aggregator,
         )
-        routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes())
+        raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None
+        self._scrape_targets = targets = later.ScrapeTargets(
+            self.group,
+            self.client,
+            self.informers.of(Node),
+            unreached=lambda: () if raft is None else raft.unreached,
+            expected={one.name: one.metrics for one in self._config.initial_cluster} if raft is None else {},
+        )
+        routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes(), *targets.routes())
         if opens_port:
             await self._server.start()
         await self._serve_http(
@@ -563,7 +579,7 @@ class App:
             body_bytes_max=body_bytes_max,
             versions={**self.backend.versions, **versions},
             registry=self._registry,
-            more_metrics=self._manager_metrics if self._alone else None,
+            more_metrics=self._more_metrics,
             ready={
                 "leader": self._check_leader,
                 "linearizable_read": self._check_read,
@@ -590,13 +606,17 @@ class App:
     def _http_connection(self) -> asyncio.BaseProtocol:
         return self._early.connection() if self._http is None else self._http.connection()
 
-    async def _manager_metrics(self) -> bytes:
-        """Return the metrics of the manager process. If it is not appointed, add the metrics of a standby."""
+    async def _more_metrics(self) -> bytes:
+        """Count the objects, and return the metrics of the manager process. If it is not appointed, add the metrics of
+        a standby."""
+        await self._object_counts.refresh()
+        if not self._alone:
+            return b""
         manager = self._remote_managers.appointed() or self._manager
         of_manager = await manager.metrics() if manager is not None else b""
         if manager is not None and manager.appointment:
             return of_manager
-        return merged(await standby_metrics(self.kv), of_manager)
+        return merged(standby_metrics(self._object_counts.counts), of_manager)
 
     def _collect(self, collector: Collector) -> None:
         self._registry.register(collector)
@@ -652,6 +672,9 @@ class App:
             await self._forwarding.close()
         if self._http is not None:
             await self._http.stop()
+        if self._scrape_targets is not None:
+            await self._scrape_targets.stop()
+        await self._object_counts.stop()
         if self._audit is not None:
             await asyncio.to_thread(self._audit.log.close)
         if self._http_socket is not None:

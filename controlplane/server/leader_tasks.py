@@ -47,6 +47,7 @@ from controlplane.server.appointment import Appointer
 from controlplane.server.changes import ChangeReader
 from controlplane.server.forwarding import Forwarding
 from controlplane.server.manager_process import ManagerProcess, watch_method
+from controlplane.server.scrape_targets import ScrapeTargets
 from controlplane.store.kv import KVStore
 
 __all__ = [
@@ -58,6 +59,7 @@ __all__ = [
     "KubernetesApi",
     "ManagerProcess",
     "ObservabilityServer",
+    "ScrapeTargets",
     "WebhookCalls",
     "add_leader_indexes",
     "is_proxied",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from controlplane.local import prometheus
 from controlplane.local.spec import plan
 from controlplane.machine.movable.frames import ETHERTYPE
 from controlplane.machine.settings import MachineSettings
@@ -60,5 +61,6 @@ def page() -> Iterator[str]:
             (_ports(one.metrics for one in cluster.nodes), _AGENT_HTTP),
             (_ports(one.client for one in cluster.store), "clients of etcd, with `STORE=etcd`"),
             (_ports(one.peer for one in cluster.store), "Raft of etcd, with `STORE=etcd`"),
+            (str(cluster.port_base + prometheus.PORT_OFFSET), "Prometheus, with `make prometheus`"),
         ),
     )

@@ -22,6 +22,11 @@ def test_each_alert_fires_rightly_and_none_after_a_start() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.needs("promtool", "prometheus")
+def test_the_configuration_with_fixed_targets_is_valid() -> None:
+    subprocess.run(["promtool", "check", "config", ROOT / "deploy" / "prometheus.yml"], check=True, capture_output=True)
+
+
 def test_each_alert_has_a_case_a_way_out_and_metrics_that_exist() -> None:
     rules = [rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]]
     cases = {case["name"] for case in yaml.safe_load(CASES.read_text())["tests"]}

@@ -17,6 +17,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric, Sample
 from controlplane.client.caches import Caches
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, StatefulSet
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -27,10 +28,13 @@ __all__ = ["PODS_MAX", "ObjectMetrics"]
 PODS_MAX: Final = 1_000
 #: Maximum number of objects of each other kind.
 _WORKLOADS_MAX: Final = 1_000
-#: A larger status is not parsed. Only a user can write one, and parsing it would delay the scrape.
+#: A larger status or spec is not parsed. Only a user can write one, and parsing it would delay the scrape.
 _STATUS_BYTES_MAX: Final = 10_000
 _COUNTED: Final[tuple[type[Any], ...]] = (Node, Pod, ReplicaSet, Deployment, Service, EndpointSlice)
 _STATUSES: Final = ("true", "false", "unknown")
+_AUTOSCALER: Final = ("namespace", "horizontalpodautoscaler")
+#: Users can write other conditions, which must not become labels.
+_AUTOSCALER_CONDITIONS: Final = ("AbleToScale", "ScalingActive", "ScalingLimited")
 
 #: Kind → the label for the object's name, and its series as status field → (metric name, description).
 _WORKLOADS: Final[dict[type[Any], tuple[str, dict[str, tuple[str, str]]]]] = {
@@ -79,6 +83,7 @@ class ObjectMetrics:
         self._pods = caches.of(Pod)
         self._deployments = caches.of(Deployment)
         self._workloads = {kind: caches.of(info_of(kind).as_type) for kind in _WORKLOADS}
+        self._autoscalers = caches.of(info_of(HorizontalPodAutoscaler).as_type)
         self._leading = leading
 
     def register(self, registry: CollectorRegistry = REGISTRY) -> None:
@@ -107,6 +112,7 @@ class ObjectMetrics:
             yield from _of_deployments(self._deployments.list())
             for kind, workloads in self._workloads.items():
                 yield from _of_workloads(*_WORKLOADS[kind], workloads.list())
+            yield from _of_autoscalers(self._autoscalers.list())
 
 
 def _of_nodes(nodes: Sequence[Node]) -> Iterator[Metric]:
@@ -186,8 +192,49 @@ def _of_workloads(
         for field, (name, meaning) in series.items()
     }
     for obj in objects[:_WORKLOADS_MAX]:
-        status = json.loads(obj.status.text or b"{}") if len(obj.status.text) <= _STATUS_BYTES_MAX else {}
+        status = _parsed(obj.status.text)
         for field, family in families.items():
             value = status.get(field)
             family.add_metric([obj.metadata.namespace, obj.metadata.name], value if isinstance(value, int) else 0)
     yield from families.values()
+
+
+def _of_autoscalers(autoscalers: Sequence[Unstructured]) -> Iterator[Metric]:
+    current = GaugeMetricFamily(
+        "kube_horizontalpodautoscaler_status_current_replicas", "Pods that an autoscaler saw last.", labels=_AUTOSCALER
+    )
+    desired = GaugeMetricFamily(
+        "kube_horizontalpodautoscaler_status_desired_replicas", "Pods that an autoscaler wants.", labels=_AUTOSCALER
+    )
+    minimum = GaugeMetricFamily(
+        "kube_horizontalpodautoscaler_spec_min_replicas", "Lower limit of an autoscaler.", labels=_AUTOSCALER
+    )
+    maximum = GaugeMetricFamily(
+        "kube_horizontalpodautoscaler_spec_max_replicas", "Upper limit of an autoscaler.", labels=_AUTOSCALER
+    )
+    conditions = GaugeMetricFamily(
+        "kube_horizontalpodautoscaler_status_condition",
+        "1 for the current status of each condition of an autoscaler.",
+        labels=[*_AUTOSCALER, "condition", "status"],
+    )
+    for obj in autoscalers[:_WORKLOADS_MAX]:
+        names = [obj.metadata.namespace, obj.metadata.name]
+        spec, status = _parsed(obj.fields.text).get("spec", {}), _parsed(obj.status.text)
+        for family, value in (
+            (current, status.get("currentReplicas", 0)),
+            (desired, status.get("desiredReplicas", 0)),
+            (minimum, spec.get("minReplicas")),
+            (maximum, spec.get("maxReplicas")),
+        ):
+            if isinstance(value, int):
+                family.add_metric(names, value)
+        found = {one.get("type"): str(one.get("status")).lower() for one in status.get("conditions") or ()}
+        for condition in filter(found.__contains__, _AUTOSCALER_CONDITIONS):
+            for one in _STATUSES:
+                conditions.add_metric([*names, condition, one], float(found[condition] == one))
+    yield from (current, desired, minimum, maximum, conditions)
+
+
+def _parsed(text: bytes) -> dict[str, Any]:
+    parsed: dict[str, Any] = json.loads(text or b"{}") if len(text) <= _STATUS_BYTES_MAX else {}
+    return parsed

@@ -84,3 +84,29 @@ def test_pods_beyond_the_limit_are_left_out_and_counted() -> None:
     assert registry.get_sample_value("quarterdeck_kube_pod_series_omitted_pods") == 7
     phases = next(m for m in registry.collect() if m.name == "kube_pod_status_phase")
     assert len(phases.samples) == PODS_MAX
+
+
+def test_only_the_active_manager_shows_autoscalers_and_only_their_known_conditions() -> None:
+    autoscaler = Unstructured(kind="HorizontalPodAutoscaler")
+    autoscaler.metadata.namespace, autoscaler.metadata.name = "default", "web"
+    autoscaler.fields.text = b'{"spec": {"minReplicas": 0, "maxReplicas": 9}}'
+    autoscaler.status.text = (
+        b'{"currentReplicas": 2, "desiredReplicas": 4,'
+        b' "conditions": [{"type": "ScalingLimited", "status": "False"}, {"type": "Invented", "status": "True"}]}'
+    )
+
+    def series(registry: CollectorRegistry) -> dict[str, float]:
+        prefix = "kube_horizontalpodautoscaler_"
+        samples = [one for metric in registry.collect() for one in metric.samples if one.name.startswith(prefix)]
+        return {" ".join((one.name.removeprefix(prefix), *one.labels.values())): one.value for one in samples}
+
+    assert series(shown(autoscaler)) == {
+        "status_current_replicas default web": 2,
+        "status_desired_replicas default web": 4,
+        "spec_min_replicas default web": 0,
+        "spec_max_replicas default web": 9,
+        "status_condition default web ScalingLimited true": 0,
+        "status_condition default web ScalingLimited false": 1,
+        "status_condition default web ScalingLimited unknown": 0,
+    }
+    assert series(shown(autoscaler, leading=False)) == series(shown()) == {}
