@@ -8,9 +8,11 @@
 * ``network``, ``dns``, ``proxy``, ``policy``, ``ingress``: addresses, names, Services, NetworkPolicies and Ingresses.
   ``agent_network`` connects them, and ``address_report`` says how well they serve the movable addresses.
 * ``serving``: the agent's own port, for logs, commands and metrics
+* ``stats``: the usage of containers and volumes
 
-``config`` has the agent's settings, ``layout`` its files, and ``metrics`` its metrics. ``runtime_start`` waits for the
-container runtime. ``edge``, ``kubelet_network`` and ``cleanup`` are small programs of their own.
+``config`` has the agent's settings, ``layout`` its files, and ``metrics`` its metrics. ``exposition`` formats metrics
+with many series. ``runtime_start`` waits for the container runtime. ``edge``, ``kubelet_network`` and ``cleanup`` are
+small programs of their own.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

@@ -65,6 +65,8 @@ from node.runtime.process import ProcessRuntime
 from node.runtime_start import standing_by
 from node.serving.image_server import ImageServer
 from node.serving.server import AgentServer
+from node.serving.usage_paths import UsagePaths
+from node.stats.collector import NodeStats
 from node.storage.memory_volumes import can_mount_memory
 from node.storage.persistent_volumes import PersistentVolumes
 from node.storage.pod_certificates import PodCertificates
@@ -204,6 +206,9 @@ class Agent:
             clock=clock,
             rand=rand,
         )
+        usage = UsageMeter(self.pods, self.runtime, clock)
+        self._stats = NodeStats(config.name, self._layout, self.pods, self.runtime, usage, clock)
+        self._usage_paths = UsagePaths(self._stats, clock)
         self._server = AgentServer(
             self.pods,
             self.runtime,
@@ -213,20 +218,33 @@ class Agent:
             images,
             replicas=config.endpoints,
             volume_jobs=self._volume_jobs,
+            usage=usage,
+            usage_paths=self._usage_paths,
+            more_metrics=self._more_metrics,
         )
-        self._http = ObservabilityServer(
-            config.metrics_listen, {"session": self._session_check}, routes=[web.get("/traffic", self._traffic_check)]
-        )
+        self._http = self._http_server(config.metrics_listen, web.get("/traffic", self._traffic_check))
         #: The server that replicas reach at the node's address, for the subresource nodes/proxy.
         self._node_http = self._http
         if config.metrics_on_node_address:
-            self._node_http = ObservabilityServer(f"{config.host_ip}:0", {"session": self._session_check})
+            self._node_http = self._http_server(f"{config.host_ip}:0")
         self._stop = asyncio.Event()
         self._told_to_stop = False
         self._leave_pods = config.leave_pods
         #: Whether another agent replaces this one at once.
         self._replaced = False
         self._adopted = False
+
+    def _http_server(self, listen: str, *routes: web.RouteDef) -> ObservabilityServer:
+        return ObservabilityServer(
+            listen,
+            {"session": self._session_check},
+            more_metrics=self._more_metrics,
+            routes=[*self._usage_paths.metrics_routes(), *routes],
+        )
+
+    async def _more_metrics(self) -> bytes:
+        """Return the metrics of claims and Ingresses."""
+        return b"".join(await asyncio.gather(self._stats.volumes.get(), self._network.ingress_metrics()))
 
     def _users_of_images(self) -> Mapping[str, str]:
         """Return the digests of the images that containers use, each with the name of a pod."""
@@ -431,6 +449,7 @@ class Agent:
             self._server.stop(),
             self._http.stop(),
             self._node_http.stop(),
+            self._usage_paths.stop(),
             self._prober.close(),
             self.runtime.close(),
             self._client.close(),

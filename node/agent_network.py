@@ -213,6 +213,10 @@ class AgentNetwork:
         parts = (self._machines, self._policies, self._addresses, self._ingress if self._config.proxy else None)
         await run_until_first(self._take_over(), *(part.run() for part in parts if part is not None))
 
+    async def ingress_metrics(self) -> bytes:
+        """Return the metrics of this node's Ingresses in Prometheus' text format."""
+        return await self._ingress.metrics()
+
     async def call_stand_in(self) -> None:
         """Let another process serve the Services until the next agent does, unless the kernel serves them."""
         config = self._config

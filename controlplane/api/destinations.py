@@ -15,11 +15,11 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
-from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["Destination", "Destinations", "ready_endpoints", "unavailable"]
+__all__ = ["Destination", "Destinations", "NodePorts", "ready_endpoints", "unavailable"]
 
 #: The annotation of a Node with the port of its agent's ``/metrics`` and health checks.
 _AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
@@ -40,6 +40,22 @@ class Destination:
     def address(self) -> str:
         """The host and port as a URL contains them."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class NodePorts:
+    """The ports for a request to a node.
+
+    Attributes:
+        asked: the port that the request names, or the default.
+        secure: the HTTPS port of the node's kubelet or agent; None: the request is for another program.
+        is_agent: the request is for an agent.
+    """
+
+    node: Node
+    asked: Destination
+    secure: Destination | None = None
+    is_agent: bool = False
 
 
 def unavailable(message: str) -> ApiError:
@@ -79,16 +95,22 @@ class Destinations:
 
     async def of_node(self, target: str) -> Destination:
         """Find a port of a node. The default is the HTTP port of its agent, or the port of its kubelet."""
+        return (await self.ports_of_node(target)).asked
+
+    async def ports_of_node(self, target: str) -> NodePorts:
+        """Find the port of :meth:`of_node`, and the port at which the node checks the certificate of a replica."""
         scheme, name, port = _split(target, "node")
         node = (await self._get("nodes", "", name)).node
         host = next((one.address for one in node.status.addresses if one.type == "InternalIP"), "")
         if not host:
             raise unavailable(f'node "{name}" has no InternalIP')
-        kubelet_port = str(node.status.daemonEndpoints.kubeletEndpoint.Port)
-        if port in ("", kubelet_port):
-            agent_port = node.metadata.annotations.get(_AGENT_HTTP_PORT)
-            scheme, port = ("http", agent_port) if agent_port else ("https", kubelet_port)
-        return Destination(scheme, _allowed(host), _number(port))
+        kubelet_port = node.status.daemonEndpoints.kubeletEndpoint.Port
+        if port not in ("", str(kubelet_port)):
+            return NodePorts(node, Destination(scheme, _allowed(host), _number(port)))
+        secure = Destination("https", _allowed(host), kubelet_port) if kubelet_port else None
+        if agent_port := node.metadata.annotations.get(_AGENT_HTTP_PORT):
+            return NodePorts(node, Destination("http", _allowed(host), _number(agent_port)), secure, is_agent=True)
+        return NodePorts(node, Destination("https", _allowed(host), _number(str(kubelet_port))), secure)
 
     async def of_service(self, namespace: str, target: str) -> Destination:
         """Choose a ready pod of a Service. The port is the name or number of one of the Service's ports.

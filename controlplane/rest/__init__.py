@@ -10,6 +10,6 @@ Start with ``server``, which has the routes, and ``objects``, which serves the r
 - Descriptions of the API: ``discovery``, ``openapi``, ``openapi_v2``, ``issuer``.
 - Special resources: ``scale``, ``special_writes``, ``reviews``, ``usage``.
 - Streams to containers: ``exec``, ``forward``, ``upgrade``, ``spdy``, ``kubelets``, ``kubelet_streams``.
-- Other servers: ``proxy``, ``links``, ``aggregator``, ``extension_discovery``, ``relay``.
+- Other servers: ``proxy``, ``proxy_routes``, ``links``, ``aggregator``, ``extension_discovery``, ``relay``.
 - The audit log: ``audit``, ``audit_policy``, ``audit_log``.
 """

@@ -20,7 +20,7 @@ from multidict import CIMultiDict
 
 from controlplane.api import metrics
 from controlplane.api.access.gate import attributes_of
-from controlplane.api.destinations import Destination, Destinations
+from controlplane.api.destinations import Destinations
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.server import ApiServer
@@ -29,6 +29,7 @@ from controlplane.base.limits import MIB
 from controlplane.base.rand import Rand
 from controlplane.rest.links import LinkRewriter
 from controlplane.rest.parameters import REQUEST, verb_of
+from controlplane.rest.proxy_routes import ProxyRoute, route_to_node
 from controlplane.rest.relay import HttpRelay, Outgoing, answer_headers, pass_on, request_headers, wants_upgrade
 
 __all__ = ["Proxy", "ProxyTarget", "is_proxied", "proxy_target"]
@@ -97,23 +98,21 @@ class Proxy:
         verb = verb_of(request, target.name, "proxy")
         traced.operation = attributes_of(target.kind, verb, target.namespace, target.name, "proxy")
         await self._admit(traced, target)
-        destination = await self._find(target)
+        path = target.path or "/"
+        route = await self._route(target, request.method, path)
+        destination = route.destination
         query = f"?{request.rel_url.raw_query_string}" if request.rel_url.raw_query_string else ""
         if not target.path and request.method in ("GET", "HEAD") and not wants_upgrade(request):
             # Relative links work only if the URL of the page ends with a slash.
             return web.Response(status=301, headers={"Location": f"{target.prefix}/{query}"})
-        path = target.path or "/"
         headers = request_headers(request)
         headers["X-Forwarded-Uri"] = target.prefix + path
         body = request.content if request.body_exists else None
         links = LinkRewriter(target.prefix, (destination.address, destination.host, request.host))
         labels = metrics.labels_of("CONNECT", "proxy", target.kind, one=True)
-        # A node chooses its address and port. With other methods, the replica's certificate could change any server.
-        reads_kubelet = target.kind.resource == "nodes" and ":" not in target.name and request.method == "GET"
-        tls = self._kubelet_tls() if reads_kubelet else None
-        outgoing = Outgoing(destination, request.method, path + query, headers, body, tls)
+        outgoing = Outgoing(destination, request.method, path + query, headers, body, route.tls)
         with self._relay.slot(destination.address), metrics.LONGRUNNING.labels(*labels).track_inprogress():
-            async with self._relay.send(outgoing) as answer:
+            async with route.send(self._relay, outgoing) as answer:
                 return await pass_on(request, answer, *await _rewritten(answer, links))
 
     async def _admit(self, request: Request, target: ProxyTarget) -> None:
@@ -127,13 +126,13 @@ class Proxy:
             sent = {"apiVersion": "v1", "kind": options, "path": unquote(target.path)}
             await review.passed(target.namespace, target.name, sent)
 
-    async def _find(self, target: ProxyTarget) -> Destination:
+    async def _route(self, target: ProxyTarget, method: str, path: str) -> ProxyRoute:
         match target.kind.resource:
             case "pods":
-                return await self._destinations.of_pod(target.namespace, target.name)
+                return ProxyRoute(await self._destinations.of_pod(target.namespace, target.name))
             case "services":
-                return await self._destinations.of_service(target.namespace, target.name)
-        return await self._destinations.of_node(target.name)
+                return ProxyRoute(await self._destinations.of_service(target.namespace, target.name))
+        return route_to_node(await self._destinations.ports_of_node(target.name), method, path, self._kubelet_tls)
 
 
 async def _rewritten(

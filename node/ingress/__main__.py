@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 import signal
+import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.replicas import follow_replicas
 from controlplane.transport.tls import Reloader, TlsFiles
+from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
 from node.proxy.silence import SilentMachines
@@ -72,7 +74,17 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
         )
         renewal = [tls.run()] if tls is not None else []
         replicas = [follow_replicas(client, client.pool, clock=clock, rand=rand)] if discover else []
-        await run_until_first(server.run(), events.run(), end_with_agent(), stop.wait(), *renewal, *replicas)
+        await run_until_first(
+            server.run(), events.run(), end_with_agent(), stop.wait(), _report(server), *renewal, *replicas
+        )
+
+
+async def _report(server: IngressServer) -> None:
+    """Send the metrics whenever the agent asks. This never returns, because the server may outlive its agent."""
+    if descriptor := os.environ.get(DESCRIPTOR_VARIABLE):
+        with socket.socket(fileno=int(descriptor)) as link:
+            await answer_agent(link, server.metrics.parts)
+    await asyncio.Event().wait()
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})

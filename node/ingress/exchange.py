@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -55,9 +56,17 @@ class Exchange:
     Args:
         headers: the headers for the backend.
         idle_s: the longest time without progress. Upgraded connections have no such limit.
+        on_status: is called when the client gets the status of the final answer.
     """
 
-    def __init__(self, request: web.BaseRequest, headers: CIMultiDict[str], endpoint: Endpoint, idle_s: float) -> None:
+    def __init__(
+        self,
+        request: web.BaseRequest,
+        headers: CIMultiDict[str],
+        endpoint: Endpoint,
+        idle_s: float,
+        on_status: Callable[[int], None],
+    ) -> None:
         self.request = request
         self.endpoint = endpoint
         #: The endpoint may have got the request.
@@ -69,6 +78,7 @@ class Exchange:
         #: :meth:`abandon` has ended the exchange.
         self.is_abandoned = False
         self._headers = headers
+        self._on_status = on_status
         self._idle_s: float | None = idle_s
         self._deadline = asyncio.timeout(None)
         self._connection: BackendConnection | None = None
@@ -196,6 +206,7 @@ class Exchange:
         if not keep_alive or request.version < (1, 1):
             headers["Connection"] = "keep-alive" if keep_alive else "close"
         self.is_passed_on = True
+        self._on_status(head.status)
         await self._write_head(head, headers)
         if has_body:
             async for data in connection.read_body(head):
@@ -215,6 +226,7 @@ class Exchange:
         headers = headers_for_client(head)
         headers.update({"Connection": "Upgrade", "Upgrade": head.headers["Upgrade"]})
         self.is_passed_on, self._idle_s = True, None
+        self._on_status(head.status)
         self._note_progress()
         await self._write_head(head, headers)
 

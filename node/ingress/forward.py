@@ -66,13 +66,18 @@ class IngressForwarder:
         self._pool.close()
 
     async def forward(
-        self, request: web.BaseRequest, headers: CIMultiDict[str], find: Callable[[], Balancer]
+        self,
+        request: web.BaseRequest,
+        headers: CIMultiDict[str],
+        find: Callable[[], Balancer],
+        on_status: Callable[[int], None],
     ) -> web.StreamResponse:
         """Answer a request with the answer of an endpoint.
 
         Args:
             headers: the headers for the backend.
             find: returns the current balancer of the backend, or raises NoBackendError.
+            on_status: is called when the client gets the status of an endpoint.
 
         Raises:
             NoBackendError: the backend has no endpoints.
@@ -84,7 +89,7 @@ class IngressForwarder:
             if (endpoint := next((one for one in candidates if one not in search.tried), None)) is None:
                 break
             search.tried.add(endpoint)
-            exchange = Exchange(request, headers, endpoint, IDLE_S)
+            exchange = Exchange(request, headers, endpoint, IDLE_S, on_status)
             connect_s = CONNECT_S / 3 if self._has_alternative(search) else CONNECT_S
             self._running[exchange] = search
             try:

@@ -13,11 +13,14 @@ from contextlib import suppress
 from typing import Final
 
 import psutil
+from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.config import AgentConfig
+from node.exposition import families_text
+from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, MetricsLink
 from node.ingress.watch import IngressWatch
 from node.proxy.silence import SilentMachines
 
@@ -36,6 +39,9 @@ MEMORY_BYTES_MAX = 1024**3
 #: The time for the server to end before it is killed, and the interval at which this is checked.
 _STOP_S: Final = 5.0
 _STOP_STEP_S: Final = 0.05
+_UP = GaugeMetricFamily(
+    "quarterdeck_ingress_up", "1 if the node's Ingress server reports its metrics. Absent on nodes without Ingresses."
+)
 
 
 def server_argv(config: AgentConfig) -> list[str]:
@@ -71,6 +77,7 @@ class IngressProcess:
         self._changed = asyncio.Event()
         self.watch = IngressWatch(client, ip, self._changed.set, clock=clock, rand=rand)
         self._process: subprocess.Popen[bytes] | None = None
+        self._link: MetricsLink | None = None
         self._silence = silence or SilentMachines()
         self._silence.on_change(self._tell_silence)
         #: The state that the process has got, and the rest of its line if the pipe was full.
@@ -80,6 +87,13 @@ class IngressProcess:
     def pid(self) -> int | None:
         """The ID of the last started process. None if it has been stopped."""
         return self._process.pid if self._process is not None else None
+
+    async def metrics(self) -> bytes:
+        """Return the metrics of the process in Prometheus' text format. This never waits long, and never fails."""
+        text = await self._link.text() if self._link is not None else None
+        if text is None and not self.watch.served():
+            return b""
+        return families_text([(_UP, "", int(text is not None))]) + (text or b"")
 
     async def run(self) -> None:
         """Follow the Ingresses until cancelled. Call :meth:`stop` afterwards."""
@@ -92,7 +106,9 @@ class IngressProcess:
 
     async def stop(self, *, leave: bool = False) -> None:
         """End the process. If ``leave`` is true, it serves until the next agent has started another one."""
-        process = self._process
+        process, link, self._link = self._process, self._link, None
+        if link is not None:
+            await link.close()
         if process is None:
             return
         assert process.stdin is not None
@@ -118,6 +134,7 @@ class IngressProcess:
             if not self.watch.served():
                 await self.stop()
             elif self._process is None:
+                await self.stop()  # a failed start leaves its link behind
                 self._start()
             self._tell_silence()
             await self._clock.sleep(_PAUSE_S)
@@ -127,8 +144,15 @@ class IngressProcess:
                 await wait_event(self._changed, self._clock, _CHECK_S)
 
     def _start(self) -> None:
-        # With its own session, the process does not get the Ctrl-C that is meant for the agent.
-        self._process = subprocess.Popen(self._argv, stdin=subprocess.PIPE, start_new_session=True)
+        self._link = MetricsLink(self._clock)
+        with self._link.theirs as theirs:
+            self._process = subprocess.Popen(
+                self._argv,
+                stdin=subprocess.PIPE,
+                env={**os.environ, DESCRIPTOR_VARIABLE: str(theirs.fileno())},
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # so the process does not get the Ctrl-C that is meant for the agent
+            )
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
         self._told = self._unsent = b""

@@ -35,8 +35,9 @@ from node.ingress.certificates import IngressCertificates, ReadSecret
 from node.ingress.connections import has_clear_framing
 from node.ingress.forward import IDLE_S, IngressForwarder
 from node.ingress.headers import headers_for_backend, is_https, path_of
+from node.ingress.metrics import CountedRequest, IngressMetrics
 from node.ingress.policies import IngressPolicies, IngressPolicy
-from node.ingress.routes import IngressRoutes
+from node.ingress.routes import IngressRoute, IngressRoutes
 from node.ingress.watch import IngressWatch
 from node.proxy.silence import SilentMachines
 from node.proxy.tcp import BACKLOG, bound_socket
@@ -102,6 +103,7 @@ class IngressServer:
         self._certificates = IngressCertificates(read_secret, events, clock)
         self._policies = IngressPolicies(events)
         self._forwarder = IngressForwarder(clock, silence)
+        self.metrics = IngressMetrics(clock)
         self._http = _LimitedServer(self)
         self._routes = IngressRoutes()
         #: The served Ingresses by their UID and resource version.
@@ -123,9 +125,22 @@ class IngressServer:
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""
+        is_routed = request.method != "CONNECT"
+        route = self._routes.find(request.headers.get("Host", ""), path_of(request)) if is_routed else None
+        counted = self.metrics.begin(route)
+        try:
+            return await self._answer(request, route, counted)
+        except Exception as error:
+            counted.answered(error.status if isinstance(error, web.HTTPException) else 500)
+            raise
+        finally:
+            counted.end()
+
+    async def _answer(
+        self, request: web.BaseRequest, route: IngressRoute | None, counted: CountedRequest
+    ) -> web.StreamResponse:
         if request.method == "CONNECT":
             raise web.HTTPNotImplemented(text="Ingresses do not serve the method CONNECT\n")
-        route = self._routes.find(request.headers.get("Host", ""), path_of(request))
         if route is None:
             raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
         policy = self._policies.of(route.ingress)
@@ -133,10 +148,11 @@ class IngressServer:
             raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")
         headers = headers_for_backend(request, policy.trusted_proxies)
         if not is_https(headers) and (location := self._https_location(request, policy)):
+            counted.answered(308)
             return web.Response(status=308, headers={"Location": location})
         find = partial(self._backends.balancer, route.ingress.metadata.namespace, route.backend)
         try:
-            return await self._forwarder.forward(request, headers, find)
+            return await self._forwarder.forward(request, headers, find, counted.answered)
         except NoBackendError as error:
             self._events.event(route.ingress, "Warning", "NoBackend", str(error))
             raise web.HTTPServiceUnavailable(text="the backend has no ready endpoints\n") from None
@@ -177,6 +193,7 @@ class IngressServer:
             self._ingresses = {key: known[key] if key in known else self._read(one) for key, one in served.items()}
             self._routes = IngressRoutes(self._ingresses.values())
             self._certificates.follow(self._routes)
+            self.metrics.follow(self._ingresses.values())
         self._policies.follow(self._ingresses.values(), self._watch.classes())
 
     def _read(self, obj: Unstructured) -> Ingress:

@@ -11,7 +11,7 @@ import asyncio
 import os
 import re
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -29,7 +29,7 @@ from node.runtime.base import ContainerState, Runtime
 from node.runtime.control_groups import own_groups, pods_group_of
 from node.storage.memory_volumes import is_in_memory
 
-__all__ = ["Consumption", "has_ended", "shared_volumes"]
+__all__ = ["Consumption", "Disk", "has_ended", "layers_of", "shared_volumes"]
 
 #: At most this many files of a hostPath volume are measured, because it may be a large part of the machine.
 _HOST_FILES_MAX: Final = 200_000
@@ -115,10 +115,10 @@ class Consumption:
         known = self._inherited.get(signal, {})
         inherited = self._inherited[signal] = {uid: known.get(uid, {}) for uid in pods}
         layers = self._layers = {
-            uid: self._layers.get(uid, frozenset()).union(_layers_of(facts.pids) if facts.has_layers else ())
+            uid: self._layers.get(uid, frozenset()).union(layers_of(facts.pids) if facts.has_layers else ())
             for uid, facts in pods.items()
         }
-        disk = _Disk(self._layout.root, counts_files=signal == "nodefs.inodesFree")
+        disk = Disk(self._layout.root, counts_files=signal == "nodefs.inodesFree")
         return {
             uid: self._disk_of(disk, facts, processes[uid], layers[uid], inherited[uid]) for uid, facts in pods.items()
         }
@@ -134,7 +134,7 @@ class Consumption:
         return used
 
     def _disk_of(
-        self, disk: _Disk, facts: _PodFacts, pids: Iterable[int], layers: Iterable[str], inherited: dict[Path, int]
+        self, disk: Disk, facts: _PodFacts, pids: Iterable[int], layers: Iterable[str], inherited: dict[Path, int]
     ) -> int:
         uid, seen = facts.pod.metadata.uid, set[int]()
         own = {os.path.realpath(self._layout.pod(uid)), *layers}
@@ -159,10 +159,10 @@ class Consumption:
         return used
 
 
-class _Disk:
+class Disk:
     """The file system of the state directory during one measurement. Other file systems are not accessed."""
 
-    def __init__(self, state_dir: Path, *, counts_files: bool) -> None:
+    def __init__(self, state_dir: Path, *, counts_files: bool = False) -> None:
         self._state_dir = os.path.realpath(state_dir)
         self._counts_files = counts_files
         self._devices = mounted_devices()
@@ -187,17 +187,29 @@ class _Disk:
         seen.add(found.st_ino)
         return 1 if self._counts_files else found.st_blocks * 512
 
-    def walk(self, top: str) -> Iterator[os.stat_result]:
-        """Yield a file, or a directory and everything below it, but not the state directory."""
-        waiting = [top] if self._device_of(top) == self._device else []
+    def walk(
+        self, top: str, *, anywhere: bool = False, on_refusal: Callable[[OSError], None] = lambda _error: None
+    ) -> Iterator[os.stat_result]:
+        """Yield a file, or a directory and everything below it on the same file system, but not the state directory.
+
+        Args:
+            anywhere: ``top`` may be on another file system. Then the walk may block.
+            on_refusal: is called for each file that this user may not read.
+        """
+        device = self._device_of(top)
+        waiting = [top] if anywhere or device == self._device else []
         while waiting:
             path = waiting.pop()
-            if path == self._state_dir or self._devices.get(path, self._device) != self._device:
+            if path == self._state_dir or self._devices.get(path, device) != device:
                 continue
-            with suppress(OSError):  # the file is gone, or this user may not read it
+            try:
                 yield (found := os.lstat(path))
                 if stat.S_ISDIR(found.st_mode):
                     waiting += (os.path.join(path, name) for name in os.listdir(path))
+            except PermissionError as error:
+                on_refusal(error)
+            except OSError:
+                continue  # the file is gone
 
     def open_files(self, pid: int) -> Iterator[os.stat_result]:
         """Yield the files on this file system that a process has open for writing, including deleted ones."""
@@ -212,7 +224,8 @@ class _Disk:
                             yield found
 
 
-def _layers_of(pids: Iterable[int]) -> Iterator[str]:
+def layers_of(pids: Iterable[int]) -> Iterator[str]:
+    """Yield the writable layers of the containers that these processes belong to."""
     for pid in pids:
         with suppress(OSError):  # the container has ended
             yield from _LAYER.findall(Path(f"/proc/{pid}/mountinfo").read_text(errors="replace"))

@@ -219,6 +219,11 @@ class PodWorker:
         return self._status.phase if self._status is not None else ""
 
     @property
+    def started_at_s(self) -> int:
+        """The time at which this node has accepted the pod, in seconds of the wall clock."""
+        return self._accepted_at_ms // 1000
+
+    @property
     def running(self) -> bool:
         """Whether a container of the pod is running."""
         return any(worker.view.running for worker in self._workers())

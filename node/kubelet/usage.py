@@ -16,13 +16,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from controlplane.base.clock import Clock
 from controlplane.pb.quarterdeck.v1.api_pb2 import NodeUsage
 from node.kubelet.pods import NodePods
 from node.runtime.base import ContainerInfo, ContainerState, Runtime
 from node.runtime.memory import used_bytes
 
-__all__ = ["ContainerTotals", "UsageMeter"]
+__all__ = ["UsageMeter", "machine_cpu_s", "process_families"]
 
 #: The interval at which processor time is recorded. The reported usage covers the last one or two intervals.
 _PERIOD_S: Final = 15.0
@@ -32,22 +34,17 @@ _TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 @dataclass(frozen=True, slots=True)
 class _Look:
     """A measurement of processor time. ``at_s`` is its time on the monotonic clock. ``used_ns`` is the processor time
-    of each container by ID, in nanoseconds."""
+    of each container by ID, in nanoseconds, and ``machine_s`` that of the machine."""
 
     at_s: float
     used_ns: Mapping[str, int]
+    machine_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class ContainerTotals:
-    """The processor time that a container has used since its start, and its current memory."""
-
-    namespace: str
-    pod: str
-    container: str
-    started_at_ms: int
-    cpu_ns: int
-    memory_bytes: int
+def machine_cpu_s() -> float:
+    """Return the processor time that the machine has used since its start."""
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system + times.irq + times.softirq)
 
 
 class UsageMeter:
@@ -62,14 +59,15 @@ class UsageMeter:
         self._runtime = runtime
         self._clock = clock
         self._proc = proc
-        self._looks = deque([_Look(clock.monotonic(), {})], maxlen=2)
+        self._looks = deque([_Look(clock.monotonic(), {}, machine_cpu_s())], maxlen=2)
 
     async def run(self) -> None:
         """Record processor times regularly, until this call is cancelled."""
         while True:
             await self._clock.sleep(_PERIOD_S)
-            families = await asyncio.to_thread(_families, self._proc, self._running())
-            self._looks.append(_Look(self._clock.monotonic(), {key: ns for key, (ns, _) in families.items()}))
+            families = await asyncio.to_thread(process_families, self._proc, self._running())
+            used_ns = {key: ns for key, (ns, _) in families.items()}
+            self._looks.append(_Look(self._clock.monotonic(), used_ns, machine_cpu_s()))
 
     async def usage(self, node: str) -> NodeUsage:
         """The resources that each pod uses now, and all pods together. ``node`` is this node's name."""
@@ -82,12 +80,7 @@ class UsageMeter:
             worker = self._pods.workers.get(info.pod_uid)
             if worker is None:
                 continue
-            used_ns, passed_s = families[info.id][0], now_s - since.at_s
-            if info.id in since.used_ns:
-                used_ns = max(used_ns - since.used_ns[info.id], 0)
-            else:  # the container, or this agent, has started after the last measurement
-                passed_s = (now_ms - info.started_at_ms) / 1000
-            cpu_nanocores = round(used_ns / max(passed_s, 1.0))
+            cpu_nanocores = self.nanocores(info, families[info.id][0])
             told.containers.add(
                 namespace=worker.pod.metadata.namespace,
                 pod=worker.pod.metadata.name,
@@ -99,27 +92,31 @@ class UsageMeter:
             told.memory_bytes += memory[info.id]
         return told
 
-    async def totals(self) -> list[ContainerTotals]:
-        """Measure all running containers, for callers that compute rates themselves."""
-        running = self._running()
-        families, memory = await asyncio.to_thread(_measure, self._proc, running)
-        pods = {uid: worker.pod.metadata for uid, worker in self._pods.workers.items()}
-        return [
-            ContainerTotals(pod.namespace, pod.name, one.name, one.started_at_ms, families[one.id][0], memory[one.id])
-            for one in running
-            if (pod := pods.get(one.pod_uid)) is not None
-        ]
+    def nanocores(self, info: ContainerInfo, used_ns: int) -> int:
+        """Return the recent use of processors by a container whose processes have used ``used_ns`` until now."""
+        since = self._looks[0]
+        passed_s = self._clock.monotonic() - since.at_s
+        if info.id in since.used_ns:
+            used_ns = max(used_ns - since.used_ns[info.id], 0)
+        else:  # the container, or this agent, has started after the last measurement
+            passed_s = (self._clock.wall_ms() - info.started_at_ms) / 1000
+        return round(used_ns / max(passed_s, 1.0))
+
+    def machine_nanocores(self, used_s: float) -> int:
+        """Return the recent use of processors by the machine, from the result of :func:`machine_cpu_s`."""
+        since = self._looks[0]
+        return round(max(used_s - since.machine_s, 0) * 1e9 / max(self._clock.monotonic() - since.at_s, 1.0))
 
     def _running(self) -> list[ContainerInfo]:
         return [one for one in self._runtime.list_containers() if one.state is ContainerState.RUNNING and one.pid]
 
 
 def _measure(proc: Path, running: Sequence[ContainerInfo]) -> tuple[dict[str, tuple[int, list[int]]], dict[str, int]]:
-    families = _families(proc, running)
+    families = process_families(proc, running)
     return families, {key: sum(used_bytes(pid, proc) for pid in pids) for key, (_, pids) in families.items()}
 
 
-def _families(proc: Path, running: Sequence[ContainerInfo]) -> dict[str, tuple[int, list[int]]]:
+def process_families(proc: Path, running: Sequence[ContainerInfo]) -> dict[str, tuple[int, list[int]]]:
     """Return the processor time in nanoseconds and the processes of each container, by its ID. Call this in a
     thread."""
     if not running:

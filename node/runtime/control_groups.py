@@ -17,7 +17,16 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-__all__ = ["PODS_SHARES", "ControlGroups", "join", "leave", "own_groups", "pods_group_of", "was_out_of_memory"]
+__all__ = [
+    "PODS_SHARES",
+    "ControlGroups",
+    "hierarchies",
+    "join",
+    "leave",
+    "own_groups",
+    "pods_group_of",
+    "was_out_of_memory",
+]
 
 #: The period of the CPU quota, and the smallest quota that the kernel accepts.
 _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1_000
@@ -49,7 +58,7 @@ class ControlGroups:
         With version 2, this enables the controller, and may move the processes of the group to a group inside of it.
         """
         try:
-            for unified, mount, root in _mounts((proc / "mountinfo").read_text(), controller):
+            for unified, mount, root in hierarchies((proc / "mountinfo").read_text(), controller):
                 own = _own_path((proc / "cgroup").read_text(), controller, unified=unified)
                 if own is None:
                     continue
@@ -173,7 +182,7 @@ class ControlGroups:
 def own_groups(controller: str, proc: Path = Path("/proc/self")) -> list[Path]:
     """Return the group of this process and the visible groups above it. Empty if there are none."""
     with contextlib.suppress(OSError):
-        for unified, mount, root in _mounts((proc / "mountinfo").read_text(), controller):
+        for unified, mount, root in hierarchies((proc / "mountinfo").read_text(), controller):
             if (own := _own_path((proc / "cgroup").read_text(), controller, unified=unified)) is not None:
                 inside = Path(os.path.relpath(own, root))
                 return [mount / one for one in (inside, *inside.parents)]
@@ -210,7 +219,7 @@ def join(group: Path, pid: int) -> None:
             (group / "cgroup.procs").write_text(str(member))
 
 
-def _mounts(mountinfo: str, controller: str) -> Iterator[tuple[bool, Path, str]]:
+def hierarchies(mountinfo: str, controller: str) -> Iterator[tuple[bool, Path, str]]:
     """Yield the mounted hierarchies that may have a controller: whether it has version 2, its mount point, and the
     group that is mounted there. Version 1 comes first, because it has the controllers if both are mounted."""
     found = []

@@ -1,7 +1,8 @@
-"""The part of the kubelet's HTTPS API that the agent serves on its gRPC port: ``/metrics/resource`` and ``/metrics``.
+"""The part of the kubelet's HTTPS API that the agent serves on its gRPC port: ``/metrics``, the paths below it, and
+``/stats/summary``.
 
-A caller presents a client certificate or a bearer token, and needs the permission to get ``nodes/metrics`` of this
-node. The replicas decide both, as for a kubelet. If no replica answers, the request is refused.
+A caller presents a client certificate or a bearer token, and needs the permission to get ``nodes/metrics`` or
+``nodes/stats`` of this node. The replicas decide both, as for a kubelet. If no replica answers, the request is refused.
 """
 
 from __future__ import annotations
@@ -16,12 +17,11 @@ from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
-from controlplane.base.exposition import metrics_text
+from controlplane.base.exposition import SharedRendering, metrics_text
 from controlplane.base.http import set_up_runner
 from controlplane.client.reviews import ReviewError, Reviews, Subject
 from controlplane.transport.tls import auth_context_of, identity_in
-from node.kubelet.usage import UsageMeter
-from node.serving.resource_metrics import measure_machine, resource_metrics
+from node.serving.usage_paths import UsagePaths
 
 __all__ = ["HttpsApi"]
 
@@ -35,26 +35,49 @@ _REVIEWS_MAX: Final = 8
 
 #: The holder of a certificate, or a bearer token.
 _Credential = Subject | str
+#: A caller, and the subresource of the node that it reads.
+_Access = tuple[_Credential, str]
+#: The status and the text of an answer.
+_Refusal = tuple[int, str]
+
+
+async def _no_metrics() -> bytes:
+    return b""
 
 
 class HttpsApi:
-    """Serves the metrics of the node ``node`` on connections that the agent's gRPC server has accepted."""
+    """Serves the metrics of the node ``node`` on connections that the agent's gRPC server has accepted.
 
-    def __init__(self, node: str, reviews: Reviews, usage: UsageMeter, clock: Clock) -> None:
-        self._permission = {"verb": "get", "resource": "nodes", "subresource": "metrics", "name": node}
+    Args:
+        usage: serves the usage of containers; None: only ``/metrics`` exists.
+        more_metrics: returns further metrics for ``/metrics``, in Prometheus' text format.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        reviews: Reviews,
+        usage: UsagePaths | None,
+        clock: Clock,
+        more_metrics: Callable[[], Awaitable[bytes]] | None = None,
+    ) -> None:
+        self._node = node
         self._reviews = reviews
         self._usage = usage
         self._clock = clock
-        self._allowed_until_s: dict[_Credential, float] = {}
-        self._reviewing = asyncio.Semaphore(_REVIEWS_MAX)
-        self._measuring = asyncio.Lock()
+        self._more_metrics = more_metrics or _no_metrics
+        self._rendering = SharedRendering(self._render_metrics)
+        self._allowed_until_s: dict[_Access, float] = {}
+        self._reviewing: dict[_Access, asyncio.Task[_Refusal | None]] = {}
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> Callable[[], asyncio.BaseProtocol]:
         """Return the factory of protocols for HTTP connections."""
         app = web.Application(middlewares=[self._guard])
         app.router.add_get("/metrics", self._metrics)
-        app.router.add_get("/metrics/resource", self._resource_metrics)
+        if self._usage is not None:
+            app.router.add_routes(self._usage.metrics_routes())
+            app.router.add_get("/stats/summary", self._usage.summary)
         self._runner = await set_up_runner(app)
         assert self._runner.server is not None
         return self._runner.server
@@ -64,46 +87,54 @@ class HttpsApi:
         runner, self._runner = self._runner, None
         if runner is not None:
             await runner.cleanup()
+        for review in self._reviewing.values():
+            review.cancel()
+        await asyncio.gather(self._rendering.stop(), *self._reviewing.values(), return_exceptions=True)
 
     async def _metrics(self, _request: web.Request) -> web.Response:
-        return web.Response(body=await metrics_text(REGISTRY), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        return web.Response(body=await self._rendering.next(), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
-    async def _resource_metrics(self, _request: web.Request) -> web.Response:
-        async with self._measuring:
-            containers = await self._usage.totals()
-        text = resource_metrics(measure_machine(), containers, self._clock.wall_ms())
-        return web.Response(body=text.encode(), headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"})
+    async def _render_metrics(self) -> bytes:
+        more = await self._more_metrics()
+        return await metrics_text(REGISTRY) + more
 
     @web.middleware
     async def _guard(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        credential, now_s = _credential_of(request), self._clock.monotonic()
-        if now_s >= self._allowed_until_s.get(credential, now_s):
-            if self._reviewing.locked():
-                raise web.HTTPTooManyRequests(
-                    text="too many callers are waiting for authentication or authorization\n",
-                    headers={"Retry-After": "1"},
-                )
-            try:
-                async with self._reviewing:
-                    await self._review(credential)
-            except ReviewError as error:
-                log.warning("event=review_failed why=%s", error)
-                raise web.HTTPServiceUnavailable(text="no replica can check the caller; try again later\n") from error
-            if len(self._allowed_until_s) >= _ALLOWED_MAX:
-                self._allowed_until_s.clear()
-            self._allowed_until_s[credential] = now_s + _ALLOWED_S
+        access = _credential_of(request), "stats" if request.path.startswith("/stats/") else "metrics"
+        if self._clock.monotonic() >= self._allowed_until_s.get(access, float("-inf")):
+            if access not in self._reviewing:  # concurrent requests of one caller share a review
+                if len(self._reviewing) >= _REVIEWS_MAX:
+                    raise web.HTTPTooManyRequests(
+                        text="too many callers are waiting for authentication or authorization\n",
+                        headers={"Retry-After": "1"},
+                    )
+                self._reviewing[access] = asyncio.create_task(self._review(access))
+            if (refusal := await asyncio.shield(self._reviewing[access])) is not None:
+                return web.Response(status=refusal[0], text=f"{refusal[1]}\n")
         return await handler(request)
 
-    async def _review(self, credential: _Credential) -> None:
-        """Raise the HTTP error for a caller that may not read metrics. Raises ReviewError if that is unknown."""
-        subject = await self._reviews.holder_of(credential) if isinstance(credential, str) else credential
-        if subject is None:
-            raise web.HTTPUnauthorized(text="the token is not from this cluster, or it is no longer valid\n")
-        if not await self._reviews.allows(subject, self._permission):
-            log.warning("event=denied caller=%r method=nodes/metrics", subject.name)
-            raise web.HTTPForbidden(text=f'User "{subject.name}" cannot get resource "nodes/metrics"\n')
+    async def _review(self, access: _Access) -> _Refusal | None:
+        """Ask the replicas whether a caller may read a subresource, and remember it if so."""
+        (credential, subresource), began_s = access, self._clock.monotonic()
+        permission = {"verb": "get", "resource": "nodes", "subresource": subresource, "name": self._node}
+        try:
+            subject = await self._reviews.holder_of(credential) if isinstance(credential, str) else credential
+            if subject is None:
+                return 401, "the token is not from this cluster, or it is no longer valid"
+            if not await self._reviews.allows(subject, permission):
+                log.warning("event=denied caller=%r method=nodes/%s", subject.name, subresource)
+                return 403, f'User "{subject.name}" cannot get resource "nodes/{subresource}"'
+        except ReviewError as error:
+            log.warning("event=review_failed why=%s", error)
+            return 503, "no replica can check the caller; try again later"
+        finally:
+            del self._reviewing[access]
+        if len(self._allowed_until_s) >= _ALLOWED_MAX:
+            self._allowed_until_s.clear()
+        self._allowed_until_s[access] = began_s + _ALLOWED_S
+        return None
 
 
 def _credential_of(request: web.Request) -> _Credential:

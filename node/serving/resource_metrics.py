@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-import psutil
+from node.stats.containers import Measurement
 
-from node.kubelet.usage import ContainerTotals
-
-__all__ = ["MachineTotals", "measure_machine", "resource_metrics"]
+__all__ = ["ContainerTotals", "MachineTotals", "resource_metrics", "resource_metrics_of"]
 
 #: The least processor time that is reported. The kernel counts in ticks, so a process that mostly sleeps has used none,
 #: and metrics-server would ignore its pod.
@@ -26,12 +24,30 @@ class MachineTotals:
     memory_bytes: int
 
 
-def measure_machine() -> MachineTotals:
-    """Measure this machine."""
-    times, memory = psutil.cpu_times(), psutil.virtual_memory()
-    return MachineTotals(
-        times.user + times.nice + times.system + times.irq + times.softirq, memory.total - memory.available
-    )
+@dataclass(frozen=True, slots=True)
+class ContainerTotals:
+    """The processor time that a container has used since its start, and its current memory."""
+
+    namespace: str
+    pod: str
+    container: str
+    started_at_ms: int
+    cpu_ns: int
+    memory_bytes: int
+
+
+def resource_metrics_of(measured: Measurement) -> str:
+    """Format a measurement in Prometheus' text format. Containers whose memory is unknown are left out."""
+    containers = [
+        ContainerTotals(
+            meta.namespace, meta.name, one.info.name, one.info.started_at_ms, one.cpu_ns, memory.working_set
+        )
+        for meta, of_pod in ((pod.pod.metadata, pod.containers) for pod in measured.pods)
+        for one in of_pod
+        if (memory := one.memory) is not None
+    ]
+    machine = MachineTotals(measured.machine.cpu_s, measured.machine.memory.working_set)
+    return resource_metrics(machine, containers, measured.at_ms)
 
 
 def resource_metrics(machine: MachineTotals, containers: Sequence[ContainerTotals], at_ms: int) -> str:

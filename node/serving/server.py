@@ -43,6 +43,7 @@ from node.runtime.cri import logs as cri_logs
 from node.serving.exec import ExecServer
 from node.serving.forward import Connections
 from node.serving.https import HttpsApi
+from node.serving.usage_paths import UsagePaths
 from node.storage.persistent_volumes import PersistentVolumes
 
 __all__ = ["AgentServer"]
@@ -80,6 +81,9 @@ class AgentServer(AgentServicer):
         *,
         replicas: Sequence[str] = (),
         volume_jobs: VolumeJobs | None = None,
+        usage: UsageMeter | None = None,
+        usage_paths: UsagePaths | None = None,
+        more_metrics: Callable[[], Awaitable[bytes]] | None = None,
     ) -> None:
         """
         Args:
@@ -89,6 +93,8 @@ class AgentServer(AgentServicer):
             images: the images that other nodes may copy; None: other nodes cannot copy images.
             replicas: ``host:port`` of the replicas that decide who may read metrics.
             volume_jobs: the backups and restores of this node; None: there are none.
+            usage: measures containers. The server runs it. None: the server creates one.
+            usage_paths, more_metrics: see :class:`HttpsApi`.
         """
         self._volume_jobs = volume_jobs
         self._images = images
@@ -101,10 +107,10 @@ class AgentServer(AgentServicer):
             lambda start: self._container_id(start.namespace, start.pod, start.container), runtime, clock
         )
         self._connections = Connections(pods)
-        self._usage = UsageMeter(pods, runtime, clock)
+        self._usage = usage or UsageMeter(pods, runtime, clock)
         self._https: HttpsApi | None = None
         if tls is not None:
-            self._https = HttpsApi(tls.identity.name, Reviews(replicas, tls), self._usage, clock)
+            self._https = HttpsApi(tls.identity.name, Reviews(replicas, tls), usage_paths, clock, more_metrics)
         self._watching: list[asyncio.Task[None]] = []
         self._server: grpc.aio.Server | None = None
         self.port = 0

@@ -21,7 +21,14 @@ SECTIONS = {
     "API, as in kube-apiserver": ("apiserver_", "kubernetes_"),
     "Controllers and scheduler": ("scheduler_", "workqueue_", "node_collector_", "leader_election_", "rest_client_"),
     "Objects, as in kube-state-metrics": ("kube_",),
-    "Agents, as in kubelet and kube-proxy": ("kubelet_", "kubeproxy_", "prober_"),
+    "Agents, as in kubelet and kube-proxy": (
+        "kubelet_",
+        "kubeproxy_",
+        "prober_",
+        "storage_operation_",
+        "volume_manager_",
+    ),
+    "Containers, as in cAdvisor": ("container_", "machine_"),
 }
 _TYPE = re.compile(r"(?:Plain|Labeled)?(Counter|Gauge|Histogram|Unknown)(?:MetricFamily)?")
 _MENTIONS_METRICS = re.compile(r"prometheus_client|plain_metrics")

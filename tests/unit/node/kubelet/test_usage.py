@@ -88,11 +88,3 @@ async def test_a_process_that_ends_meanwhile_is_no_failure(machine: Machine) -> 
     machine.run("main", 10)
     (machine.root / "10").mkdir()
     assert await machine.used() == {"main": (0, 0)}
-
-
-async def test_totals_count_from_the_start_of_a_container(machine: Machine) -> None:
-    machine.run("main", 10)
-    machine.process(10, 1, user_s=2, mib=3)
-    machine.process(11, 10, user_s=1, mib=1)
-    (one,) = await machine.meter.totals()
-    assert (one.pod, one.container, one.cpu_ns, one.memory_bytes) == ("web-1", "main", 3 * 10**9, 4 * MIB)

@@ -28,10 +28,13 @@ from controlplane.rest.server import KubernetesApi
 from controlplane.server.backend import certificate_behind
 from controlplane.transport.channel import ChannelOptions, new_channel
 from controlplane.transport.tls import Reloader, caller_of, client_context
-from node.kubelet.usage import ContainerTotals
+from node.kubelet.usage import UsageMeter
+from node.layout import Layout
 from node.serving import https
-from node.serving.resource_metrics import MachineTotals, resource_metrics
+from node.serving.resource_metrics import ContainerTotals, MachineTotals, resource_metrics
 from node.serving.server import AgentServer
+from node.serving.usage_paths import UsagePaths
+from node.stats.collector import NodeStats
 from tests.unit.api.access.access_support import ALICE, Gate, binding
 
 READ_METRICS = {"verbs": ["get"], "apiGroups": [""], "resources": ["nodes/metrics"]}
@@ -45,6 +48,7 @@ class Rig:
         self.gate = Gate(folder)
         self.clock = ManualClock()
         self.stack = stack
+        self.layout = Layout(folder)
         self.port = 0
 
     def tls(self, who: Identity) -> Reloader:
@@ -61,7 +65,10 @@ class Rig:
 
     async def start_agent(self, *replicas: str) -> None:
         pods, runtime = SimpleNamespace(workers={}), SimpleNamespace(list_containers=list)
-        agent = AgentServer(pods, runtime, self.clock, self.tls(node("n1")), replicas=replicas)
+        stats = NodeStats("n1", self.layout, pods, runtime, UsageMeter(pods, runtime, self.clock), self.clock)
+        paths = UsagePaths(stats, self.clock)
+        self.stack.push_async_callback(paths.stop)
+        agent = AgentServer(pods, runtime, self.clock, self.tls(node("n1")), replicas=replicas, usage_paths=paths)
         await agent.start("127.0.0.1:0")
         self.stack.push_async_callback(agent.stop)
         self.port = agent.port
@@ -121,6 +128,25 @@ async def test_a_permission_for_another_node_is_not_enough(rig: Rig) -> None:
     assert (await rig.get(ALICE))[0] == 403
     await rig.gate.let(READ_METRICS | {"resourceNames": ["n1"]}, name="own")
     assert (await rig.get(ALICE))[0] == 200
+
+
+async def test_the_summary_needs_the_permission_for_stats(rig: Rig) -> None:
+    await rig.start_agent(await rig.start_replica())
+    await rig.gate.let(READ_METRICS)
+    assert (await rig.get(ALICE, path="/metrics/cadvisor"))[0] == 200
+    assert await rig.get(ALICE, path="/stats/summary") == (403, 'User "alice" cannot get resource "nodes/stats"\n')
+    await rig.gate.let(READ_METRICS | {"resources": ["nodes/stats"]}, name="stats")
+    for who in (ALICE, member("r1")):
+        assert '"fs"' in (await rig.get(who, path="/stats/summary"))[1]
+    status, text = await rig.get(ALICE, path="/stats/summary?only_cpu_and_memory=true")
+    assert (status, '"fs"' in text) == (200, False)
+
+
+async def test_concurrent_scrapes_of_one_caller_share_a_review(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(https, "_REVIEWS_MAX", 1)
+    await rig.start_agent(await rig.start_replica())
+    answers = await asyncio.gather(*(rig.get(user("root", [ADMINS])) for _ in range(5)))
+    assert {status for status, _ in answers} == {200}
 
 
 async def test_a_revoked_permission_ends_within_a_minute(rig: Rig) -> None:
