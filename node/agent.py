@@ -243,8 +243,11 @@ class Agent:
         )
 
     async def _more_metrics(self) -> bytes:
-        """Return the metrics of claims and Ingresses."""
-        return b"".join(await asyncio.gather(self._stats.volumes.get(), self._network.ingress_metrics()))
+        """Return the metrics of volumes, of Ingresses and of the node's certificate."""
+        texts = b"".join(await asyncio.gather(self._stats.volumes.get(), self._network.ingress_metrics()))
+        if self._tls is None:
+            return texts
+        return texts + metrics.certificate_metrics(self._tls.certificate.not_after_s - self._clock.wall_ms() / 1000)
 
     def _users_of_images(self) -> Mapping[str, str]:
         """Return the digests of the images that containers use, each with the name of a pod."""

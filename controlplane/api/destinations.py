@@ -19,7 +19,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["Destination", "Destinations", "NodePorts", "ready_endpoints", "unavailable"]
+__all__ = ["Destination", "Destinations", "NodeDestinations", "ready_endpoints", "unavailable"]
 
 #: The annotation of a Node with the port of its agent's ``/metrics`` and health checks.
 _AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
@@ -43,7 +43,7 @@ class Destination:
 
 
 @dataclass(frozen=True, slots=True)
-class NodePorts:
+class NodeDestinations:
     """The ports for a request to a node.
 
     Attributes:
@@ -97,7 +97,7 @@ class Destinations:
         """Find a port of a node. The default is the HTTP port of its agent, or the port of its kubelet."""
         return (await self.ports_of_node(target)).asked
 
-    async def ports_of_node(self, target: str) -> NodePorts:
+    async def ports_of_node(self, target: str) -> NodeDestinations:
         """Find the port of :meth:`of_node`, and the port at which the node checks the certificate of a replica."""
         scheme, name, port = _split(target, "node")
         node = (await self._get("nodes", "", name)).node
@@ -106,11 +106,13 @@ class Destinations:
             raise unavailable(f'node "{name}" has no InternalIP')
         kubelet_port = node.status.daemonEndpoints.kubeletEndpoint.Port
         if port not in ("", str(kubelet_port)):
-            return NodePorts(node, Destination(scheme, _allowed(host), _number(port)))
+            return NodeDestinations(node, Destination(scheme, _allowed(host), _number(port)))
         secure = Destination("https", _allowed(host), kubelet_port) if kubelet_port else None
         if agent_port := node.metadata.annotations.get(_AGENT_HTTP_PORT):
-            return NodePorts(node, Destination("http", _allowed(host), _number(agent_port)), secure, is_agent=True)
-        return NodePorts(node, Destination("https", _allowed(host), _number(str(kubelet_port))), secure)
+            return NodeDestinations(
+                node, Destination("http", _allowed(host), _number(agent_port)), secure, is_agent=True
+            )
+        return NodeDestinations(node, Destination("https", _allowed(host), _number(str(kubelet_port))), secure)
 
     async def of_service(self, namespace: str, target: str) -> Destination:
         """Choose a ready pod of a Service. The port is the name or number of one of the Service's ports.

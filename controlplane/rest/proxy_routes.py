@@ -15,7 +15,7 @@ from typing import Final
 
 import aiohttp
 
-from controlplane.api.destinations import Destination, NodePorts, unavailable
+from controlplane.api.destinations import Destination, NodeDestinations, unavailable
 from controlplane.base.errors import Code
 from controlplane.kube.errors import NotFoundError, UnavailableError
 from controlplane.rest.relay import HttpRelay, Outgoing
@@ -66,7 +66,7 @@ class ProxyRoute:
 
 
 def route_to_node(
-    ports: NodePorts, method: str, path: str, replica_tls: Callable[[], ssl.SSLContext | None]
+    ports: NodeDestinations, method: str, path: str, replica_tls: Callable[[], ssl.SSLContext | None]
 ) -> ProxyRoute:
     """Choose the way of a request to a node. ``replica_tls`` returns None in a cluster without TLS. Raises ApiError."""
     if ports.secure is None and not ports.is_agent:

@@ -29,7 +29,7 @@ from node.runtime.base import ContainerState, Runtime
 from node.runtime.control_groups import own_groups, pods_group_of
 from node.storage.memory_volumes import is_in_memory
 
-__all__ = ["Consumption", "Disk", "has_ended", "layers_of", "shared_volumes"]
+__all__ = ["Consumption", "StateDisk", "has_ended", "layers_of", "shared_volumes"]
 
 #: At most this many files of a hostPath volume are measured, because it may be a large part of the machine.
 _HOST_FILES_MAX: Final = 200_000
@@ -118,7 +118,7 @@ class Consumption:
             uid: self._layers.get(uid, frozenset()).union(layers_of(facts.pids) if facts.has_layers else ())
             for uid, facts in pods.items()
         }
-        disk = Disk(self._layout.root, counts_files=signal == "nodefs.inodesFree")
+        disk = StateDisk(self._layout.root, counts_files=signal == "nodefs.inodesFree")
         return {
             uid: self._disk_of(disk, facts, processes[uid], layers[uid], inherited[uid]) for uid, facts in pods.items()
         }
@@ -134,7 +134,7 @@ class Consumption:
         return used
 
     def _disk_of(
-        self, disk: Disk, facts: _PodFacts, pids: Iterable[int], layers: Iterable[str], inherited: dict[Path, int]
+        self, disk: StateDisk, facts: _PodFacts, pids: Iterable[int], layers: Iterable[str], inherited: dict[Path, int]
     ) -> int:
         uid, seen = facts.pod.metadata.uid, set[int]()
         own = {os.path.realpath(self._layout.pod(uid)), *layers}
@@ -159,7 +159,7 @@ class Consumption:
         return used
 
 
-class Disk:
+class StateDisk:
     """The file system of the state directory during one measurement. Other file systems are not accessed."""
 
     def __init__(self, state_dir: Path, *, counts_files: bool = False) -> None:

@@ -14,6 +14,7 @@ import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -98,7 +99,9 @@ class Evictions:
         if runtime is not None:
             meter = consumption or Consumption(layout, runtime)
             self._guards = [
-                ReserveGuard(rule, pods, layout, meter, clock, note=self._note, relieve=self._end_culprit)
+                ReserveGuard(
+                    rule, pods, layout, meter, clock, note=self._note, relieve=partial(self._end_culprit, rule.signal)
+                )
                 for rule in reserves
             ]
         self._look = look or observe
@@ -127,10 +130,10 @@ class Evictions:
 
     # -- reserves ----------------------------------------------------------------------------------------------------
 
-    async def _end_culprit(self, worker: PodWorker, message: str) -> None:
+    async def _end_culprit(self, signal: str, worker: PodWorker, message: str) -> None:
         """Kill a pod, even one that is already stopping. Remove its own files, also if it had ended before."""
         if not has_ended(worker):
-            self._pods.evict(worker, message)
+            self._pods.evict(worker, message, signal=signal)
             worker.stop(0)
             await run_until_first(worker.wait_stopped(), self._clock.sleep(_END_S_MAX))
         elif self._events is not None:
@@ -181,7 +184,7 @@ class Evictions:
         if found.threshold.grace_s:
             own_s = grace_s_of(first.pod)
             grace_s = own_s if self._pod_grace_s_max < 0 else min(own_s, self._pod_grace_s_max)
-        await self._evict(worker, why_evicted(found, first), disrupted=True, grace_s=grace_s)
+        await self._evict(worker, why_evicted(found, first), found.threshold.signal, disrupted=True, grace_s=grace_s)
 
     async def _uses(self, resource: str) -> list[ContainerUsage]:
         workers = [worker for worker in self._pods.workers.values() if worker.running and not worker.observed.stopping]
@@ -207,15 +210,18 @@ class Evictions:
                 if limited and worker.running and not worker.observed.stopping:
                     message = over_storage_limit(worker.pod, *await self._walk(worker))
                     if message:
-                        await self._evict(worker, message)
+                        whose = "container" if message.startswith("Container ") else "pod"
+                        await self._evict(worker, message, f"ephemeral{whose}fs.limit")
             pause_s = max(_WALK_S, (self._clock.monotonic() - began_s) * _WALK_SHARE)
 
     async def _walk(self, worker: PodWorker) -> tuple[dict[str, int], int]:
         """Return the bytes that each container of a pod has written, and all bytes of the pod on the disk."""
         return await asyncio.to_thread(_written, self._layout, worker)
 
-    async def _evict(self, worker: PodWorker, message: str, *, disrupted: bool = False, grace_s: float = 0.0) -> None:
-        if not self._pods.evict(worker, message, disrupted=disrupted, grace_s=grace_s):
+    async def _evict(
+        self, worker: PodWorker, message: str, signal: str, *, disrupted: bool = False, grace_s: float = 0.0
+    ) -> None:
+        if not self._pods.evict(worker, message, disrupted=disrupted, grace_s=grace_s, signal=signal):
             return
         if grace_s:
             await run_until_first(worker.wait_stopped(), self._clock.sleep(grace_s), self._until_hard())

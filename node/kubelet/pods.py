@@ -253,11 +253,15 @@ class NodePods:
             if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):
                 await self._evict_if_oversized(worker)
 
-    def evict(self, worker: PodWorker, message: str, *, disrupted: bool = False, grace_s: float = 0.0) -> bool:
+    def evict(
+        self, worker: PodWorker, message: str, *, disrupted: bool = False, grace_s: float = 0.0, signal: str = ""
+    ) -> bool:
         """Evict a pod. Return False if the pod is already ending or has ended. ``disrupted``: the pod has respected its
-        limits."""
+        limits. ``signal`` is the label in ``kubelet_evictions``; empty: the pod has not run, and is not counted."""
         if worker.observed.stopping or worker.phase in _OVER:
             return False
+        if signal:
+            metrics.EVICTIONS.count(signal)
         self._deps.events.event(worker.pod, "Warning", "Evicted", message)
         worker.stop(
             max(grace_s, _EVICTION_GRACE_S),
@@ -295,7 +299,7 @@ class NodePods:
     async def _evict_if_oversized(self, worker: PodWorker) -> None:
         message = await asyncio.to_thread(oversized, self._layout, worker.pod)
         if message:
-            self.evict(worker, message)
+            self.evict(worker, message, signal="emptydirfs.limit")
 
     def _start(self, pod: Pod) -> None:
         uid = pod.metadata.uid
@@ -416,7 +420,7 @@ class NodePods:
 
     def _forget(self, uid: str) -> None:
         """Remove a pod whose worker has ended, and which is no longer assigned."""
-        del self.workers[uid]
+        metrics.forget_pod(self.workers.pop(uid).pod)
         self._drop(uid)
         task = asyncio.get_running_loop().create_task(self._remove_all(uid))
         self._forgetting[uid] = task

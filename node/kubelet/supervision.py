@@ -127,11 +127,12 @@ class _RunProbes:
 
     def _on_result(self, kind: ProbeKind, result: ProbeResult) -> None:
         scope, meta = self._scope, self._scope.pod.metadata
+        word = "unknown" if result.is_unknown else "successful" if result.ok else "failed"
+        metrics.PROBES.labels(kind.value, word, self._container.name, meta.name, meta.namespace, meta.uid).inc()
         if result.is_unknown:
             why = f"{kind.value} probe errored and resulted in unknown state: {result.message}"
             scope.event("Warning", "Unhealthy", why)
         elif not result.ok:
-            metrics.PROBES.labels(kind.value, "failed", self._container.name, meta.name, meta.namespace).inc()
             scope.event("Warning", "Unhealthy", f"{kind.value} probe failed: {result.message}")
         elif result.warning:
             scope.event("Warning", "ProbeWarning", f"{kind.value} probe warning: {result.warning}")

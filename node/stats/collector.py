@@ -70,7 +70,7 @@ class NodeStats:
         measurement: the figures of the machine and the containers.
         cadvisor, summary, short_summary: the bodies of ``/metrics/cadvisor`` and ``/stats/summary``, and of the latter
             with ``only_cpu_and_memory``.
-        volumes: the metrics of claims.
+        volumes: the metrics of volumes.
     """
 
     def __init__(
@@ -84,6 +84,7 @@ class NodeStats:
         proc: Path = Path("/proc"),
     ) -> None:
         self._node = node
+        self._layout = layout
         self._pods = pods
         self._runtime = runtime
         self._usage = usage
@@ -115,9 +116,9 @@ class NodeStats:
         ]
 
     async def _measure(self) -> Measurement:
-        pods, earlier, proc, wall_ms = self._running_pods(), self._earlier, self._proc, self._clock.wall_ms
+        pods, proc, at_ms = self._running_pods(), self._proc, self._clock.wall_ms()
         measured = await in_own_thread(
-            lambda: Measurement(wall_ms(), measure_machine(proc), measure_pods(pods, earlier, proc))
+            lambda: Measurement(at_ms, measure_machine(proc), measure_pods(pods, self._earlier, self._layout, proc))
         )
         self._earlier = {one.info.id: one for pod in measured.pods for one in pod.containers}
         return measured
@@ -140,5 +141,6 @@ class NodeStats:
         return await in_own_thread(lambda: json.dumps(summary.as_json()).encode())
 
     async def _volumes(self) -> bytes:
-        pods = self._running_pods()
-        return volume_metrics((one.pod for one in pods), await self._disks.shared_volumes(pods))
+        pods, set_up = self._running_pods(), {info.pod_uid for info in self._runtime.list_containers()}
+        disks = await self._disks.shared_volumes(pods)
+        return await in_own_thread(partial(volume_metrics, [one.pod for one in pods], set_up, disks))

@@ -17,6 +17,7 @@ import psutil
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.usage import machine_cpu_s, process_families
+from node.layout import Layout
 from node.rules.resize import ContainerSize
 from node.runtime.base import ContainerInfo
 from node.stats.groups import CpuLimit, DeviceIo, GroupReader, Memory, numbers_in, text_of
@@ -131,7 +132,7 @@ def measure_machine(proc: Path = Path("/proc")) -> MachineStats:
 
 
 def measure_pods(
-    pods: Sequence[RunningPod], earlier: Mapping[str, ContainerStats], proc: Path = Path("/proc")
+    pods: Sequence[RunningPod], earlier: Mapping[str, ContainerStats], layout: Layout, proc: Path = Path("/proc")
 ) -> list[PodStats]:
     """Measure pods. Containers that have ended meanwhile are left out.
 
@@ -158,7 +159,9 @@ def measure_pods(
             )
             if os.path.exists(f"{proc}/{info.pid}"):
                 containers.append(stats)
-        interfaces = _own_interfaces([one.info.pid for one in containers], proc)
+        # With a network helper, incoming connections bypass the interface, and outgoing ones pass it twice.
+        has_helper = layout.pod_network(pod.metadata.uid).exists()
+        interfaces = [] if has_helper else _own_interfaces([one.info.pid for one in containers], proc)
         measured.append(PodStats(pod, running.started_at_s, containers, interfaces))
     return measured
 

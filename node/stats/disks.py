@@ -21,7 +21,7 @@ from typing import Any, Final
 from controlplane.base.clock import Clock
 from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from node.kubelet.consumption import Disk, layers_of
+from node.kubelet.consumption import StateDisk, layers_of
 from node.layout import Layout
 from node.runtime.base import ContainerInfo
 from node.stats.containers import RunningPod
@@ -193,7 +193,7 @@ class DiskMeter:
         self._own.walk_after_s = began_s + max(_AGAIN_S, (self._clock.monotonic() - began_s) * _WALK_SHARE)
 
     def _measure_own_files(self, pods: Sequence[RunningPod], at_ms: int) -> dict[Place, DiskUsage]:
-        disk, found = Disk(self._layout.root), {}
+        disk, found = StateDisk(self._layout.root), {}
         for place, path in (NODE, str(self._layout.root)), *(one for pod in pods for one in self._own_places(pod)):
             try:
                 space = _space_of(path, at_ms)[1]
@@ -248,10 +248,10 @@ def _with_count(space: DiskUsage, counted: tuple[int, int] | None) -> DiskUsage:
 
 
 def _count_volume(state_dir: Path, path: str) -> tuple[int, int] | None:
-    return _count(Disk(state_dir), os.path.realpath(path))
+    return _count(StateDisk(state_dir), os.path.realpath(path))
 
 
-def _count(disk: Disk, top: str) -> tuple[int, int] | None:
+def _count(disk: StateDisk, top: str) -> tuple[int, int] | None:
     """Return the bytes and files below a directory. None: there are too many, or this user may not read them all."""
     size = files = 0
     linked, refused = set[int](), list[OSError]()

@@ -39,6 +39,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     Volume,
     VolumeProjection,
 )
+from node import metrics
 from node.layout import Layout, UnsafeNameError
 from node.rules.environment import ContainerConfigError, LocalPodInfo, expand, field_value, references, resource_value
 from node.runtime.base import Mount
@@ -48,7 +49,7 @@ from node.storage.persistent_volumes import give_to_group
 from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
 from node.storage.slow_calls import in_own_thread
 
-__all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized"]
+__all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized", "plugin_of"]
 
 #: The prefix of the volumes that each pod gets at admission. A pod can start even if some of their objects do not
 #: exist.
@@ -61,6 +62,14 @@ _GIVEN_TRY_S: Final = 0.2
 _ASK_S: Final = 1.0
 _DATA: Final = "..data"
 _MADE_OF_OBJECTS: Final = frozenset({"configMap", "secret", "projected", "downwardAPI"})
+_PLUGINS: Final = {
+    "configMap": "kubernetes.io/configmap",
+    "downwardAPI": "kubernetes.io/downward-api",
+    "emptyDir": "kubernetes.io/empty-dir",
+    "ephemeral": "quarterdeck.dev/claim",
+    "hostPath": "kubernetes.io/host-path",
+    "persistentVolumeClaim": "quarterdeck.dev/claim",
+}
 _WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 
@@ -100,10 +109,15 @@ class PodVolumes:
             OSError: a disk operation failed.
         """
         for volume in pod.spec.volumes:
+            began_s, status = self._clock.monotonic(), "fail-unknown"
             try:
                 await self._make(pod, volume, facts)
+                status = "success"
             except ContainerConfigError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}": {error}') from error
+            finally:
+                took_s = self._clock.monotonic() - began_s
+                metrics.STORAGE_SECONDS.labels(plugin_of(volume), "volume_mount", status).observe(took_s)
 
     async def mounts(self, pod: Pod, container: Container, env: Mapping[str, str]) -> list[Mount]:
         """Call :func:`mounts_of`. If the server of a subPath is away, only this container waits for it."""
@@ -264,6 +278,12 @@ async def _trust_anchors(pod: Pod, source: ClusterTrustBundleProjection, objects
         raise _MissingError(missing)
     anchors = {anchor for bundle in bundles for anchor in _CERTIFICATE.findall(bundle.pem)}
     return "".join(f"{anchor}\n" for anchor in sorted(anchors)).encode()
+
+
+def plugin_of(volume: Volume) -> str:
+    """Return the kind of a volume for metrics: the name of the kubelet's plugin, and one name for all claims."""
+    kind = next((field.name for field, _ in volume.volumeSource.ListFields()), "unknown")
+    return _PLUGINS.get(kind, f"kubernetes.io/{kind}")
 
 
 def _is_made_of_objects(volume: Volume) -> bool:
