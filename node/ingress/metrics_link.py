@@ -24,6 +24,8 @@ WAIT_S = 1.0
 #: While a question is open for less than this time, scrapes get the previous answer.
 _LATE_S: Final = 30.0
 _TEXT_BYTES_MAX: Final = 32 * MIB
+#: The server formats this much text, in about a millisecond, before it serves requests again.
+_BYTES_PER_TURN: Final = 64 * 1024
 _END: Final = b"\0"
 
 
@@ -33,10 +35,14 @@ async def answer_agent(link: socket.socket, parts: Callable[[], Iterable[bytes]]
     link.setblocking(False)
     with suppress(ConnectionError):  # the agent has ended
         while await loop.sock_recv(link, 1):
+            unsent = bytearray()
             for part in parts():
-                await loop.sock_sendall(link, part)
-                await asyncio.sleep(0)
-            await loop.sock_sendall(link, _END)
+                unsent += part
+                if len(unsent) >= _BYTES_PER_TURN:
+                    await loop.sock_sendall(link, bytes(unsent))
+                    unsent.clear()
+                    await asyncio.sleep(0)
+            await loop.sock_sendall(link, bytes(unsent) + _END)
 
 
 class MetricsLink:

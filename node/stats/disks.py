@@ -25,6 +25,7 @@ from node.kubelet.consumption import StateDisk, layers_of
 from node.layout import Layout
 from node.runtime.base import ContainerInfo
 from node.stats.containers import RunningPod
+from node.storage.nfs_volumes import is_nfs_mount_point
 from node.storage.slow_calls import in_own_thread
 
 __all__ = ["NODE", "DiskMeter", "DiskUsage", "Place", "shared_volumes_of"]
@@ -35,7 +36,7 @@ log = logging.getLogger("quarterdeck.stats")
 WAIT_S = 0.5
 #: A directory with more files is not counted.
 FILES_MAX = 1_000_000
-#: The shortest time between two measurements of a directory. Walks take at most a twentieth of the time.
+#: The shortest time between two measurements of a directory. Walks take about a twentieth of the time at most.
 _AGAIN_S: Final = 10.0
 _WALK_SHARE: Final = 20
 #: The figures of a file system are dropped if it has not answered for this long.
@@ -74,6 +75,7 @@ class _Volume:
 
     asked_s: float = float("-inf")
     walk_after_s: float = float("-inf")
+    walk_s: float = 0.0
     asking: asyncio.Task[None] | None = None
     walking: asyncio.Task[None] | None = None
     space: DiskUsage | None = None
@@ -172,6 +174,9 @@ class DiskMeter:
             log.debug("event=volume_not_measured path=%s why=%s", path, error)
             volume.space = None
             return
+        if not space.is_own and is_nfs_mount_point(self._layout, Path(path)):
+            volume.space = None  # after a reboot, only the empty mount point is left
+            return
         volume.space = space
         if not space.is_own and not _runs(volume.walking) and self._clock.monotonic() >= volume.walk_after_s:
             volume.walking = self._start(self._walk_volume(path, volume, device, space))
@@ -183,7 +188,10 @@ class DiskMeter:
             counted = await in_own_thread(partial(_count_volume, self._layout.root, path))
         # Alerts need a figure. The kubelet reports that of the file system for every volume that is a directory.
         volume.walked = counted or (space.used_bytes or 0, space.inodes_used or 0)
-        volume.walk_after_s = began_s + (self._clock.monotonic() - began_s) * _WALK_SHARE * len(self._volumes)
+        volume.walk_s = self._clock.monotonic() - began_s
+        # Large volumes share their part of the time, and do not make small ones wait.
+        all_s = sum(min(one.walk_s, volume.walk_s) for one in self._volumes.values())
+        volume.walk_after_s = began_s + all_s * _WALK_SHARE
 
     # -- the pods' own files -----------------------------------------------------------------------------------------
 

@@ -30,75 +30,54 @@ SECTIONS = {
     ),
     "Containers, as in cAdvisor": ("container_", "machine_"),
 }
-#: The text between the title of a section and its table.
+_PATHS = (
+    ("`/metrics/cadvisor`", "the metrics below", "open", "`nodes/metrics`"),
+    ("`/metrics/resource`", "processor time and memory, for metrics-server", "open", "`nodes/metrics`"),
+    ("`/metrics/probes`", "`prober_probe_total`, as in `/metrics`", "open", "`nodes/metrics`"),
+    ("`/stats/summary`", "JSON, with volumes and logs; takes `only_cpu_and_memory=true`", "no", "`nodes/stats`"),
+)
+_FIGURES = (
+    ("processor time, working set, RSS, swap", "all containers"),
+    ("page cache, `container_memory_usage_bytes`", "containers with a control group for memory"),
+    ("throttling, CPU quota", "containers whose CPU limit a control group enforces"),
+    ("reads, writes and their bytes by `device`", "containers whose control group counts them: `--runtime cri`"),
+    ("bytes read and written, without `device`", "other containers, if the agent may inspect their processes"),
+    ("network", "pods with a routed network or `--runtime cri`; not if a helper process relays their connections"),
+)
+#: The paragraphs between the title of a section and its table.
 _INTRODUCTIONS = {
-    "Agents, as in kubelet and kube-proxy": (
-        (
-            "`kubelet_volume_stats_*` exist while a pod uses the claim. Nothing enforces the size that a claim requests, "
-            "so capacity and free space are those of its file system. The used bytes and inodes are those of the claim's "
-            "own files. They are those of the whole file system for NFS and other mount points, for more than a million "
-            "files, and for files that the agent may not read. `/metrics/probes` repeats `prober_probe_total`."
-        ),
-        (
-            "Agents lack the kubelet's `*_renew_errors`, because they do not renew their certificates themselves. They "
-            "lack `kubeproxy_network_programming_duration_seconds`, because EndpointSlices do not tell when their cause "
-            "happened."
-        ),
-    ),
-    "Containers, as in cAdvisor": (
-        "Agents serve the usage of containers at the kubelet's paths:",
-        table(
-            ("path", "content", "HTTP port", "permission at the HTTPS port"),
-            (
-                ("`/metrics/cadvisor`", "the metrics below", "open", "`nodes/metrics`"),
-                ("`/metrics/resource`", "processor time and memory, for metrics-server", "open", "`nodes/metrics`"),
-                (
-                    "`/stats/summary`",
-                    "JSON, with volumes and logs; takes `only_cpu_and_memory=true`",
-                    "no",
-                    "`nodes/stats`",
-                ),
-            ),
-        ),
-        (
-            "With the permission `nodes/proxy`, these paths, `metrics` and `healthz` also work through the API: "
-            "`kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`. A cluster without TLS has no `/stats/summary`. "
-            "The API waits 8 s for an agent, and 2 s for a node that has stopped sending heartbeats."
-        ),
-        (
-            "An agent measures only when it is asked, and scrapes within 1 to 5 s share a result. It counts files in the "
-            "background, at most every 10 s, and less often if there are many. A scrape waits 0.5 s for that, and then "
-            "gets the previous count. The series of a volume disappear when its server has not answered for 30 s."
-        ),
-        "A figure that cannot be measured is absent:",
-        table(
-            ("figures", "exist for"),
-            (
-                ("processor time, working set, RSS, swap, bytes read and written", "all containers"),
-                (
-                    "page cache, `container_memory_usage_bytes`",
-                    (
-                        "containers with a control group for memory. Only their working set includes active page cache, "
-                        "which `kubectl top` never counts."
-                    ),
-                ),
-                ("throttling, CPU quota", "containers whose CPU limit a control group enforces"),
-                ("reads and writes by `device`", "containers whose control group counts them, as with `--runtime cri`"),
-                (
-                    "network",
-                    (
-                        "pods with a routed network or with `--runtime cri`; not pods that share the machine's network, "
-                        "or whose connections a helper process relays"
-                    ),
-                ),
-            ),
-        ),
-        (
-            'The machine has `id="/"`, and the network of a pod has no `container`. Unlike in a kubelet, there are no '
-            "series for pause containers, system services or the sum of a pod, `id` is not the path of a control group, "
-            "and samples have no timestamps."
-        ),
-    ),
+    "Agents, as in kubelet and kube-proxy": """
+`kubelet_volume_stats_*` exist while a pod uses the claim. Nothing enforces the size that a claim requests, so capacity
+and free space are those of its file system. The used bytes and inodes are those of the claim's own files. They are
+those of the whole file system for NFS and other mount points, for more than a million files, and for files that the
+agent may not read.
+
+Agents lack the kubelet's `*_renew_errors`, because they do not renew their certificates themselves. They lack
+`kubeproxy_network_programming_duration_seconds`, because EndpointSlices do not record the time of their cause.
+""",
+    "Containers, as in cAdvisor": f"""
+Agents serve the usage of containers at the kubelet's paths:
+
+{table(("path", "content", "HTTP port", "permission at the HTTPS port"), _PATHS)}
+
+With the permission `nodes/proxy`, these paths, `metrics` and `healthz` also work through the API:
+`kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`. A cluster without TLS has no `/stats/summary`. The API waits
+8 s for an agent, and 2 s for a node that has stopped sending heartbeats.
+
+An agent measures only when it is asked, and scrapes within 1 to 5 s share a result. It counts files in the background,
+at most every 10 s, and less often if there are many. A scrape waits 0.5 s for that, and then gets the previous count.
+The series of a volume disappear when its server has not answered for 30 s.
+
+A figure that cannot be measured is absent:
+
+{table(("figures", "exist for"), _FIGURES)}
+
+The working set includes the active page cache only with a control group for memory, and in `kubectl top` never.
+
+The machine has `id="/"`, and the network of a pod has no `container`. Unlike in a kubelet, there are no series for
+pause containers, system services or the sum of a pod, `id` is not the path of a control group, and samples have no
+timestamps.
+""",
 }
 _TYPE = re.compile(r"(?:Plain|Labeled)?(Counter|Gauge|Histogram|Unknown)(?:MetricFamily)?")
 _MENTIONS_METRICS = re.compile(r"prometheus_client|plain_metrics")
@@ -191,6 +170,6 @@ def page() -> Iterator[str]:
     metrics = declarations()
     for title, prefixes in SECTIONS.items():
         yield f"## {title}"
-        yield from _INTRODUCTIONS.get(title, ())
+        yield from filter(None, _INTRODUCTIONS.get(title, "").strip().split("\n\n"))
         rows = ((code(m.name), m.type, code(*m.labels), prose(m.help)) for m in metrics if m.name.startswith(prefixes))
         yield table(("metric", "type", "labels", "meaning"), rows)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments
+from node import metrics
 from node.kubelet.eviction import Evictions, observe
 from node.layout import Layout
 from node.rules.pressure import Observation, parse_soft_thresholds, parse_thresholds
@@ -91,6 +92,7 @@ async def node(layout: Layout) -> AsyncIterator[SmallNode]:
 
 
 async def test_the_largest_pod_goes_and_the_others_stay_when_that_is_enough(node: SmallNode) -> None:
+    before = metrics.EVICTIONS.by_signal["memory.available"]
     await node.run(small=100, large=500, middle=400)
     await node.until(node.ended)
     assert node.evictions.pressures == ["MemoryPressure"]
@@ -105,6 +107,7 @@ async def test_the_largest_pod_goes_and_the_others_stay_when_that_is_enough(node
     (message,) = node.ended().values()
     assert message.startswith("The node was low on resource: memory. Threshold quantity: 100Mi, available: 24Mi. ")
     assert "Container large was using 500Mi" in message
+    assert metrics.EVICTIONS.by_signal["memory.available"] == before + 1, "a refused pod is not counted"
 
 
 async def test_a_node_that_is_a_little_short_for_long_asks_a_pod_to_end_in_its_time(node: SmallNode) -> None:
@@ -122,6 +125,7 @@ async def test_a_node_that_is_a_little_short_for_long_asks_a_pod_to_end_in_its_t
 async def test_a_pod_that_writes_more_than_its_limit_goes_and_what_it_wrote_too(
     node: SmallNode, layout: Layout
 ) -> None:
+    before = metrics.EVICTIONS.by_signal["ephemeralcontainerfs.limit"]
     await node.run(limit="1Mi", modest=1, greedy=1)
     for name, size in (("modest", MIB // 2), ("greedy", 2 * MIB)):
         folder = layout.container_dir(f"uid-{name}", name)
@@ -130,6 +134,7 @@ async def test_a_pod_that_writes_more_than_its_limit_goes_and_what_it_wrote_too(
     await node.until(lambda: node.ended() and not layout.container_dir("uid-greedy", "greedy").exists())
     assert node.ended() == {"greedy": 'Container greedy exceeded its local ephemeral storage limit "1Mi". '}
     assert layout.container_dir("uid-modest", "modest").exists()
+    assert metrics.EVICTIONS.by_signal["ephemeralcontainerfs.limit"] == before + 1
 
 
 async def test_a_pod_that_is_deleted_while_it_is_measured_does_not_end_the_agent(
