@@ -321,3 +321,27 @@ tests:
       - expr: count(ALERTS{alertstate="firing", alertname="QuarterdeckServiceRefuses"})
         eval_time: 12m
         exp_samples: [{labels: "{}", value: 1}]
+
+  - name: QuarterdeckVolumeNearlyFull
+    interval: 15s
+    input_series:
+      - {series: 'kubelet_volume_stats_available_bytes{cluster="c",namespace="a",persistentvolumeclaim="full"}', values: '5x40'}
+      - {series: 'kubelet_volume_stats_capacity_bytes{cluster="c",namespace="a",persistentvolumeclaim="full"}', values: '100x40'}
+      - {series: 'kubelet_volume_stats_available_bytes{cluster="c",namespace="a",persistentvolumeclaim="half"}', values: '50x40'}
+      - {series: 'kubelet_volume_stats_capacity_bytes{cluster="c",namespace="a",persistentvolumeclaim="half"}', values: '100x40'}
+    promql_expr_test:
+      - expr: count by (persistentvolumeclaim) (ALERTS{alertstate="firing", alertname="QuarterdeckVolumeNearlyFull"})
+        eval_time: 6m
+        exp_samples: [{labels: '{persistentvolumeclaim="full"}', value: 1}]
+
+  - name: QuarterdeckIngressFails
+    interval: 15s
+    input_series:
+      - {series: 'quarterdeck_ingress_requests_total{cluster="c",namespace="a",ingress="bad",code="200"}', values: '0+90x60'}
+      - {series: 'quarterdeck_ingress_requests_total{cluster="c",namespace="a",ingress="bad",code="503"}', values: '0+10x60'}
+      - {series: 'quarterdeck_ingress_requests_total{cluster="c",namespace="a",ingress="good",code="404"}', values: '0+99x60'}
+      - {series: 'quarterdeck_ingress_requests_total{cluster="c",namespace="a",ingress="good",code="503"}', values: '0+1x60'}
+    promql_expr_test:
+      - expr: count by (ingress) (ALERTS{alertstate="firing", alertname="QuarterdeckIngressFails"})
+        eval_time: 12m
+        exp_samples: [{labels: '{ingress="bad"}', value: 1}]

@@ -1,4 +1,4 @@
-# Prometheus alerts for the metrics that deploy/prometheus.yml scrapes. Each alert says what is wrong and what to do. No
+# Prometheus alerts for the metrics of the jobs of qd prometheus. Each alert says what is wrong and what to do. No
 # alert fires because a process has just started. deploy/alerts.test.yml tests each alert.
 #
 # Two thresholds depend on your settings: that of QuarterdeckSnapshotOld on --archive-snapshot-every, and that of
@@ -164,3 +164,22 @@ groups:
         annotations:
           summary: Connections to Services through {{ $labels.instance }} find no endpoint that takes them.
           action: qd get pods shows which are not ready.
+
+  - name: quarterdeck-applications
+    rules:
+      - alert: QuarterdeckVolumeNearlyFull
+        expr: min by (cluster, namespace, persistentvolumeclaim)
+          (kubelet_volume_stats_available_bytes / kubelet_volume_stats_capacity_bytes) < 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of the claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} free.
+          action: Free space on the node or server of the volume. Other volumes there may have filled it.
+      - alert: QuarterdeckIngressFails
+        expr: sum by (cluster, namespace, ingress) (rate(quarterdeck_ingress_requests_total{code=~"5.."}[5m]))
+          / sum by (cluster, namespace, ingress) (rate(quarterdeck_ingress_requests_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to the Ingress {{ $labels.namespace }}/{{ $labels.ingress }} fail."
+          action: qd get pods shows which pods are not ready, and qd logs shows their errors.
