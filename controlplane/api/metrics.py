@@ -28,6 +28,7 @@ __all__ = [
     "http_code_of",
     "inflight",
     "labels_of",
+    "show_zero_errors",
 ]
 
 COMPONENT: Final = "apiserver"
@@ -94,6 +95,12 @@ def count_request(labels: tuple[str, ...], dry_run: str, code: int, took_s: floa
     requests.value += 1
     seconds.observe(took_s)
     sli_seconds.observe(took_s)
+
+
+def show_zero_errors() -> None:
+    """Create series of failed reads and writes. kubernetes-mixin computes no availability until they exist."""
+    for verb, scope in (("GET", "resource"), ("LIST", "namespace"), ("LIST", "cluster"), ("POST", "resource")):
+        _series((verb, "", "v1", "pods", "", scope, COMPONENT), "", 500)
 
 
 @lru_cache(maxsize=4_096)  # finding a series by its labels takes longer than changing it

@@ -38,6 +38,7 @@ from controlplane.api.access.token_algorithm import TokenAlgorithm
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.interceptor import FlowInterceptor
 from controlplane.api.flow.report import CallerLoads
+from controlplane.api.metrics import show_zero_errors
 from controlplane.api.nodes.agents import Agents
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.nodes.sessions import SessionConfig, Sessions
@@ -355,6 +356,7 @@ class App:
         for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server), self.diagnosis):
             self._collect(collector)
         self._collect(self._object_counts)
+        show_zero_errors()
         await self._health.set_serving(True)
         is_returning = self._is_returning()
         if not is_returning:

@@ -208,7 +208,8 @@ class MethodMetrics:
         self._labels = service, method, kind
         self.started = _STARTED.labels(*self._labels)
         self._seconds = _SECONDS.labels(*self._labels)
-        self._handled: dict[int, Series] = {}
+        # Dashboards subtract ended streams from started ones, which needs a series before the first stream ends.
+        self._handled: dict[int, Series] = {0: _HANDLED.labels(*self._labels, _CODE_NAMES[0])}
 
     def handled(self, code: int, seconds: float) -> None:
         """Count a finished RPC with its status and duration."""

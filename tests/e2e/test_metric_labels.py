@@ -59,3 +59,14 @@ def test_the_reference_lists_every_metric_of_running_replicas(shared_cluster: Qd
     texts = [get(one.metrics, "/metrics")[1] for one in LocalCluster.open(shared_cluster.root).spec.replicas]
     served = set(re.findall(r"^# TYPE (?!process_|python_|\w+_healthcheck)(\w+)", "".join(texts), re.MULTILINE))
     assert served - {one.name for one in declarations()} == set()
+
+
+def test_series_that_the_mixins_add_or_subtract_exist_before_their_first_event(shared_cluster: Qd) -> None:
+    text = get(LocalCluster.open(shared_cluster.root).spec.replicas[0].metrics, "/metrics")[1]
+    for verb in ("GET", "POST"):
+        assert re.search(rf'^apiserver_request_total{{code="500",.*verb="{verb}"', text, re.MULTILINE)
+    started, ended = (
+        set(re.findall(rf'^grpc_server_{name}_total{{.*grpc_method="(\w+)"', text, re.MULTILINE))
+        for name in ("started", "handled")
+    )
+    assert started == ended
