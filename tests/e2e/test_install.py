@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -59,6 +60,9 @@ def test_the_first_commands_work_in_an_empty_folder(run: Run, installed: Path, t
         said = run("qd", "local", "up", *size, "--apply", "examples/web.yaml")
         assert "try      qd get pods -o wide" in said
         assert len(json.loads(run("qd", "status", "-o", "json"))["replicas"]) == 1
+        (rules,) = re.findall(r"^rule_files: \[(.*)\]", run("qd", "prometheus"), re.MULTILINE)
+        assert Path(rules).is_relative_to(installed)
+        assert {path.name for path in Path(rules).parent.iterdir()} == {"alerts.yml", "dashboard.json"}
         typed = {"_QD_COMPLETE": "bash_complete", "COMP_WORDS": "qd scale deployment/", "COMP_CWORD": "2"}
         # Completion answers within two seconds, and omits what it has not found by then.
         wait_until(lambda: run("qd", **typed).split() == ["plain,deployment/web"], PATIENCE_S)

@@ -1,0 +1,129 @@
+"""A real Prometheus with the configuration of ``qd prometheus`` follows a cluster through faults."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
+
+import pytest
+
+from tests.e2e.prometheus import Prometheus, get, ingress_address, running_prometheus, start_application
+from tests.e2e.support import PATIENCE_S, QD, REPOSITORY, Qd, wait_until
+
+pytestmark = pytest.mark.needs("prometheus", "prometheus")
+
+PORT_BASE = 26_500
+REPLICAS = ("r1", "r2", "r3")
+
+
+@pytest.fixture
+def qd(tmp_path: Path) -> Iterator[Qd]:
+    made = Qd(tmp_path)
+    try:
+        yield made
+    finally:
+        made.clean_up()
+    assert made.processes() == []
+
+
+def printed_configuration(qd: Qd, *options: str) -> Path:
+    path = qd.folder / "prometheus.yml"
+    path.write_text(qd.ok(*options, "prometheus").stdout)
+    return path
+
+
+def dashboard_queries() -> list[str]:
+    panels = json.loads((REPOSITORY / "deploy/dashboard.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    return [query.replace("$cluster", "local").replace("$__rate_interval", "1m") for query in queries]
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.needs("restic", "restic")
+def test_every_query_of_the_dashboard_has_data_and_targets_follow_the_cluster(qd: Qd) -> None:
+    qd.ok("local", "up", "--nodes", "1", "--port-base", str(PORT_BASE))
+    with running_prometheus(printed_configuration(qd)) as prometheus:
+        start_application(qd)
+        qd.ok("local", "add-node")
+        qd.ok("local", "add-node")
+        get(ingress_address(qd), "/")
+        prometheus.wait_for_targets("kubelet", "node-1 up", "node-2 up", "node-3 up")
+
+        leader = qd.status()["leader"]
+        qd.ok("local", "kill", leader)
+        qd.ok("local", "kill", "node-2")
+        qd.ok("local", "remove-node", "node-3")
+        prometheus.wait_for_targets(
+            "kube-apiserver", *(f"{one} {'down' if one == leader else 'up'}" for one in REPLICAS)
+        )
+        for job in ("kubelet", "cadvisor", "kubelet-resource"):
+            prometheus.wait_for_targets(job, "node-1 up", "node-2 down")
+
+        empty = dashboard_queries()
+
+        def all_have_data() -> bool:
+            get(ingress_address(qd), "/")
+            empty[:] = [query for query in empty if not prometheus.query(query)]
+            return not empty
+
+        try:
+            wait_until(all_have_data, PATIENCE_S)
+        finally:
+            assert empty == []
+        assert len(prometheus.query("kube_horizontalpodautoscaler_spec_max_replicas == 2")) == 1
+
+
+@pytest.mark.long
+def test_a_prometheus_that_starts_while_the_majority_is_lost_finds_all_targets(qd: Qd) -> None:
+    qd.ok("local", "up", "--nodes", "2", "--port-base", str(PORT_BASE))
+    for name in ("r1", "r2", "r3", "node-2"):
+        qd.ok("local", "kill", name)
+    qd.ok("local", "start", "r3")
+    with running_prometheus(printed_configuration(qd)) as prometheus:
+        prometheus.wait_for_targets("kube-apiserver", "r1 down", "r2 down", "r3 up")
+        prometheus.wait_for_targets("kubelet", "node-1 up", "node-2 down")
+        wait_until(lambda: bool(prometheus.query('ALERTS{alertname="QuarterdeckNoMajority"}')), PATIENCE_S)
+
+
+@pytest.mark.long
+def test_without_an_api_address_a_dead_source_disappears_when_its_replica_is_removed(qd: Qd) -> None:
+    qd.ok("local", "up", "--nodes", "1", "--port-base", str(PORT_BASE))
+    with running_prometheus(printed_configuration(qd, "-e", f"127.0.0.1:{PORT_BASE + 10}")) as prometheus:
+        prometheus.wait_for_targets("kube-apiserver", "r1 up", "r2 up", "r3 up")
+        qd.ok("local", "kill", "r1")
+        prometheus.wait_for_targets("kube-apiserver", "r1 down", "r2 up", "r3 up")
+        qd.ok("member", "remove", "r1")
+        prometheus.wait_for_targets("kube-apiserver", "r2 up", "r3 up")
+        prometheus.wait_for_targets("kubelet", "node-1 up")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param(("--no-tls", "--replicas", "1"), id="plain"),
+        pytest.param(
+            ("--store", "etcd", "--replicas", "2"),
+            id="etcd",
+            marks=[pytest.mark.long, pytest.mark.needs("etcd", "etcd-server")],
+        ),
+    ],
+)
+def test_run_prints_a_graph_with_data_and_ends_with_the_cluster(qd: Qd, options: tuple[str, ...]) -> None:
+    qd.ok("local", "up", "--nodes", "1", "--port-base", str(PORT_BASE), *options)
+    argv = [QD, "prometheus", "--run"]
+    with subprocess.Popen(argv, env=qd.environment, stdout=subprocess.PIPE, text=True) as command:
+        try:
+            assert command.stdout is not None
+            url = urlsplit(command.stdout.readline().strip())
+            assert url.netloc == f"127.0.0.1:{PORT_BASE + 99}"
+            graphs = [value for name, (value,) in parse_qs(url.query).items() if re.fullmatch(r"g\d\.expr", name)]
+            assert len(graphs) == 3
+            wait_until(lambda: all(map(Prometheus(url.netloc).query, graphs)), PATIENCE_S)
+            qd.ok("local", "down")
+            assert command.wait(PATIENCE_S) == 0
+        finally:
+            command.terminate()
