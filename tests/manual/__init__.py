@@ -3,6 +3,7 @@
 Start reading at ``reference``, which lists the generated pages and writes them.
 
     commands, metrics, ports, limits, kinds, experiments, python_names     one page each
+    grpc_services                                                          one page, from the comments in proto/
     markdown                                                               tables and escaped text
     pages                                                                  all Markdown files
     transcript                                                             the commands and the output of a tutorial

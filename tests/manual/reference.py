@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from tests.conformance import page as conformance
-from tests.manual import commands, experiments, kinds, limits, metrics, ports, python_names
+from tests.manual import commands, experiments, grpc_services, kinds, limits, metrics, ports, python_names
 from tests.manual.markdown import generated_page
 from tests.tidy.sources import ROOT
 
@@ -16,6 +16,7 @@ GENERATORS: dict[str, Callable[[], Iterable[str]]] = {
     "conformance.md": conformance.blocks,
     "experiments.md": experiments.page,
     "flags.md": commands.flags_page,
+    "grpc-services.md": grpc_services.page,
     "kinds.md": kinds.page,
     "limits.md": limits.page,
     "metrics.md": metrics.page,

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class KVStub:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,34 +63,40 @@ class KVStub:
 
 
 class KVServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys.
+    """
 
     def Range(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Reads a key or a range of keys.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Put(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Writes a key.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRange(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes a key or a range of keys.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Txn(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Compares keys, and runs one of two lists of operations atomically.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Compact(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Discards the history before a revision.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -131,7 +138,8 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV:
-    """Missing associated documentation comment in .proto file."""
+    """Reads and writes keys.
+    """
 
     @staticmethod
     def Range(request,
@@ -270,7 +278,8 @@ class KV:
 
 
 class WatchStub:
-    """Missing associated documentation comment in .proto file."""
+    """Streams the changes of keys.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -286,10 +295,12 @@ class WatchStub:
 
 
 class WatchServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Streams the changes of keys.
+    """
 
     def Watch(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Opens and cancels watches, and delivers their events.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -311,7 +322,8 @@ def add_WatchServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Watch:
-    """Missing associated documentation comment in .proto file."""
+    """Streams the changes of keys.
+    """
 
     @staticmethod
     def Watch(request_iterator,
@@ -342,7 +354,8 @@ class Watch:
 
 
 class LeaseStub:
-    """Missing associated documentation comment in .proto file."""
+    """Manages leases, whose keys are deleted when they expire.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -378,34 +391,40 @@ class LeaseStub:
 
 
 class LeaseServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Manages leases, whose keys are deleted when they expire.
+    """
 
     def LeaseGrant(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates a lease.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LeaseRevoke(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Ends a lease, and deletes its keys.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LeaseKeepAlive(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Renews a lease for each request.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LeaseTimeToLive(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the remaining time of a lease, and optionally its keys.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LeaseLeases(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists all leases.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -447,7 +466,8 @@ def add_LeaseServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Lease:
-    """Missing associated documentation comment in .proto file."""
+    """Manages leases, whose keys are deleted when they expire.
+    """
 
     @staticmethod
     def LeaseGrant(request,
@@ -586,7 +606,8 @@ class Lease:
 
 
 class ClusterStub:
-    """Missing associated documentation comment in .proto file."""
+    """Lists and changes the members of the cluster.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -622,34 +643,40 @@ class ClusterStub:
 
 
 class ClusterServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Lists and changes the members of the cluster.
+    """
 
     def MemberAdd(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Adds a voter or a learner.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MemberRemove(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Removes a member.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MemberUpdate(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Changes the peer address of a member.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MemberList(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the members.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MemberPromote(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Makes a learner that has caught up a voter.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -691,7 +718,8 @@ def add_ClusterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cluster:
-    """Missing associated documentation comment in .proto file."""
+    """Lists and changes the members of the cluster.
+    """
 
     @staticmethod
     def MemberAdd(request,
@@ -830,7 +858,8 @@ class Cluster:
 
 
 class MaintenanceStub:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and maintains a member.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -876,46 +905,54 @@ class MaintenanceStub:
 
 
 class MaintenanceServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and maintains a member.
+    """
 
     def Alarm(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists, raises or clears alarms.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the version, size and Raft state of this member.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Defragment(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Frees the memory of compacted history now.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Hash(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a hash of the whole state.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HashKV(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a hash of the keys up to a revision.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Streams a snapshot of the state.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MoveLeader(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Makes another member the leader.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -967,7 +1004,8 @@ def add_MaintenanceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Maintenance:
-    """Missing associated documentation comment in .proto file."""
+    """Inspects and maintains a member.
+    """
 
     @staticmethod
     def Alarm(request,
@@ -1160,7 +1198,8 @@ class Maintenance:
 
 
 class AuthStub:
-    """Missing associated documentation comment in .proto file."""
+    """Manages the users and roles of the etcd API.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -1256,106 +1295,124 @@ class AuthStub:
 
 
 class AuthServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Manages the users and roles of the etcd API.
+    """
 
     def AuthEnable(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Turns authentication on.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AuthDisable(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Turns authentication off.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AuthStatus(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Tells whether authentication is on.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Authenticate(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns a token for a name and a password.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserAdd(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserGet(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the roles of a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserList(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the users.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserDelete(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserChangePassword(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Sets the password of a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserGrantRole(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Gives a role to a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UserRevokeRole(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Takes a role from a user.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleAdd(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates a role.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleGet(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the permissions of a role.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleList(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the roles.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleDelete(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes a role.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleGrantPermission(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Gives a role access to a range of keys.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RoleRevokePermission(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Takes the access to a range of keys from a role.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -1457,7 +1514,8 @@ def add_AuthServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Auth:
-    """Missing associated documentation comment in .proto file."""
+    """Manages the users and roles of the etcd API.
+    """
 
     @staticmethod
     def AuthEnable(request,

@@ -29,439 +29,595 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class KVStub:
+    """Reads and writes keys."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> KVAsyncStub: ...
     Range: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.RangeRequest, _rpc_pb2.RangeResponse]
+    """Reads a key or a range of keys."""
     Put: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.PutRequest, _rpc_pb2.PutResponse]
+    """Writes a key."""
     DeleteRange: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.DeleteRangeRequest, _rpc_pb2.DeleteRangeResponse]
+    """Deletes a key or a range of keys."""
     Txn: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.TxnRequest, _rpc_pb2.TxnResponse]
+    """Compares keys, and runs one of two lists of operations atomically."""
     Compact: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.CompactionRequest, _rpc_pb2.CompactionResponse]
+    """Discards the history before a revision."""
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
+    """Reads and writes keys."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Range: _aio.UnaryUnaryMultiCallable[_rpc_pb2.RangeRequest, _rpc_pb2.RangeResponse]  # type: ignore[assignment]
+    """Reads a key or a range of keys."""
     Put: _aio.UnaryUnaryMultiCallable[_rpc_pb2.PutRequest, _rpc_pb2.PutResponse]  # type: ignore[assignment]
+    """Writes a key."""
     DeleteRange: _aio.UnaryUnaryMultiCallable[_rpc_pb2.DeleteRangeRequest, _rpc_pb2.DeleteRangeResponse]  # type: ignore[assignment]
+    """Deletes a key or a range of keys."""
     Txn: _aio.UnaryUnaryMultiCallable[_rpc_pb2.TxnRequest, _rpc_pb2.TxnResponse]  # type: ignore[assignment]
+    """Compares keys, and runs one of two lists of operations atomically."""
     Compact: _aio.UnaryUnaryMultiCallable[_rpc_pb2.CompactionRequest, _rpc_pb2.CompactionResponse]  # type: ignore[assignment]
+    """Discards the history before a revision."""
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
+    """Reads and writes keys."""
+
     @_abc_1.abstractmethod
     def Range(
         self,
         request: _rpc_pb2.RangeRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.RangeResponse, _abc.Awaitable[_rpc_pb2.RangeResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.RangeResponse, _abc.Awaitable[_rpc_pb2.RangeResponse]]:
+        """Reads a key or a range of keys."""
 
     @_abc_1.abstractmethod
     def Put(
         self,
         request: _rpc_pb2.PutRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.PutResponse, _abc.Awaitable[_rpc_pb2.PutResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.PutResponse, _abc.Awaitable[_rpc_pb2.PutResponse]]:
+        """Writes a key."""
 
     @_abc_1.abstractmethod
     def DeleteRange(
         self,
         request: _rpc_pb2.DeleteRangeRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.DeleteRangeResponse, _abc.Awaitable[_rpc_pb2.DeleteRangeResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.DeleteRangeResponse, _abc.Awaitable[_rpc_pb2.DeleteRangeResponse]]:
+        """Deletes a key or a range of keys."""
 
     @_abc_1.abstractmethod
     def Txn(
         self,
         request: _rpc_pb2.TxnRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.TxnResponse, _abc.Awaitable[_rpc_pb2.TxnResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.TxnResponse, _abc.Awaitable[_rpc_pb2.TxnResponse]]:
+        """Compares keys, and runs one of two lists of operations atomically."""
 
     @_abc_1.abstractmethod
     def Compact(
         self,
         request: _rpc_pb2.CompactionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.CompactionResponse, _abc.Awaitable[_rpc_pb2.CompactionResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.CompactionResponse, _abc.Awaitable[_rpc_pb2.CompactionResponse]]:
+        """Discards the history before a revision."""
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class WatchStub:
+    """Streams the changes of keys."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> WatchAsyncStub: ...
     Watch: _grpc.StreamStreamMultiCallable[_rpc_pb2.WatchRequest, _rpc_pb2.WatchResponse]
+    """Opens and cancels watches, and delivers their events."""
 
 @_typing.type_check_only
 class WatchAsyncStub(WatchStub):
+    """Streams the changes of keys."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.StreamStreamMultiCallable[_rpc_pb2.WatchRequest, _rpc_pb2.WatchResponse]  # type: ignore[assignment]
+    """Opens and cancels watches, and delivers their events."""
 
 class WatchServicer(metaclass=_abc_1.ABCMeta):
+    """Streams the changes of keys."""
+
     @_abc_1.abstractmethod
     def Watch(
         self,
         request_iterator: _MaybeAsyncIterator[_rpc_pb2.WatchRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.WatchResponse], _abc.AsyncIterator[_rpc_pb2.WatchResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.WatchResponse], _abc.AsyncIterator[_rpc_pb2.WatchResponse]]:
+        """Opens and cancels watches, and delivers their events."""
 
 def add_WatchServicer_to_server(servicer: WatchServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class LeaseStub:
+    """Manages leases, whose keys are deleted when they expire."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LeaseAsyncStub: ...
     LeaseGrant: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseGrantRequest, _rpc_pb2.LeaseGrantResponse]
+    """Creates a lease."""
     LeaseRevoke: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseRevokeRequest, _rpc_pb2.LeaseRevokeResponse]
+    """Ends a lease, and deletes its keys."""
     LeaseKeepAlive: _grpc.StreamStreamMultiCallable[_rpc_pb2.LeaseKeepAliveRequest, _rpc_pb2.LeaseKeepAliveResponse]
+    """Renews a lease for each request."""
     LeaseTimeToLive: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseTimeToLiveRequest, _rpc_pb2.LeaseTimeToLiveResponse]
+    """Returns the remaining time of a lease, and optionally its keys."""
     LeaseLeases: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]
+    """Lists all leases."""
 
 @_typing.type_check_only
 class LeaseAsyncStub(LeaseStub):
+    """Manages leases, whose keys are deleted when they expire."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     LeaseGrant: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseGrantRequest, _rpc_pb2.LeaseGrantResponse]  # type: ignore[assignment]
+    """Creates a lease."""
     LeaseRevoke: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseRevokeRequest, _rpc_pb2.LeaseRevokeResponse]  # type: ignore[assignment]
+    """Ends a lease, and deletes its keys."""
     LeaseKeepAlive: _aio.StreamStreamMultiCallable[_rpc_pb2.LeaseKeepAliveRequest, _rpc_pb2.LeaseKeepAliveResponse]  # type: ignore[assignment]
+    """Renews a lease for each request."""
     LeaseTimeToLive: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseTimeToLiveRequest, _rpc_pb2.LeaseTimeToLiveResponse]  # type: ignore[assignment]
+    """Returns the remaining time of a lease, and optionally its keys."""
     LeaseLeases: _aio.UnaryUnaryMultiCallable[_rpc_pb2.LeaseLeasesRequest, _rpc_pb2.LeaseLeasesResponse]  # type: ignore[assignment]
+    """Lists all leases."""
 
 class LeaseServicer(metaclass=_abc_1.ABCMeta):
+    """Manages leases, whose keys are deleted when they expire."""
+
     @_abc_1.abstractmethod
     def LeaseGrant(
         self,
         request: _rpc_pb2.LeaseGrantRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.LeaseGrantResponse, _abc.Awaitable[_rpc_pb2.LeaseGrantResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.LeaseGrantResponse, _abc.Awaitable[_rpc_pb2.LeaseGrantResponse]]:
+        """Creates a lease."""
 
     @_abc_1.abstractmethod
     def LeaseRevoke(
         self,
         request: _rpc_pb2.LeaseRevokeRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.LeaseRevokeResponse, _abc.Awaitable[_rpc_pb2.LeaseRevokeResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.LeaseRevokeResponse, _abc.Awaitable[_rpc_pb2.LeaseRevokeResponse]]:
+        """Ends a lease, and deletes its keys."""
 
     @_abc_1.abstractmethod
     def LeaseKeepAlive(
         self,
         request_iterator: _MaybeAsyncIterator[_rpc_pb2.LeaseKeepAliveRequest],
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.LeaseKeepAliveResponse], _abc.AsyncIterator[_rpc_pb2.LeaseKeepAliveResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.LeaseKeepAliveResponse], _abc.AsyncIterator[_rpc_pb2.LeaseKeepAliveResponse]]:
+        """Renews a lease for each request."""
 
     @_abc_1.abstractmethod
     def LeaseTimeToLive(
         self,
         request: _rpc_pb2.LeaseTimeToLiveRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.LeaseTimeToLiveResponse, _abc.Awaitable[_rpc_pb2.LeaseTimeToLiveResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.LeaseTimeToLiveResponse, _abc.Awaitable[_rpc_pb2.LeaseTimeToLiveResponse]]:
+        """Returns the remaining time of a lease, and optionally its keys."""
 
     @_abc_1.abstractmethod
     def LeaseLeases(
         self,
         request: _rpc_pb2.LeaseLeasesRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.LeaseLeasesResponse, _abc.Awaitable[_rpc_pb2.LeaseLeasesResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.LeaseLeasesResponse, _abc.Awaitable[_rpc_pb2.LeaseLeasesResponse]]:
+        """Lists all leases."""
 
 def add_LeaseServicer_to_server(servicer: LeaseServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ClusterStub:
+    """Lists and changes the members of the cluster."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterAsyncStub: ...
     MemberAdd: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MemberAddRequest, _rpc_pb2.MemberAddResponse]
+    """Adds a voter or a learner."""
     MemberRemove: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MemberRemoveRequest, _rpc_pb2.MemberRemoveResponse]
+    """Removes a member."""
     MemberUpdate: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MemberUpdateRequest, _rpc_pb2.MemberUpdateResponse]
+    """Changes the peer address of a member."""
     MemberList: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MemberListRequest, _rpc_pb2.MemberListResponse]
+    """Lists the members."""
     MemberPromote: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MemberPromoteRequest, _rpc_pb2.MemberPromoteResponse]
+    """Makes a learner that has caught up a voter."""
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
+    """Lists and changes the members of the cluster."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     MemberAdd: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MemberAddRequest, _rpc_pb2.MemberAddResponse]  # type: ignore[assignment]
+    """Adds a voter or a learner."""
     MemberRemove: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MemberRemoveRequest, _rpc_pb2.MemberRemoveResponse]  # type: ignore[assignment]
+    """Removes a member."""
     MemberUpdate: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MemberUpdateRequest, _rpc_pb2.MemberUpdateResponse]  # type: ignore[assignment]
+    """Changes the peer address of a member."""
     MemberList: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MemberListRequest, _rpc_pb2.MemberListResponse]  # type: ignore[assignment]
+    """Lists the members."""
     MemberPromote: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MemberPromoteRequest, _rpc_pb2.MemberPromoteResponse]  # type: ignore[assignment]
+    """Makes a learner that has caught up a voter."""
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
+    """Lists and changes the members of the cluster."""
+
     @_abc_1.abstractmethod
     def MemberAdd(
         self,
         request: _rpc_pb2.MemberAddRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MemberAddResponse, _abc.Awaitable[_rpc_pb2.MemberAddResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MemberAddResponse, _abc.Awaitable[_rpc_pb2.MemberAddResponse]]:
+        """Adds a voter or a learner."""
 
     @_abc_1.abstractmethod
     def MemberRemove(
         self,
         request: _rpc_pb2.MemberRemoveRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MemberRemoveResponse, _abc.Awaitable[_rpc_pb2.MemberRemoveResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MemberRemoveResponse, _abc.Awaitable[_rpc_pb2.MemberRemoveResponse]]:
+        """Removes a member."""
 
     @_abc_1.abstractmethod
     def MemberUpdate(
         self,
         request: _rpc_pb2.MemberUpdateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MemberUpdateResponse, _abc.Awaitable[_rpc_pb2.MemberUpdateResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MemberUpdateResponse, _abc.Awaitable[_rpc_pb2.MemberUpdateResponse]]:
+        """Changes the peer address of a member."""
 
     @_abc_1.abstractmethod
     def MemberList(
         self,
         request: _rpc_pb2.MemberListRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MemberListResponse, _abc.Awaitable[_rpc_pb2.MemberListResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MemberListResponse, _abc.Awaitable[_rpc_pb2.MemberListResponse]]:
+        """Lists the members."""
 
     @_abc_1.abstractmethod
     def MemberPromote(
         self,
         request: _rpc_pb2.MemberPromoteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MemberPromoteResponse, _abc.Awaitable[_rpc_pb2.MemberPromoteResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MemberPromoteResponse, _abc.Awaitable[_rpc_pb2.MemberPromoteResponse]]:
+        """Makes a learner that has caught up a voter."""
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class MaintenanceStub:
+    """Inspects and maintains a member."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MaintenanceAsyncStub: ...
     Alarm: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AlarmRequest, _rpc_pb2.AlarmResponse]
+    """Lists, raises or clears alarms."""
     Status: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.StatusRequest, _rpc_pb2.StatusResponse]
+    """Returns the version, size and Raft state of this member."""
     Defragment: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.DefragmentRequest, _rpc_pb2.DefragmentResponse]
+    """Frees the memory of compacted history now."""
     Hash: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.HashRequest, _rpc_pb2.HashResponse]
+    """Returns a hash of the whole state."""
     HashKV: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _rpc_pb2.HashKVResponse]
+    """Returns a hash of the keys up to a revision."""
     Snapshot: _grpc.UnaryStreamMultiCallable[_rpc_pb2.SnapshotRequest, _rpc_pb2.SnapshotResponse]
+    """Streams a snapshot of the state."""
     MoveLeader: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.MoveLeaderRequest, _rpc_pb2.MoveLeaderResponse]
+    """Makes another member the leader."""
 
 @_typing.type_check_only
 class MaintenanceAsyncStub(MaintenanceStub):
+    """Inspects and maintains a member."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Alarm: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AlarmRequest, _rpc_pb2.AlarmResponse]  # type: ignore[assignment]
+    """Lists, raises or clears alarms."""
     Status: _aio.UnaryUnaryMultiCallable[_rpc_pb2.StatusRequest, _rpc_pb2.StatusResponse]  # type: ignore[assignment]
+    """Returns the version, size and Raft state of this member."""
     Defragment: _aio.UnaryUnaryMultiCallable[_rpc_pb2.DefragmentRequest, _rpc_pb2.DefragmentResponse]  # type: ignore[assignment]
+    """Frees the memory of compacted history now."""
     Hash: _aio.UnaryUnaryMultiCallable[_rpc_pb2.HashRequest, _rpc_pb2.HashResponse]  # type: ignore[assignment]
+    """Returns a hash of the whole state."""
     HashKV: _aio.UnaryUnaryMultiCallable[_rpc_pb2.HashKVRequest, _rpc_pb2.HashKVResponse]  # type: ignore[assignment]
+    """Returns a hash of the keys up to a revision."""
     Snapshot: _aio.UnaryStreamMultiCallable[_rpc_pb2.SnapshotRequest, _rpc_pb2.SnapshotResponse]  # type: ignore[assignment]
+    """Streams a snapshot of the state."""
     MoveLeader: _aio.UnaryUnaryMultiCallable[_rpc_pb2.MoveLeaderRequest, _rpc_pb2.MoveLeaderResponse]  # type: ignore[assignment]
+    """Makes another member the leader."""
 
 class MaintenanceServicer(metaclass=_abc_1.ABCMeta):
+    """Inspects and maintains a member."""
+
     @_abc_1.abstractmethod
     def Alarm(
         self,
         request: _rpc_pb2.AlarmRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AlarmResponse, _abc.Awaitable[_rpc_pb2.AlarmResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AlarmResponse, _abc.Awaitable[_rpc_pb2.AlarmResponse]]:
+        """Lists, raises or clears alarms."""
 
     @_abc_1.abstractmethod
     def Status(
         self,
         request: _rpc_pb2.StatusRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.StatusResponse, _abc.Awaitable[_rpc_pb2.StatusResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.StatusResponse, _abc.Awaitable[_rpc_pb2.StatusResponse]]:
+        """Returns the version, size and Raft state of this member."""
 
     @_abc_1.abstractmethod
     def Defragment(
         self,
         request: _rpc_pb2.DefragmentRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.DefragmentResponse, _abc.Awaitable[_rpc_pb2.DefragmentResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.DefragmentResponse, _abc.Awaitable[_rpc_pb2.DefragmentResponse]]:
+        """Frees the memory of compacted history now."""
 
     @_abc_1.abstractmethod
     def Hash(
         self,
         request: _rpc_pb2.HashRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.HashResponse, _abc.Awaitable[_rpc_pb2.HashResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.HashResponse, _abc.Awaitable[_rpc_pb2.HashResponse]]:
+        """Returns a hash of the whole state."""
 
     @_abc_1.abstractmethod
     def HashKV(
         self,
         request: _rpc_pb2.HashKVRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.HashKVResponse, _abc.Awaitable[_rpc_pb2.HashKVResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.HashKVResponse, _abc.Awaitable[_rpc_pb2.HashKVResponse]]:
+        """Returns a hash of the keys up to a revision."""
 
     @_abc_1.abstractmethod
     def Snapshot(
         self,
         request: _rpc_pb2.SnapshotRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.SnapshotResponse], _abc.AsyncIterator[_rpc_pb2.SnapshotResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_rpc_pb2.SnapshotResponse], _abc.AsyncIterator[_rpc_pb2.SnapshotResponse]]:
+        """Streams a snapshot of the state."""
 
     @_abc_1.abstractmethod
     def MoveLeader(
         self,
         request: _rpc_pb2.MoveLeaderRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.MoveLeaderResponse, _abc.Awaitable[_rpc_pb2.MoveLeaderResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.MoveLeaderResponse, _abc.Awaitable[_rpc_pb2.MoveLeaderResponse]]:
+        """Makes another member the leader."""
 
 def add_MaintenanceServicer_to_server(servicer: MaintenanceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class AuthStub:
+    """Manages the users and roles of the etcd API."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AuthAsyncStub: ...
     AuthEnable: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthEnableRequest, _rpc_pb2.AuthEnableResponse]
+    """Turns authentication on."""
     AuthDisable: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthDisableRequest, _rpc_pb2.AuthDisableResponse]
+    """Turns authentication off."""
     AuthStatus: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthStatusRequest, _rpc_pb2.AuthStatusResponse]
+    """Tells whether authentication is on."""
     Authenticate: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthenticateRequest, _rpc_pb2.AuthenticateResponse]
+    """Returns a token for a name and a password."""
     UserAdd: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserAddRequest, _rpc_pb2.AuthUserAddResponse]
+    """Creates a user."""
     UserGet: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserGetRequest, _rpc_pb2.AuthUserGetResponse]
+    """Returns the roles of a user."""
     UserList: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserListRequest, _rpc_pb2.AuthUserListResponse]
+    """Lists the users."""
     UserDelete: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserDeleteRequest, _rpc_pb2.AuthUserDeleteResponse]
+    """Deletes a user."""
     UserChangePassword: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserChangePasswordRequest, _rpc_pb2.AuthUserChangePasswordResponse]
+    """Sets the password of a user."""
     UserGrantRole: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserGrantRoleRequest, _rpc_pb2.AuthUserGrantRoleResponse]
+    """Gives a role to a user."""
     UserRevokeRole: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserRevokeRoleRequest, _rpc_pb2.AuthUserRevokeRoleResponse]
+    """Takes a role from a user."""
     RoleAdd: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleAddRequest, _rpc_pb2.AuthRoleAddResponse]
+    """Creates a role."""
     RoleGet: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleGetRequest, _rpc_pb2.AuthRoleGetResponse]
+    """Returns the permissions of a role."""
     RoleList: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleListRequest, _rpc_pb2.AuthRoleListResponse]
+    """Lists the roles."""
     RoleDelete: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleDeleteRequest, _rpc_pb2.AuthRoleDeleteResponse]
+    """Deletes a role."""
     RoleGrantPermission: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleGrantPermissionRequest, _rpc_pb2.AuthRoleGrantPermissionResponse]
+    """Gives a role access to a range of keys."""
     RoleRevokePermission: _grpc.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleRevokePermissionRequest, _rpc_pb2.AuthRoleRevokePermissionResponse]
+    """Takes the access to a range of keys from a role."""
 
 @_typing.type_check_only
 class AuthAsyncStub(AuthStub):
+    """Manages the users and roles of the etcd API."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     AuthEnable: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthEnableRequest, _rpc_pb2.AuthEnableResponse]  # type: ignore[assignment]
+    """Turns authentication on."""
     AuthDisable: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthDisableRequest, _rpc_pb2.AuthDisableResponse]  # type: ignore[assignment]
+    """Turns authentication off."""
     AuthStatus: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthStatusRequest, _rpc_pb2.AuthStatusResponse]  # type: ignore[assignment]
+    """Tells whether authentication is on."""
     Authenticate: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthenticateRequest, _rpc_pb2.AuthenticateResponse]  # type: ignore[assignment]
+    """Returns a token for a name and a password."""
     UserAdd: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserAddRequest, _rpc_pb2.AuthUserAddResponse]  # type: ignore[assignment]
+    """Creates a user."""
     UserGet: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserGetRequest, _rpc_pb2.AuthUserGetResponse]  # type: ignore[assignment]
+    """Returns the roles of a user."""
     UserList: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserListRequest, _rpc_pb2.AuthUserListResponse]  # type: ignore[assignment]
+    """Lists the users."""
     UserDelete: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserDeleteRequest, _rpc_pb2.AuthUserDeleteResponse]  # type: ignore[assignment]
+    """Deletes a user."""
     UserChangePassword: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserChangePasswordRequest, _rpc_pb2.AuthUserChangePasswordResponse]  # type: ignore[assignment]
+    """Sets the password of a user."""
     UserGrantRole: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserGrantRoleRequest, _rpc_pb2.AuthUserGrantRoleResponse]  # type: ignore[assignment]
+    """Gives a role to a user."""
     UserRevokeRole: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthUserRevokeRoleRequest, _rpc_pb2.AuthUserRevokeRoleResponse]  # type: ignore[assignment]
+    """Takes a role from a user."""
     RoleAdd: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleAddRequest, _rpc_pb2.AuthRoleAddResponse]  # type: ignore[assignment]
+    """Creates a role."""
     RoleGet: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleGetRequest, _rpc_pb2.AuthRoleGetResponse]  # type: ignore[assignment]
+    """Returns the permissions of a role."""
     RoleList: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleListRequest, _rpc_pb2.AuthRoleListResponse]  # type: ignore[assignment]
+    """Lists the roles."""
     RoleDelete: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleDeleteRequest, _rpc_pb2.AuthRoleDeleteResponse]  # type: ignore[assignment]
+    """Deletes a role."""
     RoleGrantPermission: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleGrantPermissionRequest, _rpc_pb2.AuthRoleGrantPermissionResponse]  # type: ignore[assignment]
+    """Gives a role access to a range of keys."""
     RoleRevokePermission: _aio.UnaryUnaryMultiCallable[_rpc_pb2.AuthRoleRevokePermissionRequest, _rpc_pb2.AuthRoleRevokePermissionResponse]  # type: ignore[assignment]
+    """Takes the access to a range of keys from a role."""
 
 class AuthServicer(metaclass=_abc_1.ABCMeta):
+    """Manages the users and roles of the etcd API."""
+
     @_abc_1.abstractmethod
     def AuthEnable(
         self,
         request: _rpc_pb2.AuthEnableRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthEnableResponse, _abc.Awaitable[_rpc_pb2.AuthEnableResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthEnableResponse, _abc.Awaitable[_rpc_pb2.AuthEnableResponse]]:
+        """Turns authentication on."""
 
     @_abc_1.abstractmethod
     def AuthDisable(
         self,
         request: _rpc_pb2.AuthDisableRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthDisableResponse, _abc.Awaitable[_rpc_pb2.AuthDisableResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthDisableResponse, _abc.Awaitable[_rpc_pb2.AuthDisableResponse]]:
+        """Turns authentication off."""
 
     @_abc_1.abstractmethod
     def AuthStatus(
         self,
         request: _rpc_pb2.AuthStatusRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthStatusResponse, _abc.Awaitable[_rpc_pb2.AuthStatusResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthStatusResponse, _abc.Awaitable[_rpc_pb2.AuthStatusResponse]]:
+        """Tells whether authentication is on."""
 
     @_abc_1.abstractmethod
     def Authenticate(
         self,
         request: _rpc_pb2.AuthenticateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthenticateResponse, _abc.Awaitable[_rpc_pb2.AuthenticateResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthenticateResponse, _abc.Awaitable[_rpc_pb2.AuthenticateResponse]]:
+        """Returns a token for a name and a password."""
 
     @_abc_1.abstractmethod
     def UserAdd(
         self,
         request: _rpc_pb2.AuthUserAddRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserAddResponse, _abc.Awaitable[_rpc_pb2.AuthUserAddResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserAddResponse, _abc.Awaitable[_rpc_pb2.AuthUserAddResponse]]:
+        """Creates a user."""
 
     @_abc_1.abstractmethod
     def UserGet(
         self,
         request: _rpc_pb2.AuthUserGetRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserGetResponse, _abc.Awaitable[_rpc_pb2.AuthUserGetResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserGetResponse, _abc.Awaitable[_rpc_pb2.AuthUserGetResponse]]:
+        """Returns the roles of a user."""
 
     @_abc_1.abstractmethod
     def UserList(
         self,
         request: _rpc_pb2.AuthUserListRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserListResponse, _abc.Awaitable[_rpc_pb2.AuthUserListResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserListResponse, _abc.Awaitable[_rpc_pb2.AuthUserListResponse]]:
+        """Lists the users."""
 
     @_abc_1.abstractmethod
     def UserDelete(
         self,
         request: _rpc_pb2.AuthUserDeleteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserDeleteResponse, _abc.Awaitable[_rpc_pb2.AuthUserDeleteResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserDeleteResponse, _abc.Awaitable[_rpc_pb2.AuthUserDeleteResponse]]:
+        """Deletes a user."""
 
     @_abc_1.abstractmethod
     def UserChangePassword(
         self,
         request: _rpc_pb2.AuthUserChangePasswordRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserChangePasswordResponse, _abc.Awaitable[_rpc_pb2.AuthUserChangePasswordResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserChangePasswordResponse, _abc.Awaitable[_rpc_pb2.AuthUserChangePasswordResponse]]:
+        """Sets the password of a user."""
 
     @_abc_1.abstractmethod
     def UserGrantRole(
         self,
         request: _rpc_pb2.AuthUserGrantRoleRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserGrantRoleResponse, _abc.Awaitable[_rpc_pb2.AuthUserGrantRoleResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserGrantRoleResponse, _abc.Awaitable[_rpc_pb2.AuthUserGrantRoleResponse]]:
+        """Gives a role to a user."""
 
     @_abc_1.abstractmethod
     def UserRevokeRole(
         self,
         request: _rpc_pb2.AuthUserRevokeRoleRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthUserRevokeRoleResponse, _abc.Awaitable[_rpc_pb2.AuthUserRevokeRoleResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthUserRevokeRoleResponse, _abc.Awaitable[_rpc_pb2.AuthUserRevokeRoleResponse]]:
+        """Takes a role from a user."""
 
     @_abc_1.abstractmethod
     def RoleAdd(
         self,
         request: _rpc_pb2.AuthRoleAddRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleAddResponse, _abc.Awaitable[_rpc_pb2.AuthRoleAddResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleAddResponse, _abc.Awaitable[_rpc_pb2.AuthRoleAddResponse]]:
+        """Creates a role."""
 
     @_abc_1.abstractmethod
     def RoleGet(
         self,
         request: _rpc_pb2.AuthRoleGetRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleGetResponse, _abc.Awaitable[_rpc_pb2.AuthRoleGetResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleGetResponse, _abc.Awaitable[_rpc_pb2.AuthRoleGetResponse]]:
+        """Returns the permissions of a role."""
 
     @_abc_1.abstractmethod
     def RoleList(
         self,
         request: _rpc_pb2.AuthRoleListRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleListResponse, _abc.Awaitable[_rpc_pb2.AuthRoleListResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleListResponse, _abc.Awaitable[_rpc_pb2.AuthRoleListResponse]]:
+        """Lists the roles."""
 
     @_abc_1.abstractmethod
     def RoleDelete(
         self,
         request: _rpc_pb2.AuthRoleDeleteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleDeleteResponse, _abc.Awaitable[_rpc_pb2.AuthRoleDeleteResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleDeleteResponse, _abc.Awaitable[_rpc_pb2.AuthRoleDeleteResponse]]:
+        """Deletes a role."""
 
     @_abc_1.abstractmethod
     def RoleGrantPermission(
         self,
         request: _rpc_pb2.AuthRoleGrantPermissionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleGrantPermissionResponse, _abc.Awaitable[_rpc_pb2.AuthRoleGrantPermissionResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleGrantPermissionResponse, _abc.Awaitable[_rpc_pb2.AuthRoleGrantPermissionResponse]]:
+        """Gives a role access to a range of keys."""
 
     @_abc_1.abstractmethod
     def RoleRevokePermission(
         self,
         request: _rpc_pb2.AuthRoleRevokePermissionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_rpc_pb2.AuthRoleRevokePermissionResponse, _abc.Awaitable[_rpc_pb2.AuthRoleRevokePermissionResponse]]: ...
+    ) -> _typing.Union[_rpc_pb2.AuthRoleRevokePermissionResponse, _abc.Awaitable[_rpc_pb2.AuthRoleRevokePermissionResponse]]:
+        """Takes the access to a range of keys from a role."""
 
 def add_AuthServicer_to_server(servicer: AuthServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

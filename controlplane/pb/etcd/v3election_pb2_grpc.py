@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ElectionStub:
-    """Missing associated documentation comment in .proto file."""
+    """Elects leaders among clients.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,34 +63,40 @@ class ElectionStub:
 
 
 class ElectionServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Elects leaders among clients.
+    """
 
     def Campaign(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Waits until the caller leads an election.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Proclaim(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Changes the value of the leader.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leader(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the current leader's value.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Observe(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Streams the values of the leaders, in order.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resign(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Gives up the leadership.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -131,7 +138,8 @@ def add_ElectionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Election:
-    """Missing associated documentation comment in .proto file."""
+    """Elects leaders among clients.
+    """
 
     @staticmethod
     def Campaign(request,

@@ -29,59 +29,80 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ElectionStub:
+    """Elects leaders among clients."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ElectionAsyncStub: ...
     Campaign: _grpc.UnaryUnaryMultiCallable[_v3election_pb2.CampaignRequest, _v3election_pb2.CampaignResponse]
+    """Waits until the caller leads an election."""
     Proclaim: _grpc.UnaryUnaryMultiCallable[_v3election_pb2.ProclaimRequest, _v3election_pb2.ProclaimResponse]
+    """Changes the value of the leader."""
     Leader: _grpc.UnaryUnaryMultiCallable[_v3election_pb2.LeaderRequest, _v3election_pb2.LeaderResponse]
+    """Returns the current leader's value."""
     Observe: _grpc.UnaryStreamMultiCallable[_v3election_pb2.LeaderRequest, _v3election_pb2.LeaderResponse]
+    """Streams the values of the leaders, in order."""
     Resign: _grpc.UnaryUnaryMultiCallable[_v3election_pb2.ResignRequest, _v3election_pb2.ResignResponse]
+    """Gives up the leadership."""
 
 @_typing.type_check_only
 class ElectionAsyncStub(ElectionStub):
+    """Elects leaders among clients."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Campaign: _aio.UnaryUnaryMultiCallable[_v3election_pb2.CampaignRequest, _v3election_pb2.CampaignResponse]  # type: ignore[assignment]
+    """Waits until the caller leads an election."""
     Proclaim: _aio.UnaryUnaryMultiCallable[_v3election_pb2.ProclaimRequest, _v3election_pb2.ProclaimResponse]  # type: ignore[assignment]
+    """Changes the value of the leader."""
     Leader: _aio.UnaryUnaryMultiCallable[_v3election_pb2.LeaderRequest, _v3election_pb2.LeaderResponse]  # type: ignore[assignment]
+    """Returns the current leader's value."""
     Observe: _aio.UnaryStreamMultiCallable[_v3election_pb2.LeaderRequest, _v3election_pb2.LeaderResponse]  # type: ignore[assignment]
+    """Streams the values of the leaders, in order."""
     Resign: _aio.UnaryUnaryMultiCallable[_v3election_pb2.ResignRequest, _v3election_pb2.ResignResponse]  # type: ignore[assignment]
+    """Gives up the leadership."""
 
 class ElectionServicer(metaclass=_abc_1.ABCMeta):
+    """Elects leaders among clients."""
+
     @_abc_1.abstractmethod
     def Campaign(
         self,
         request: _v3election_pb2.CampaignRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3election_pb2.CampaignResponse, _abc.Awaitable[_v3election_pb2.CampaignResponse]]: ...
+    ) -> _typing.Union[_v3election_pb2.CampaignResponse, _abc.Awaitable[_v3election_pb2.CampaignResponse]]:
+        """Waits until the caller leads an election."""
 
     @_abc_1.abstractmethod
     def Proclaim(
         self,
         request: _v3election_pb2.ProclaimRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3election_pb2.ProclaimResponse, _abc.Awaitable[_v3election_pb2.ProclaimResponse]]: ...
+    ) -> _typing.Union[_v3election_pb2.ProclaimResponse, _abc.Awaitable[_v3election_pb2.ProclaimResponse]]:
+        """Changes the value of the leader."""
 
     @_abc_1.abstractmethod
     def Leader(
         self,
         request: _v3election_pb2.LeaderRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3election_pb2.LeaderResponse, _abc.Awaitable[_v3election_pb2.LeaderResponse]]: ...
+    ) -> _typing.Union[_v3election_pb2.LeaderResponse, _abc.Awaitable[_v3election_pb2.LeaderResponse]]:
+        """Returns the current leader's value."""
 
     @_abc_1.abstractmethod
     def Observe(
         self,
         request: _v3election_pb2.LeaderRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_v3election_pb2.LeaderResponse], _abc.AsyncIterator[_v3election_pb2.LeaderResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_v3election_pb2.LeaderResponse], _abc.AsyncIterator[_v3election_pb2.LeaderResponse]]:
+        """Streams the values of the leaders, in order."""
 
     @_abc_1.abstractmethod
     def Resign(
         self,
         request: _v3election_pb2.ResignRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3election_pb2.ResignResponse, _abc.Awaitable[_v3election_pb2.ResignResponse]]: ...
+    ) -> _typing.Union[_v3election_pb2.ResignResponse, _abc.Awaitable[_v3election_pb2.ResignResponse]]:
+        """Gives up the leadership."""
 
 def add_ElectionServicer_to_server(servicer: ElectionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

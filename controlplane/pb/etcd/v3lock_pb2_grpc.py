@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class LockStub:
-    """Missing associated documentation comment in .proto file."""
+    """Provides distributed locks.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -47,16 +48,19 @@ class LockStub:
 
 
 class LockServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Provides distributed locks.
+    """
 
     def Lock(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Waits for a lock, and holds it until Unlock or the end of the lease.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Unlock(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Releases a lock.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -83,7 +87,8 @@ def add_LockServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Lock:
-    """Missing associated documentation comment in .proto file."""
+    """Provides distributed locks.
+    """
 
     @staticmethod
     def Lock(request,

@@ -29,32 +29,44 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class LockStub:
+    """Provides distributed locks."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LockAsyncStub: ...
     Lock: _grpc.UnaryUnaryMultiCallable[_v3lock_pb2.LockRequest, _v3lock_pb2.LockResponse]
+    """Waits for a lock, and holds it until Unlock or the end of the lease."""
     Unlock: _grpc.UnaryUnaryMultiCallable[_v3lock_pb2.UnlockRequest, _v3lock_pb2.UnlockResponse]
+    """Releases a lock."""
 
 @_typing.type_check_only
 class LockAsyncStub(LockStub):
+    """Provides distributed locks."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Lock: _aio.UnaryUnaryMultiCallable[_v3lock_pb2.LockRequest, _v3lock_pb2.LockResponse]  # type: ignore[assignment]
+    """Waits for a lock, and holds it until Unlock or the end of the lease."""
     Unlock: _aio.UnaryUnaryMultiCallable[_v3lock_pb2.UnlockRequest, _v3lock_pb2.UnlockResponse]  # type: ignore[assignment]
+    """Releases a lock."""
 
 class LockServicer(metaclass=_abc_1.ABCMeta):
+    """Provides distributed locks."""
+
     @_abc_1.abstractmethod
     def Lock(
         self,
         request: _v3lock_pb2.LockRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3lock_pb2.LockResponse, _abc.Awaitable[_v3lock_pb2.LockResponse]]: ...
+    ) -> _typing.Union[_v3lock_pb2.LockResponse, _abc.Awaitable[_v3lock_pb2.LockResponse]]:
+        """Waits for a lock, and holds it until Unlock or the end of the lease."""
 
     @_abc_1.abstractmethod
     def Unlock(
         self,
         request: _v3lock_pb2.UnlockRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_v3lock_pb2.UnlockResponse, _abc.Awaitable[_v3lock_pb2.UnlockResponse]]: ...
+    ) -> _typing.Union[_v3lock_pb2.UnlockResponse, _abc.Awaitable[_v3lock_pb2.UnlockResponse]]:
+        """Releases a lock."""
 
 def add_LockServicer_to_server(servicer: LockServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

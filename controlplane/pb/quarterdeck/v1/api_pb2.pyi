@@ -27,6 +27,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class Object(_message.Message):
+    """An object of any kind. A kind that has its own field here must use that field."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -85,7 +87,7 @@ Global___Object: _TypeAlias = Object  # noqa: Y015
 
 @_typing.final
 class Unstructured(_message.Message):
-    """An object of a kind that has no message of its own here: Kubernetes' other kinds, and custom resources."""
+    """An object of a kind that has no field in Object: Kubernetes' other kinds, and custom resources."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -100,7 +102,7 @@ class Unstructured(_message.Message):
     def metadata(self) -> _meta_v1_pb2.ObjectMeta: ...
     @_builtins.property
     def fields(self) -> Global___Json:
-        """All its other fields but the status."""
+        """All top-level fields except apiVersion, kind, metadata and status, such as {"spec":{...}}."""
 
     @_builtins.property
     def status(self) -> Global___Json: ...
@@ -123,12 +125,13 @@ Global___Unstructured: _TypeAlias = Unstructured  # noqa: Y015
 
 @_typing.final
 class Json(_message.Message):
-    """Json is a JSON object as text: keys sorted, no spaces."""
+    """A JSON object."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     TEXT_FIELD_NUMBER: _builtins.int
     text: _builtins.bytes
+    """UTF-8. Answers have sorted keys and no spaces."""
     def __init__(
         self,
         *,
@@ -144,9 +147,7 @@ Global___Json: _TypeAlias = Json  # noqa: Y015
 
 @_typing.final
 class Fence(_message.Message):
-    """Fence makes a write conditional on the writer still being the leader it thinks it is: the write's
-    transaction also compares this key's mod revision.
-    """
+    """A condition that stops the writes of a former leader. The write fails if a key of the store has changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -154,10 +155,12 @@ class Fence(_message.Message):
     MOD_REVISION_FIELD_NUMBER: _builtins.int
     ALSO_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
+    """A key of the etcd API, such as the key of an election."""
     mod_revision: _builtins.int
+    """The revision at which the key must have last changed."""
     @_builtins.property
     def also(self) -> Global___Fence:
-        """A second condition: the writer was appointed by that leader, and nobody else was appointed since."""
+        """A second condition that must hold."""
 
     def __init__(
         self,
@@ -176,6 +179,8 @@ Global___Fence: _TypeAlias = Fence  # noqa: Y015
 
 @_typing.final
 class WriteOptions(_message.Message):
+    """The options of every write."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
@@ -184,13 +189,14 @@ class WriteOptions(_message.Message):
     FIELD_MANAGER_FIELD_NUMBER: _builtins.int
     BORN_INDEX_FIELD_NUMBER: _builtins.int
     request_id: _builtins.bytes
-    """16 bytes; a retry with the same id is applied once. Empty: the server picks one."""
+    """16 random bytes. A retry with the same id is applied only once. Empty: the server picks an id."""
     dry_run: _builtins.bool
-    """Validate and default, but do not store."""
+    """Validate the object and set its defaults, but do not store it."""
     field_manager: _builtins.str
+    """The writer's name in metadata.managedFields. Empty: derived from the user agent."""
     born_index: _builtins.int
-    """With request_id, on a retry: a log index from before the first attempt, as a replica told in the metadata
-    qd-log-index. A store that may have forgotten the ids of that time refuses the retry instead of doing it again.
+    """For a retry: the response header qd-log-index of the first attempt. If the store may have forgotten the request ids
+    of that time, it refuses the retry, so that it cannot apply the write twice.
     """
     @_builtins.property
     def fence(self) -> Global___Fence: ...
@@ -213,6 +219,8 @@ Global___WriteOptions: _TypeAlias = WriteOptions  # noqa: Y015
 
 @_typing.final
 class GetRequest(_message.Message):
+    """Names the object to read."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     RESOURCE_FIELD_NUMBER: _builtins.int
@@ -222,15 +230,16 @@ class GetRequest(_message.Message):
     FOR_POD_FIELD_NUMBER: _builtins.int
     FOR_INGRESS_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
-    """Plural resource name: pods, nodes, deployments, ..."""
+    """The plural name, as Kinds returns it: `pods`, or `crontabs.v1.stable.example.com` for a custom resource."""
     namespace: _builtins.str
+    """Empty for a kind without namespaces."""
     name: _builtins.str
     serializable: _builtins.bool
-    """Serve from this replica's applied state without a quorum round."""
+    """Read this replica's state without asking a majority. The answer may be stale."""
     for_pod: _builtins.str
-    """Set by agents that read a Secret or ConfigMap: the pod, in the same namespace and on their node, whose spec names it."""
+    """For agents that read a Secret or ConfigMap: the pod on their node that uses it."""
     for_ingress: _builtins.str
-    """Set by agents that read the certificate of an Ingress: the Ingress, in the same namespace, that names the Secret."""
+    """For agents that read a TLS Secret: the Ingress that uses it."""
     def __init__(
         self,
         *,
@@ -251,6 +260,8 @@ Global___GetRequest: _TypeAlias = GetRequest  # noqa: Y015
 
 @_typing.final
 class CreateTokenRequest(_message.Message):
+    """Names a service account, and the pod to which its token is bound."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -262,12 +273,13 @@ class CreateTokenRequest(_message.Message):
     namespace: _builtins.str
     service_account: _builtins.str
     for_pod: _builtins.str
+    """The name of the pod."""
     pod_uid: _builtins.str
     expiration_seconds: _builtins.int
     """0: an hour."""
     @_builtins.property
     def audiences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: this API."""
+        """Empty: the audiences of this API."""
 
     def __init__(
         self,
@@ -289,13 +301,15 @@ Global___CreateTokenRequest: _TypeAlias = CreateTokenRequest  # noqa: Y015
 
 @_typing.final
 class CreateTokenResponse(_message.Message):
+    """A token of a service account."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     TOKEN_FIELD_NUMBER: _builtins.int
     EXPIRES_AT_S_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     expires_at_s: _builtins.int
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     def __init__(
         self,
         *,
@@ -312,6 +326,8 @@ Global___CreateTokenResponse: _TypeAlias = CreateTokenResponse  # noqa: Y015
 
 @_typing.final
 class ListRequest(_message.Message):
+    """Selects the objects to list."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     RESOURCE_FIELD_NUMBER: _builtins.int
@@ -322,14 +338,19 @@ class ListRequest(_message.Message):
     CONTINUE_TOKEN_FIELD_NUMBER: _builtins.int
     SERIALIZABLE_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
+    """As in GetRequest."""
     namespace: _builtins.str
     """Empty: all namespaces."""
     label_selector: _builtins.str
+    """In Kubernetes' syntax, such as `app=web,tier!=db`."""
     field_selector: _builtins.str
+    """In Kubernetes' syntax, such as `spec.nodeName=node-1`."""
     limit: _builtins.int
-    """0: no limit."""
+    """The largest number of objects in a page. 0: no limit."""
     continue_token: _builtins.str
+    """The token of the previous page."""
     serializable: _builtins.bool
+    """As in GetRequest."""
     def __init__(
         self,
         *,
@@ -351,6 +372,8 @@ Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
 
 @_typing.final
 class ListResponse(_message.Message):
+    """One page of objects."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ITEMS_FIELD_NUMBER: _builtins.int
@@ -358,9 +381,11 @@ class ListResponse(_message.Message):
     CONTINUE_TOKEN_FIELD_NUMBER: _builtins.int
     REMAINING_ITEM_COUNT_FIELD_NUMBER: _builtins.int
     resource_version: _builtins.str
-    """The revision of the list: a watch from here misses nothing."""
+    """The revision of the list. A watch from this revision misses no change."""
     continue_token: _builtins.str
+    """Requests the next page. Empty: this is the last page."""
     remaining_item_count: _builtins.int
+    """The number of objects on later pages. 0: none, or unknown."""
     @_builtins.property
     def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Object]: ...
     def __init__(
@@ -381,12 +406,16 @@ Global___ListResponse: _TypeAlias = ListResponse  # noqa: Y015
 
 @_typing.final
 class CreateRequest(_message.Message):
+    """The object to create."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     OBJECT_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def object(self) -> Global___Object: ...
+    def object(self) -> Global___Object:
+        """Needs metadata.name or metadata.generateName."""
+
     @_builtins.property
     def options(self) -> Global___WriteOptions: ...
     def __init__(
@@ -405,13 +434,15 @@ Global___CreateRequest: _TypeAlias = CreateRequest  # noqa: Y015
 
 @_typing.final
 class UpdateRequest(_message.Message):
+    """The new state of an object."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     OBJECT_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def object(self) -> Global___Object:
-        """metadata.resourceVersion, if set, must be the stored one."""
+        """If metadata.resourceVersion is set and differs from the stored one, the call fails with ABORTED."""
 
     @_builtins.property
     def options(self) -> Global___WriteOptions: ...
@@ -431,6 +462,8 @@ Global___UpdateRequest: _TypeAlias = UpdateRequest  # noqa: Y015
 
 @_typing.final
 class PatchRequest(_message.Message):
+    """A patch, and the object that it changes."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     class _Type:
@@ -441,24 +474,24 @@ class PatchRequest(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         TYPE_UNSPECIFIED: PatchRequest._Type.ValueType  # 0
         MERGE: PatchRequest._Type.ValueType  # 1
-        """RFC 7386"""
+        """JSON merge patch (RFC 7386)."""
         JSON: PatchRequest._Type.ValueType  # 2
-        """RFC 6902"""
+        """JSON patch (RFC 6902)."""
         STRATEGIC: PatchRequest._Type.ValueType  # 3
-        """Kubernetes' strategic merge patch: lists of named things merge by their names."""
+        """Kubernetes' strategic merge patch."""
         APPLY: PatchRequest._Type.ValueType  # 4
-        """Kubernetes' server-side apply; options.field_manager says who applies. Creates what is not there."""
+        """Kubernetes' server-side apply. Needs options.field_manager, and creates a missing object."""
 
     class Type(_Type, metaclass=_TypeEnumTypeWrapper): ...
     TYPE_UNSPECIFIED: PatchRequest.Type.ValueType  # 0
     MERGE: PatchRequest.Type.ValueType  # 1
-    """RFC 7386"""
+    """JSON merge patch (RFC 7386)."""
     JSON: PatchRequest.Type.ValueType  # 2
-    """RFC 6902"""
+    """JSON patch (RFC 6902)."""
     STRATEGIC: PatchRequest.Type.ValueType  # 3
-    """Kubernetes' strategic merge patch: lists of named things merge by their names."""
+    """Kubernetes' strategic merge patch."""
     APPLY: PatchRequest.Type.ValueType  # 4
-    """Kubernetes' server-side apply; options.field_manager says who applies. Creates what is not there."""
+    """Kubernetes' server-side apply. Needs options.field_manager, and creates a missing object."""
 
     RESOURCE_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -469,15 +502,16 @@ class PatchRequest(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
+    """As in GetRequest."""
     namespace: _builtins.str
     name: _builtins.str
     type: Global___PatchRequest.Type.ValueType
     patch: _builtins.bytes
-    """The patch document, JSON."""
+    """The patch, as JSON."""
     subresource: _builtins.str
-    """Empty, or "status"."""
+    """Empty, or a subresource of the kind, such as `status` or `scale`."""
     force: _builtins.bool
-    """APPLY: take over fields that other managers own."""
+    """For APPLY: take over fields that other managers own."""
     @_builtins.property
     def options(self) -> Global___WriteOptions: ...
     def __init__(
@@ -502,15 +536,17 @@ Global___PatchRequest: _TypeAlias = PatchRequest  # noqa: Y015
 
 @_typing.final
 class ApplyRequest(_message.Message):
+    """The manifest to apply."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     MANIFEST_FIELD_NUMBER: _builtins.int
     DEFAULT_NAMESPACE_FIELD_NUMBER: _builtins.int
     OPTIONS_FIELD_NUMBER: _builtins.int
     manifest: _builtins.bytes
-    """One manifest, JSON. YAML is the client's business."""
+    """One manifest, as JSON. The client must convert YAML."""
     default_namespace: _builtins.str
-    """Namespace for a namespaced manifest that names none."""
+    """The namespace to use if the manifest names none."""
     @_builtins.property
     def options(self) -> Global___WriteOptions: ...
     def __init__(
@@ -530,6 +566,8 @@ Global___ApplyRequest: _TypeAlias = ApplyRequest  # noqa: Y015
 
 @_typing.final
 class ApplyResponse(_message.Message):
+    """The object after Apply, and whether it has changed."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     class _Outcome:
@@ -557,7 +595,7 @@ class ApplyResponse(_message.Message):
     def object(self) -> Global___Object: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Fields that Kubernetes knows and that are stored but not acted on here."""
+        """For example, about fields that are stored but have no effect."""
 
     def __init__(
         self,
@@ -576,6 +614,8 @@ Global___ApplyResponse: _TypeAlias = ApplyResponse  # noqa: Y015
 
 @_typing.final
 class DeleteRequest(_message.Message):
+    """Names the object to delete."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     RESOURCE_FIELD_NUMBER: _builtins.int
@@ -589,22 +629,24 @@ class DeleteRequest(_message.Message):
     DISRUPTION_FIELD_NUMBER: _builtins.int
     DEFAULT_PROPAGATION_POLICY_FIELD_NUMBER: _builtins.int
     resource: _builtins.str
+    """As in GetRequest."""
     namespace: _builtins.str
     name: _builtins.str
     grace_period_seconds: _builtins.int
-    """Unset: the object's own terminationGracePeriodSeconds."""
+    """Unset: the pod's terminationGracePeriodSeconds."""
     propagation_policy: _builtins.str
-    """Background (default), Foreground or Orphan."""
+    """Background, Foreground or Orphan. Empty: see default_propagation_policy."""
     uid: _builtins.str
-    """Preconditions; empty: none."""
+    """If set, the object must have this uid."""
     resource_version: _builtins.str
+    """If set, the object must have this version."""
     default_propagation_policy: _builtins.str
-    """Counts if propagation_policy is empty and the object has no finalizer of an earlier policy. Empty: Background."""
+    """Applies if propagation_policy is empty and the object has no finalizer of an earlier policy. Empty: Background."""
     @_builtins.property
     def options(self) -> Global___WriteOptions: ...
     @_builtins.property
     def disruption(self) -> Global___Disruption:
-        """Set within the control plane only, when it is what takes a pod away."""
+        """Only the control plane may set this field."""
 
     def __init__(
         self,
@@ -632,7 +674,7 @@ Global___DeleteRequest: _TypeAlias = DeleteRequest  # noqa: Y015
 
 @_typing.final
 class Disruption(_message.Message):
-    """The pod condition DisruptionTarget, written in the same step as the deletion."""
+    """The pod condition DisruptionTarget, which is written together with the deletion."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -656,6 +698,8 @@ Global___Disruption: _TypeAlias = Disruption  # noqa: Y015
 
 @_typing.final
 class WatchRequest(_message.Message):
+    """Selects the objects to watch, as ListRequest does."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     RESOURCE_FIELD_NUMBER: _builtins.int
@@ -669,8 +713,11 @@ class WatchRequest(_message.Message):
     label_selector: _builtins.str
     field_selector: _builtins.str
     resource_version: _builtins.str
-    """Events after this revision. Empty: the current objects as ADDED events, a bookmark, then changes."""
+    """Send the changes after this revision. Fails with OUT_OF_RANGE if the revision is compacted. Empty or "0": send the
+    existing objects as ADDED, then a bookmark, then the changes.
+    """
     bookmarks: _builtins.bool
+    """Also send bookmarks later, which advance the revision while no selected object changes."""
     def __init__(
         self,
         *,
@@ -691,6 +738,8 @@ Global___WatchRequest: _TypeAlias = WatchRequest  # noqa: Y015
 
 @_typing.final
 class WatchEvent(_message.Message):
+    """One change, or a bookmark."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     class _Type:
@@ -701,15 +750,19 @@ class WatchEvent(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         TYPE_UNSPECIFIED: WatchEvent._Type.ValueType  # 0
         ADDED: WatchEvent._Type.ValueType  # 1
+        """The object was created, or now matches the selectors."""
         MODIFIED: WatchEvent._Type.ValueType  # 2
         DELETED: WatchEvent._Type.ValueType  # 3
+        """The object was removed, or no longer matches the selectors."""
         BOOKMARK: WatchEvent._Type.ValueType  # 4
 
     class Type(_Type, metaclass=_TypeEnumTypeWrapper): ...
     TYPE_UNSPECIFIED: WatchEvent.Type.ValueType  # 0
     ADDED: WatchEvent.Type.ValueType  # 1
+    """The object was created, or now matches the selectors."""
     MODIFIED: WatchEvent.Type.ValueType  # 2
     DELETED: WatchEvent.Type.ValueType  # 3
+    """The object was removed, or no longer matches the selectors."""
     BOOKMARK: WatchEvent.Type.ValueType  # 4
 
     TYPE_FIELD_NUMBER: _builtins.int
@@ -717,9 +770,10 @@ class WatchEvent(_message.Message):
     RESOURCE_VERSION_FIELD_NUMBER: _builtins.int
     type: Global___WatchEvent.Type.ValueType
     resource_version: _builtins.str
+    """The revision of the event. Use it to resume the watch."""
     @_builtins.property
     def object(self) -> Global___Object:
-        """Unset for a bookmark. For DELETED the last state, with the revision of the deletion."""
+        """Unset for a bookmark. For DELETED: the last state, with the revision of the deletion."""
 
     def __init__(
         self,
@@ -738,6 +792,8 @@ Global___WatchEvent: _TypeAlias = WatchEvent  # noqa: Y015
 
 @_typing.final
 class Binding(_message.Message):
+    """Assigns one pod to a node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -769,13 +825,13 @@ class Binding(_message.Message):
     namespace: _builtins.str
     name: _builtins.str
     uid: _builtins.str
-    """Empty: any. Else the pod must still be this one."""
+    """If set, the pod must have this uid."""
     node_name: _builtins.str
     resource_version: _builtins.str
-    """Empty: any. Else the pod must be unchanged since."""
+    """If set, the pod must have this version."""
     @_builtins.property
     def annotations(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Added to the pod."""
+        """Annotations to add to the pod."""
 
     def __init__(
         self,
@@ -797,6 +853,8 @@ Global___Binding: _TypeAlias = Binding  # noqa: Y015
 
 @_typing.final
 class BindRequest(_message.Message):
+    """The pods to assign."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     BINDINGS_FIELD_NUMBER: _builtins.int
@@ -821,14 +879,17 @@ Global___BindRequest: _TypeAlias = BindRequest  # noqa: Y015
 
 @_typing.final
 class BindResult(_message.Message):
+    """The result of one binding."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     BOUND_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     bound: _builtins.bool
+    """Whether the pod is on the requested node now."""
     reason: _builtins.str
-    """Why not: NotFound, Conflict, AlreadyBound, Deleted."""
+    """Why this call did not bind the pod, such as NotFound, Conflict, AlreadyBound or Deleted."""
     message: _builtins.str
     def __init__(
         self,
@@ -847,12 +908,14 @@ Global___BindResult: _TypeAlias = BindResult  # noqa: Y015
 
 @_typing.final
 class BindResponse(_message.Message):
+    """The results of Bind."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     RESULTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___BindResult]:
-        """One per binding, in order."""
+        """One for each binding, in the same order."""
 
     def __init__(
         self,
@@ -869,6 +932,8 @@ Global___BindResponse: _TypeAlias = BindResponse  # noqa: Y015
 
 @_typing.final
 class EvictRequest(_message.Message):
+    """Names the pod to evict. The fields are as in DeleteRequest."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -882,7 +947,6 @@ class EvictRequest(_message.Message):
     name: _builtins.str
     grace_period_seconds: _builtins.int
     propagation_policy: _builtins.str
-    """As in DeleteRequest."""
     uid: _builtins.str
     resource_version: _builtins.str
     @_builtins.property
@@ -910,6 +974,8 @@ Global___EvictRequest: _TypeAlias = EvictRequest  # noqa: Y015
 
 @_typing.final
 class LogsRequest(_message.Message):
+    """Selects a part of a container's log."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -926,13 +992,17 @@ class LogsRequest(_message.Message):
     container: _builtins.str
     """Empty: the pod's only container."""
     follow: _builtins.bool
+    """Keep sending new output until the container stops."""
     tail_lines: _builtins.int
-    """Unset: all lines kept."""
+    """Send only this number of lines from the end. Unset: all lines."""
     previous: _builtins.bool
+    """Read the log of the container's previous run."""
     timestamps: _builtins.bool
+    """Start each line with its time."""
     since_ms: _builtins.int
-    """Unset: all. Otherwise only lines written at or after this time, Unix milliseconds."""
+    """Send only lines from this Unix time on, in milliseconds."""
     limit_bytes: _builtins.int
+    """End the stream after this number of bytes."""
     def __init__(
         self,
         *,
@@ -967,6 +1037,8 @@ Global___LogsRequest: _TypeAlias = LogsRequest  # noqa: Y015
 
 @_typing.final
 class LogChunk(_message.Message):
+    """A part of a log. It may end in the middle of a line."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     DATA_FIELD_NUMBER: _builtins.int
@@ -986,6 +1058,8 @@ Global___LogChunk: _TypeAlias = LogChunk  # noqa: Y015
 
 @_typing.final
 class ExecStart(_message.Message):
+    """Names a container, and the command to run in it."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -999,7 +1073,9 @@ class ExecStart(_message.Message):
     container: _builtins.str
     """Empty: the pod's only container."""
     stdin: _builtins.bool
+    """Whether the client sends standard input."""
     tty: _builtins.bool
+    """Whether the command gets a terminal."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: attach to the container's own process."""
@@ -1024,6 +1100,8 @@ Global___ExecStart: _TypeAlias = ExecStart  # noqa: Y015
 
 @_typing.final
 class TerminalSize(_message.Message):
+    """The size of a terminal, in characters."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     WIDTH_FIELD_NUMBER: _builtins.int
@@ -1046,6 +1124,8 @@ Global___TerminalSize: _TypeAlias = TerminalSize  # noqa: Y015
 
 @_typing.final
 class ExecInput(_message.Message):
+    """A message from the client of Exec."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     START_FIELD_NUMBER: _builtins.int
@@ -1054,9 +1134,11 @@ class ExecInput(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     stdin: _builtins.bytes
     eof: _builtins.bool
-    """The end of stdin."""
+    """Closes standard input."""
     @_builtins.property
-    def start(self) -> Global___ExecStart: ...
+    def start(self) -> Global___ExecStart:
+        """Must be the first message."""
+
     @_builtins.property
     def size(self) -> Global___TerminalSize: ...
     def __init__(
@@ -1079,6 +1161,8 @@ Global___ExecInput: _TypeAlias = ExecInput  # noqa: Y015
 
 @_typing.final
 class ExecOutput(_message.Message):
+    """A message to the client of Exec."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     STARTED_FIELD_NUMBER: _builtins.int
@@ -1086,11 +1170,11 @@ class ExecOutput(_message.Message):
     STDERR_FIELD_NUMBER: _builtins.int
     EXIT_CODE_FIELD_NUMBER: _builtins.int
     started: _builtins.bool
-    """The command runs."""
+    """The command has started."""
     stdout: _builtins.bytes
     stderr: _builtins.bytes
     exit_code: _builtins.int
-    """The last message: 0 to 255; 128 + N if signal N ended it."""
+    """The last message: 0 to 255, or 128 + N if signal N ended the command."""
     def __init__(
         self,
         *,
@@ -1111,6 +1195,8 @@ Global___ExecOutput: _TypeAlias = ExecOutput  # noqa: Y015
 
 @_typing.final
 class ForwardStart(_message.Message):
+    """Names a port of a pod."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -1136,6 +1222,8 @@ Global___ForwardStart: _TypeAlias = ForwardStart  # noqa: Y015
 
 @_typing.final
 class ForwardInput(_message.Message):
+    """A message from the client of Forward."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     START_FIELD_NUMBER: _builtins.int
@@ -1143,9 +1231,11 @@ class ForwardInput(_message.Message):
     EOF_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     eof: _builtins.bool
-    """The client sends no more."""
+    """The client sends no more data."""
     @_builtins.property
-    def start(self) -> Global___ForwardStart: ...
+    def start(self) -> Global___ForwardStart:
+        """Must be the first message."""
+
     def __init__(
         self,
         *,
@@ -1165,12 +1255,14 @@ Global___ForwardInput: _TypeAlias = ForwardInput  # noqa: Y015
 
 @_typing.final
 class ForwardOutput(_message.Message):
+    """A message to the client of Forward."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     CONNECTED_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
     connected: _builtins.bool
-    """The first message. Said again, as false, when the pod has ended the connection: then the inputs must end."""
+    """True in the first message. False when the pod has closed the connection; the client must then end its stream."""
     data: _builtins.bytes
     def __init__(
         self,
@@ -1190,6 +1282,8 @@ Global___ForwardOutput: _TypeAlias = ForwardOutput  # noqa: Y015
 
 @_typing.final
 class UsageRequest(_message.Message):
+    """Selects the nodes to measure."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
@@ -1210,6 +1304,8 @@ Global___UsageRequest: _TypeAlias = UsageRequest  # noqa: Y015
 
 @_typing.final
 class ContainerUsage(_message.Message):
+    """The CPU and memory that one container uses."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMESPACE_FIELD_NUMBER: _builtins.int
@@ -1241,6 +1337,8 @@ Global___ContainerUsage: _TypeAlias = ContainerUsage  # noqa: Y015
 
 @_typing.final
 class NodeUsage(_message.Message):
+    """The CPU and memory usage of one node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
@@ -1251,8 +1349,9 @@ class NodeUsage(_message.Message):
     CONTAINERS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     at_ms: _builtins.int
-    """Unix milliseconds at the end of the measured time, and how long that was."""
+    """The end of the measurement, as Unix time in milliseconds."""
     window_ms: _builtins.int
+    """The duration of the measurement."""
     cpu_nanocores: _builtins.int
     memory_bytes: _builtins.int
     @_builtins.property
@@ -1277,6 +1376,8 @@ Global___NodeUsage: _TypeAlias = NodeUsage  # noqa: Y015
 
 @_typing.final
 class UsageResponse(_message.Message):
+    """The usage of the selected nodes."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_FIELD_NUMBER: _builtins.int
@@ -1299,6 +1400,8 @@ Global___UsageResponse: _TypeAlias = UsageResponse  # noqa: Y015
 
 @_typing.final
 class KindsRequest(_message.Message):
+    """The request of Kinds."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
@@ -1314,6 +1417,8 @@ Global___KindsRequest: _TypeAlias = KindsRequest  # noqa: Y015
 
 @_typing.final
 class Kind(_message.Message):
+    """A kind that the cluster serves."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     API_VERSION_FIELD_NUMBER: _builtins.int
@@ -1324,6 +1429,7 @@ class Kind(_message.Message):
     api_version: _builtins.str
     kind: _builtins.str
     resource: _builtins.str
+    """The value for `resource` in requests."""
     namespaced: _builtins.bool
     @_builtins.property
     def short_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -1346,6 +1452,8 @@ Global___Kind: _TypeAlias = Kind  # noqa: Y015
 
 @_typing.final
 class KindsResponse(_message.Message):
+    """All kinds that the cluster serves."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     KINDS_FIELD_NUMBER: _builtins.int

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ResourcesStub:
-    """Missing associated documentation comment in .proto file."""
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -122,114 +123,123 @@ class ResourcesStub:
 
 
 class ResourcesServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port.
+    """
 
     def Get(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns one object.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the objects of a kind, all at once or in pages.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Create(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates an object. Fails with ALREADY_EXISTS if the name is taken.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Replaces an object, except for its status.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UpdateStatus(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Replaces only the status of an object.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Patch(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Changes a part of an object, and returns the whole object.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Apply(self, request, context):
-        """Apply creates the object, or merges the manifest into the one that is there (three-way, by the
-        last-applied annotation).
+        """Creates an object, or merges a manifest into it with the last-applied annotation, as `kubectl apply` does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Deletes an object, and returns its last state. Finalizers and a grace period delay the removal.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Streams the changes of a kind's objects, in order.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Bind(self, request, context):
-        """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version.
+        """Assigns pods to nodes. Each binding succeeds or fails alone, and gets its own resource version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Evict(self, request, context):
-        """Evict deletes a pod gracefully on behalf of a drain.
+        """Deletes a pod gracefully, if its disruption budget allows it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Logs(self, request, context):
-        """Logs streams a container's log from the node that runs it.
+        """Streams the log of a container.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Exec(self, request_iterator, context):
-        """Exec runs a command in a container, or joins (attach) what runs there. The first message is its start.
+        """Runs a command in a container, or attaches to the container's process.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forward(self, request_iterator, context):
-        """Forward carries the bytes of one connection to a port of a pod. The first message is its start.
+        """Carries one TCP connection to a port of a pod.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Usage(self, request, context):
-        """Usage says what the pods of each node use, as their agents measure it.
+        """Returns the CPU and memory usage of nodes and their containers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Kinds(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists the kinds that the cluster serves, including custom resources.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CreateToken(self, request, context):
-        """CreateToken makes a token of a service account, bound to a pod: for the agent that runs it.
+        """Issues a token of a service account. The token is bound to a pod.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -332,7 +342,8 @@ def add_ResourcesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Resources:
-    """Missing associated documentation comment in .proto file."""
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port.
+    """
 
     @staticmethod
     def Get(request,

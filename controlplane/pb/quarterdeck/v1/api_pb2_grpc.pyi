@@ -29,111 +29,137 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ResourcesStub:
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port."""
+
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ResourcesAsyncStub: ...
     Get: _grpc.UnaryUnaryMultiCallable[_api_pb2.GetRequest, _api_pb2.Object]
+    """Returns one object."""
     List: _grpc.UnaryUnaryMultiCallable[_api_pb2.ListRequest, _api_pb2.ListResponse]
+    """Returns the objects of a kind, all at once or in pages."""
     Create: _grpc.UnaryUnaryMultiCallable[_api_pb2.CreateRequest, _api_pb2.Object]
+    """Creates an object. Fails with ALREADY_EXISTS if the name is taken."""
     Update: _grpc.UnaryUnaryMultiCallable[_api_pb2.UpdateRequest, _api_pb2.Object]
+    """Replaces an object, except for its status."""
     UpdateStatus: _grpc.UnaryUnaryMultiCallable[_api_pb2.UpdateRequest, _api_pb2.Object]
+    """Replaces only the status of an object."""
     Patch: _grpc.UnaryUnaryMultiCallable[_api_pb2.PatchRequest, _api_pb2.Object]
+    """Changes a part of an object, and returns the whole object."""
     Apply: _grpc.UnaryUnaryMultiCallable[_api_pb2.ApplyRequest, _api_pb2.ApplyResponse]
-    """Apply creates the object, or merges the manifest into the one that is there (three-way, by the
-    last-applied annotation).
-    """
+    """Creates an object, or merges a manifest into it with the last-applied annotation, as `kubectl apply` does."""
     Delete: _grpc.UnaryUnaryMultiCallable[_api_pb2.DeleteRequest, _api_pb2.Object]
+    """Deletes an object, and returns its last state. Finalizers and a grace period delay the removal."""
     Watch: _grpc.UnaryStreamMultiCallable[_api_pb2.WatchRequest, _api_pb2.WatchEvent]
+    """Streams the changes of a kind's objects, in order."""
     Bind: _grpc.UnaryUnaryMultiCallable[_api_pb2.BindRequest, _api_pb2.BindResponse]
-    """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
+    """Assigns pods to nodes. Each binding succeeds or fails alone, and gets its own resource version."""
     Evict: _grpc.UnaryUnaryMultiCallable[_api_pb2.EvictRequest, _api_pb2.Object]
-    """Evict deletes a pod gracefully on behalf of a drain."""
+    """Deletes a pod gracefully, if its disruption budget allows it."""
     Logs: _grpc.UnaryStreamMultiCallable[_api_pb2.LogsRequest, _api_pb2.LogChunk]
-    """Logs streams a container's log from the node that runs it."""
+    """Streams the log of a container."""
     Exec: _grpc.StreamStreamMultiCallable[_api_pb2.ExecInput, _api_pb2.ExecOutput]
-    """Exec runs a command in a container, or joins (attach) what runs there. The first message is its start."""
+    """Runs a command in a container, or attaches to the container's process."""
     Forward: _grpc.StreamStreamMultiCallable[_api_pb2.ForwardInput, _api_pb2.ForwardOutput]
-    """Forward carries the bytes of one connection to a port of a pod. The first message is its start."""
+    """Carries one TCP connection to a port of a pod."""
     Usage: _grpc.UnaryUnaryMultiCallable[_api_pb2.UsageRequest, _api_pb2.UsageResponse]
-    """Usage says what the pods of each node use, as their agents measure it."""
+    """Returns the CPU and memory usage of nodes and their containers."""
     Kinds: _grpc.UnaryUnaryMultiCallable[_api_pb2.KindsRequest, _api_pb2.KindsResponse]
+    """Lists the kinds that the cluster serves, including custom resources."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_api_pb2.CreateTokenRequest, _api_pb2.CreateTokenResponse]
-    """CreateToken makes a token of a service account, bound to a pod: for the agent that runs it."""
+    """Issues a token of a service account. The token is bound to a pod."""
 
 @_typing.type_check_only
 class ResourcesAsyncStub(ResourcesStub):
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port."""
+
     def __init__(self, channel: _aio.Channel) -> None: ...
     Get: _aio.UnaryUnaryMultiCallable[_api_pb2.GetRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Returns one object."""
     List: _aio.UnaryUnaryMultiCallable[_api_pb2.ListRequest, _api_pb2.ListResponse]  # type: ignore[assignment]
+    """Returns the objects of a kind, all at once or in pages."""
     Create: _aio.UnaryUnaryMultiCallable[_api_pb2.CreateRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Creates an object. Fails with ALREADY_EXISTS if the name is taken."""
     Update: _aio.UnaryUnaryMultiCallable[_api_pb2.UpdateRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Replaces an object, except for its status."""
     UpdateStatus: _aio.UnaryUnaryMultiCallable[_api_pb2.UpdateRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Replaces only the status of an object."""
     Patch: _aio.UnaryUnaryMultiCallable[_api_pb2.PatchRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Changes a part of an object, and returns the whole object."""
     Apply: _aio.UnaryUnaryMultiCallable[_api_pb2.ApplyRequest, _api_pb2.ApplyResponse]  # type: ignore[assignment]
-    """Apply creates the object, or merges the manifest into the one that is there (three-way, by the
-    last-applied annotation).
-    """
+    """Creates an object, or merges a manifest into it with the last-applied annotation, as `kubectl apply` does."""
     Delete: _aio.UnaryUnaryMultiCallable[_api_pb2.DeleteRequest, _api_pb2.Object]  # type: ignore[assignment]
+    """Deletes an object, and returns its last state. Finalizers and a grace period delay the removal."""
     Watch: _aio.UnaryStreamMultiCallable[_api_pb2.WatchRequest, _api_pb2.WatchEvent]  # type: ignore[assignment]
+    """Streams the changes of a kind's objects, in order."""
     Bind: _aio.UnaryUnaryMultiCallable[_api_pb2.BindRequest, _api_pb2.BindResponse]  # type: ignore[assignment]
-    """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
+    """Assigns pods to nodes. Each binding succeeds or fails alone, and gets its own resource version."""
     Evict: _aio.UnaryUnaryMultiCallable[_api_pb2.EvictRequest, _api_pb2.Object]  # type: ignore[assignment]
-    """Evict deletes a pod gracefully on behalf of a drain."""
+    """Deletes a pod gracefully, if its disruption budget allows it."""
     Logs: _aio.UnaryStreamMultiCallable[_api_pb2.LogsRequest, _api_pb2.LogChunk]  # type: ignore[assignment]
-    """Logs streams a container's log from the node that runs it."""
+    """Streams the log of a container."""
     Exec: _aio.StreamStreamMultiCallable[_api_pb2.ExecInput, _api_pb2.ExecOutput]  # type: ignore[assignment]
-    """Exec runs a command in a container, or joins (attach) what runs there. The first message is its start."""
+    """Runs a command in a container, or attaches to the container's process."""
     Forward: _aio.StreamStreamMultiCallable[_api_pb2.ForwardInput, _api_pb2.ForwardOutput]  # type: ignore[assignment]
-    """Forward carries the bytes of one connection to a port of a pod. The first message is its start."""
+    """Carries one TCP connection to a port of a pod."""
     Usage: _aio.UnaryUnaryMultiCallable[_api_pb2.UsageRequest, _api_pb2.UsageResponse]  # type: ignore[assignment]
-    """Usage says what the pods of each node use, as their agents measure it."""
+    """Returns the CPU and memory usage of nodes and their containers."""
     Kinds: _aio.UnaryUnaryMultiCallable[_api_pb2.KindsRequest, _api_pb2.KindsResponse]  # type: ignore[assignment]
+    """Lists the kinds that the cluster serves, including custom resources."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_api_pb2.CreateTokenRequest, _api_pb2.CreateTokenResponse]  # type: ignore[assignment]
-    """CreateToken makes a token of a service account, bound to a pod: for the agent that runs it."""
+    """Issues a token of a service account. The token is bound to a pod."""
 
 class ResourcesServicer(metaclass=_abc_1.ABCMeta):
+    """Reads, writes and watches objects of every kind. Every replica serves it on its client port."""
+
     @_abc_1.abstractmethod
     def Get(
         self,
         request: _api_pb2.GetRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Returns one object."""
 
     @_abc_1.abstractmethod
     def List(
         self,
         request: _api_pb2.ListRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.ListResponse, _abc.Awaitable[_api_pb2.ListResponse]]: ...
+    ) -> _typing.Union[_api_pb2.ListResponse, _abc.Awaitable[_api_pb2.ListResponse]]:
+        """Returns the objects of a kind, all at once or in pages."""
 
     @_abc_1.abstractmethod
     def Create(
         self,
         request: _api_pb2.CreateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Creates an object. Fails with ALREADY_EXISTS if the name is taken."""
 
     @_abc_1.abstractmethod
     def Update(
         self,
         request: _api_pb2.UpdateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Replaces an object, except for its status."""
 
     @_abc_1.abstractmethod
     def UpdateStatus(
         self,
         request: _api_pb2.UpdateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Replaces only the status of an object."""
 
     @_abc_1.abstractmethod
     def Patch(
         self,
         request: _api_pb2.PatchRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Changes a part of an object, and returns the whole object."""
 
     @_abc_1.abstractmethod
     def Apply(
@@ -141,23 +167,23 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.ApplyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.ApplyResponse, _abc.Awaitable[_api_pb2.ApplyResponse]]:
-        """Apply creates the object, or merges the manifest into the one that is there (three-way, by the
-        last-applied annotation).
-        """
+        """Creates an object, or merges a manifest into it with the last-applied annotation, as `kubectl apply` does."""
 
     @_abc_1.abstractmethod
     def Delete(
         self,
         request: _api_pb2.DeleteRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]: ...
+    ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
+        """Deletes an object, and returns its last state. Finalizers and a grace period delay the removal."""
 
     @_abc_1.abstractmethod
     def Watch(
         self,
         request: _api_pb2.WatchRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_api_pb2.WatchEvent], _abc.AsyncIterator[_api_pb2.WatchEvent]]: ...
+    ) -> _typing.Union[_abc.Iterator[_api_pb2.WatchEvent], _abc.AsyncIterator[_api_pb2.WatchEvent]]:
+        """Streams the changes of a kind's objects, in order."""
 
     @_abc_1.abstractmethod
     def Bind(
@@ -165,7 +191,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.BindRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.BindResponse, _abc.Awaitable[_api_pb2.BindResponse]]:
-        """Bind assigns pods to nodes. Each pod succeeds or fails alone, and gets its own resource version."""
+        """Assigns pods to nodes. Each binding succeeds or fails alone, and gets its own resource version."""
 
     @_abc_1.abstractmethod
     def Evict(
@@ -173,7 +199,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.EvictRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.Object, _abc.Awaitable[_api_pb2.Object]]:
-        """Evict deletes a pod gracefully on behalf of a drain."""
+        """Deletes a pod gracefully, if its disruption budget allows it."""
 
     @_abc_1.abstractmethod
     def Logs(
@@ -181,7 +207,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.LogsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_api_pb2.LogChunk], _abc.AsyncIterator[_api_pb2.LogChunk]]:
-        """Logs streams a container's log from the node that runs it."""
+        """Streams the log of a container."""
 
     @_abc_1.abstractmethod
     def Exec(
@@ -189,7 +215,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_api_pb2.ExecInput],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_api_pb2.ExecOutput], _abc.AsyncIterator[_api_pb2.ExecOutput]]:
-        """Exec runs a command in a container, or joins (attach) what runs there. The first message is its start."""
+        """Runs a command in a container, or attaches to the container's process."""
 
     @_abc_1.abstractmethod
     def Forward(
@@ -197,7 +223,7 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_api_pb2.ForwardInput],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_api_pb2.ForwardOutput], _abc.AsyncIterator[_api_pb2.ForwardOutput]]:
-        """Forward carries the bytes of one connection to a port of a pod. The first message is its start."""
+        """Carries one TCP connection to a port of a pod."""
 
     @_abc_1.abstractmethod
     def Usage(
@@ -205,14 +231,15 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.UsageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.UsageResponse, _abc.Awaitable[_api_pb2.UsageResponse]]:
-        """Usage says what the pods of each node use, as their agents measure it."""
+        """Returns the CPU and memory usage of nodes and their containers."""
 
     @_abc_1.abstractmethod
     def Kinds(
         self,
         request: _api_pb2.KindsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_api_pb2.KindsResponse, _abc.Awaitable[_api_pb2.KindsResponse]]: ...
+    ) -> _typing.Union[_api_pb2.KindsResponse, _abc.Awaitable[_api_pb2.KindsResponse]]:
+        """Lists the kinds that the cluster serves, including custom resources."""
 
     @_abc_1.abstractmethod
     def CreateToken(
@@ -220,6 +247,6 @@ class ResourcesServicer(metaclass=_abc_1.ABCMeta):
         request: _api_pb2.CreateTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_api_pb2.CreateTokenResponse, _abc.Awaitable[_api_pb2.CreateTokenResponse]]:
-        """CreateToken makes a token of a service account, bound to a pod: for the agent that runs it."""
+        """Issues a token of a service account. The token is bound to a pod."""
 
 def add_ResourcesServicer_to_server(servicer: ResourcesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -20,8 +20,8 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class VolumeJobsRequest(_message.Message):
-    """VolumeJobsRequest lists all jobs that the agent must run. The agent starts the jobs that it does not know, and
-    cancels those that are not listed. So a request can be repeated or lost.
+    """Lists all jobs that the agent must run. The agent starts the jobs that it does not know, and cancels those that are
+    not listed. So a request can be repeated or lost.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -52,6 +52,7 @@ class VolumeJobsRequest(_message.Message):
     FENCED_HANDLES_FIELD_NUMBER: _builtins.int
     TURNS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
+    """As in VolumeRequest."""
     @_builtins.property
     def repository(self) -> Global___ResticRepository:
         """Set if there are jobs."""
@@ -85,6 +86,8 @@ Global___VolumeJobsRequest: _TypeAlias = VolumeJobsRequest  # noqa: Y015
 
 @_typing.final
 class ResticRepository(_message.Message):
+    """The restic repository that holds the backups."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -138,6 +141,8 @@ Global___ResticRepository: _TypeAlias = ResticRepository  # noqa: Y015
 
 @_typing.final
 class VolumeJob(_message.Message):
+    """One job on the volumes of a node."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     ID_FIELD_NUMBER: _builtins.int
@@ -179,7 +184,7 @@ Global___VolumeJob: _TypeAlias = VolumeJob  # noqa: Y015
 
 @_typing.final
 class SaveVolumes(_message.Message):
-    """SaveVolumes writes one snapshot that has all these volumes as they were at one moment."""
+    """Writes one snapshot that has all these volumes as they were at one moment."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -217,8 +222,8 @@ Global___SaveVolumes: _TypeAlias = SaveVolumes  # noqa: Y015
 
 @_typing.final
 class RetireVolume(_message.Message):
-    """RetireVolume renames a directory that a restore has replaced, as soon as no pod uses it. Then no earlier version of
-    its PersistentVolume leads to it. The job also succeeds if the directory has the new name already.
+    """Renames a directory that a restore has replaced, as soon as no pod uses it. Then no earlier version of its
+    PersistentVolume leads to it. The job also succeeds if the directory has the new name already.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -243,7 +248,7 @@ Global___RetireVolume: _TypeAlias = RetireVolume  # noqa: Y015
 
 @_typing.final
 class RestoreVolume(_message.Message):
-    """RestoreVolume creates the directory of a volume. The directory appears when it is complete."""
+    """Creates the directory of a volume from a backup. The directory appears when it is complete."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -268,7 +273,7 @@ Global___RestoreVolume: _TypeAlias = RestoreVolume  # noqa: Y015
 
 @_typing.final
 class ReadBackups(_message.Message):
-    """ReadBackups checks the repository, and reads a sample of each volume."""
+    """Checks the repository, and reads a sample of each volume."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -290,6 +295,8 @@ Global___ReadBackups: _TypeAlias = ReadBackups  # noqa: Y015
 
 @_typing.final
 class ForgetBackups(_message.Message):
+    """Deletes snapshots from the repository."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
@@ -314,7 +321,7 @@ Global___ForgetBackups: _TypeAlias = ForgetBackups  # noqa: Y015
 
 @_typing.final
 class SavedVolume(_message.Message):
-    """SavedVolume is one volume in a snapshot of restic."""
+    """One volume in a snapshot of restic."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -353,6 +360,8 @@ Global___SavedVolume: _TypeAlias = SavedVolume  # noqa: Y015
 
 @_typing.final
 class VolumeJobsResponse(_message.Message):
+    """The state of a node's jobs and volumes."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     JOBS_FIELD_NUMBER: _builtins.int
@@ -389,6 +398,8 @@ Global___VolumeJobsResponse: _TypeAlias = VolumeJobsResponse  # noqa: Y015
 
 @_typing.final
 class VolumeJobStatus(_message.Message):
+    """The progress or result of one job."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
@@ -463,6 +474,8 @@ Global___VolumeJobStatus: _TypeAlias = VolumeJobStatus  # noqa: Y015
 
 @_typing.final
 class SaveResult(_message.Message):
+    """The snapshot that SaveVolumes has written."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int

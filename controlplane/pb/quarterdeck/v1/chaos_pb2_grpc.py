@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ChaosAgentStub:
-    """Missing associated documentation comment in .proto file."""
+    """Injects faults into the processes of one machine. The chaos agent serves it, only for administrators.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -52,25 +53,26 @@ class ChaosAgentStub:
 
 
 class ChaosAgentServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Injects faults into the processes of one machine. The chaos agent serves it, only for administrators.
+    """
 
     def Describe(self, request, context):
-        """Describe says which processes there are, what can be done here, and what is in force.
+        """Lists the processes, the active orders, and the faults that this machine cannot inject.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Strike(self, request, context):
-        """Strike does one thing to one process. What undoes it is on the agent's disk before. The same order again does
-        nothing but move its deadline.
+        """Injects one fault into one process, after saving on disk how to undo it. Repeating an order only moves its
+        deadline.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Heal(self, request, context):
-        """Heal undoes an order. One that is not in force is healed.
+        """Undoes an order. Also succeeds if the order is not active.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -103,7 +105,8 @@ def add_ChaosAgentServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ChaosAgent:
-    """Missing associated documentation comment in .proto file."""
+    """Injects faults into the processes of one machine. The chaos agent serves it, only for administrators.
+    """
 
     @staticmethod
     def Describe(request,

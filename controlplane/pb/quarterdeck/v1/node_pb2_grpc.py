@@ -28,7 +28,9 @@ if _version_not_supported:
 
 
 class NodesStub:
-    """Missing associated documentation comment in .proto file."""
+    """Connects the agents of nodes to the control plane. Every replica serves it on its client port, for nodes and
+    administrators.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -44,10 +46,14 @@ class NodesStub:
 
 
 class NodesServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Connects the agents of nodes to the control plane. Every replica serves it on its client port, for nodes and
+    administrators.
+    """
 
     def Session(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Registers a node. Then the agent sends heartbeats and the status of its pods, and receives the pods that it must
+        run.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -69,7 +75,9 @@ def add_NodesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Nodes:
-    """Missing associated documentation comment in .proto file."""
+    """Connects the agents of nodes to the control plane. Every replica serves it on its client port, for nodes and
+    administrators.
+    """
 
     @staticmethod
     def Session(request_iterator,
@@ -100,7 +108,7 @@ class Nodes:
 
 
 class AgentStub:
-    """Served by each agent; any replica calls it on a client's behalf.
+    """Gives access to the pods, volumes and images of one node. Every agent serves it, for replicas and administrators.
     """
 
     def __init__(self, channel):
@@ -152,53 +160,60 @@ class AgentStub:
 
 
 class AgentServicer:
-    """Served by each agent; any replica calls it on a client's behalf.
+    """Gives access to the pods, volumes and images of one node. Every agent serves it, for replicas and administrators.
     """
 
     def Logs(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Streams the log of a container on this node.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Exec(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Runs a command in a container on this node, or attaches to the container's process.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Forward(self, request_iterator, context):
-        """Missing associated documentation comment in .proto file."""
+        """Carries one TCP connection to a port of a pod on this node.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Usage(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the CPU and memory usage of this node and its containers.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MakeVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Creates the directory of a persistent volume, unless it exists.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveVolume(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Removes a persistent volume with its data, if it exists.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RunVolumeJobs(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Starts and cancels backups and restores of volumes, and reports their progress.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Image(self, request, context):
-        """Called by agents of other nodes, too, while the registry of an image cannot be reached.
+        """Streams a part of an image. Other nodes call it while they cannot reach the image's registry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -256,7 +271,7 @@ def add_AgentServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Agent:
-    """Served by each agent; any replica calls it on a client's behalf.
+    """Gives access to the pods, volumes and images of one node. Every agent serves it, for replicas and administrators.
     """
 
     @staticmethod

@@ -26,7 +26,9 @@ if _version_not_supported:
 
 
 class OperatorStub:
-    """Missing associated documentation comment in .proto file."""
+    """Reports the state of a replica, and saves and restores snapshots. Every replica serves it on its client port. Only
+    administrators may call methods other than Status.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -57,33 +59,34 @@ class OperatorStub:
 
 
 class OperatorServicer:
-    """Missing associated documentation comment in .proto file."""
+    """Reports the state of a replica, and saves and restores snapshots. Every replica serves it on its client port. Only
+    administrators may call methods other than Status.
+    """
 
     def Status(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Returns the role, progress and problems of the replica that answers.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
-        """Snapshot streams the snapshot file of this replica's state, cut without stopping writes. The state is
-        at least as new as the moment of the call (a linearizable read precedes the cut).
+        """Streams a snapshot file, without stopping writes. The file has every write that was acknowledged before the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request, context):
-        """Restore is one step of putting a snapshot's state in the place of the present one, on all replicas at one entry of
-        the log. Any replica takes any step; a step whose answer was lost is sent again. For administrators.
+        """Runs one step of a restore, which replaces the state of all replicas at one log entry. Any replica accepts any
+        step. Repeat a step whose answer was lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CutSnapshot(self, request, context):
-        """CutSnapshot makes this replica save a snapshot of its own in its data directory now, and drop the log that it holds:
-        a member that lacks any of that log is sent the snapshot. Returns when it is durable. For administrators.
+        """Makes this replica save a snapshot in its data directory and shorten its log. Returns when the snapshot is durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +124,9 @@ def add_OperatorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Operator:
-    """Missing associated documentation comment in .proto file."""
+    """Reports the state of a replica, and saves and restores snapshots. Every replica serves it on its client port. Only
+    administrators may call methods other than Status.
+    """
 
     @staticmethod
     def Status(request,
