@@ -181,7 +181,7 @@ dr-drill: setup-dev ## Lose everything on purpose and bring it back, beside a re
 picture: setup-dev ## Make docs/console.png and docs/report.png anew: a cluster whose leader is killed (needs chromium-driver)
 	@$(BIN)/python -m tests.e2e.console docs
 
-check: lint types layers gen-check ## Lint, types, layers, generated code fresh
+check: lint types layers gen-check breaking ## Lint, types, layers, generated code fresh, proto/ compatible
 
 lint: setup-dev
 	@$(BIN)/ruff check $(SOURCES)
@@ -221,7 +221,12 @@ gen-check: setup-dev
 	  diff -r -x __pycache__ -x __init__.py "$$tmp/controlplane/pb" controlplane/pb >"$$tmp/diff" || \
 	  { head -20 "$$tmp/diff"; echo "controlplane/pb is not what proto/ says: run make gen and commit"; exit 1; }
 
-.PHONY: gen-into
+# Each file has the descriptors of one release, so this needs no git history.
+breaking: setup-dev
+	@for release in tests/golden/proto/*.binpb.gz; do $(BIN)/buf breaking proto --against $$release || \
+	  { echo "proto/ breaks the clients and data of $$(basename $$release .binpb.gz): add fields, but change none"; exit 1; }; done
+
+.PHONY: breaking gen-into
 gen-into:
 	@$(call PROTOC,$(OUT))
 

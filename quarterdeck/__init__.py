@@ -9,6 +9,7 @@ What is behind a name is imported when it is first used: pytest imports this pac
 
 from __future__ import annotations
 
+from pkgutil import extend_path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
     from controlplane.testing.cluster import Cluster, Pods, cluster
 
 __all__ = ["ApiError", "Cluster", "EtcdClient", "GrpcClient", "Pods", "cluster"]
+
+# protoc writes a user's own stubs to quarterdeck/v1 in another folder. This package would hide that folder.
+__path__ = extend_path(__path__, __name__)
 
 
 def __getattr__(name: str) -> Any:

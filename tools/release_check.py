@@ -57,6 +57,7 @@ def _install_and_start(requirement: str, folder: Path) -> None:
     print(f"the installation has {size_bytes / 1e6:.0f} MB", flush=True)
     qd = partial(_run, environment / "bin" / "qd", cwd=empty)
     qd("--version")
+    qd("proto")
     try:
         qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", _PORT_BASE, "--apply", "examples/web.yaml")
         qd("rollout", "status", "deployment/web")

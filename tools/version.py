@@ -23,7 +23,9 @@ _ROOT: Final = Path(__file__).resolve().parent.parent
 #: ``git archive`` replaces this text with the time and the id of the commit; see ``.gitattributes``.
 _ARCHIVED: Final = "$Format:%ct %H$"
 #: The files and folders that a wheel is made of.
-_SOURCES: Final = ("pyproject.toml", "controlplane", "node", "chaos", "quarterdeck", "examples", "deploy", "tools")
+_SOURCES: Final = (
+    "pyproject.toml", "controlplane", "node", "chaos", "quarterdeck", "examples", "proto", "deploy", "tools",
+)  # fmt: skip
 
 
 def build_version(declared: str) -> str:

@@ -11,7 +11,7 @@ the settings and the error handling that all of them share.
 
 The other modules support the commands:
 
-- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``.
+- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``.
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
 - Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),

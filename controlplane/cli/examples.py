@@ -10,8 +10,7 @@ from typing import Any
 
 import click
 
-import quarterdeck
-from controlplane.cli.common import err, fail
+from controlplane.cli.included_files import included_folder, write_files
 
 __all__ = ["ExampleFile", "examples", "examples_folder"]
 
@@ -19,12 +18,8 @@ _FOLDER = "examples"
 
 
 def examples_folder() -> Path:
-    """Return the folder of the included examples. It is in the installed package, or beside the package in a
-    checkout.
-    """
-    package = Path(quarterdeck.__file__).parent
-    inside = package / _FOLDER
-    return inside if inside.is_dir() else package.parent / _FOLDER
+    """Return the folder of the included examples."""
+    return included_folder(_FOLDER)
 
 
 class ExampleFile(click.Path):
@@ -51,17 +46,5 @@ def examples(folder: Path) -> None:
     Existing files that differ are not overwritten.
     """
     source = examples_folder()
-    for file in sorted(source.rglob("*")):
-        if file.is_dir() or "__pycache__" in file.parts:
-            continue
-        target, contents = folder / file.relative_to(source), file.read_bytes()
-        try:
-            if not target.exists():
-                target.parent.mkdir(parents=True, exist_ok=True)
-                target.write_bytes(contents)
-            elif target.read_bytes() != contents:
-                err.print(f"{target} exists and was not changed")
-                continue
-        except OSError as error:
-            fail(f"cannot write {target}: {error.strerror}")
-        click.echo(target)
+    files = (file for file in source.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
+    write_files(source, files, folder)

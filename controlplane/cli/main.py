@@ -65,6 +65,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "operator": ("controlplane.testing.operators.cli", "operator", "Find bugs of an operator by injecting faults"),
     "verify": ("chaos.verify", "verify", "Check a recorded history, also one of another store"),
     "examples": ("controlplane.cli.examples", "examples", "Write the example manifests"),
+    "proto": ("controlplane.cli.proto", "proto", "Write the proto files for gRPC clients"),
     "completion": ("controlplane.cli.completion", "completion", "Print the shell completion script"),
     "api-resources": ("controlplane.cli.get", "api_resources", "List the kinds that the cluster serves"),
 }
