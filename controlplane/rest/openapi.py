@@ -17,6 +17,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import Kind
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.encoding import varint
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
@@ -29,6 +30,7 @@ __all__ = ["V2_CONTENT_TYPE", "digest", "document", "document_text", "index", "s
 _EDITION: Final = "4"
 _KIND_KEY: Final = "x-kubernetes-group-version-kind"
 _PARAMETERS: Final = ("fieldValidation", "dryRun")
+_DEFINITIONS_TAG: Final = varint(v2.Document.DEFINITIONS_FIELD_NUMBER << 3 | 2)
 _custom_pieces: Final[ByteLimitedCache[bytes]] = ByteLimitedCache(32 * MIB)
 #: Clients request ``v2@v1.0``, but they refuse an answer with this content type, because it may not contain an @.
 V2_CONTENT_TYPE: Final = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
@@ -119,7 +121,7 @@ def v2_document(kinds: ServedKinds, *, protobuf: bool = True) -> bytes:
             parameter = patch.parameters.add().parameter.non_body_parameter.query_parameter_sub_schema
             parameter.name, parameter.type = name, "string"
             setattr(parameter, "in", "query")
-    return b"".join([whole.SerializeToString(), *pieces])  # protobuf merges messages that follow each other
+    return b"".join([whole.SerializeToString(), _DEFINITIONS_TAG, varint(sum(map(len, pieces))), *pieces])
 
 
 @cache
@@ -138,13 +140,13 @@ def _custom_piece(kind: Kind, protobuf: bool) -> bytes:
 
 
 def _piece(name: str, node: dict[str, Any], protobuf: bool) -> bytes:
-    """Encode one definition: as a member of a JSON object, or as a document that has only this definition."""
+    """Encode one definition: as a member of a JSON object, or as an item of the message ``Definitions``."""
     schema = openapi_v2.converted(node, is_root=True)
     if not protobuf:
         return f"{json.dumps(name)}: {json.dumps(schema)}".encode()
-    whole = v2.Document()
-    openapi_v2.fill_message(whole.definitions.additional_properties.add(name=name).value, schema)
-    return whole.SerializeToString()
+    definitions = v2.Definitions()
+    openapi_v2.fill_message(definitions.additional_properties.add(name=name).value, schema)
+    return definitions.SerializeToString()
 
 
 # -- schemas ----------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from controlplane.pb.k8s.openapi_v2_pb2 import Document
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.openapi import _references, digest, document, document_text, schemas, v2_document
 from tests.unit.rest.server_support import Site
+from tests.wire_format import duplicates
 
 
 def tab(**fields: Any) -> Kind:
@@ -109,6 +110,7 @@ async def test_kubectl_before_1_27_reads_the_fields_and_the_parameters_of_a_patc
     async with Site() as site, site.http.get(site.url("/openapi/v2?timeout=32s"), headers=accept) as answer:
         assert "@" not in answer.headers["Content-Type"], "kubectl cannot read that"
         document = Document.FromString(await answer.read())
+        assert duplicates(Document.DESCRIPTOR, await answer.read()) == []
     patch = {path.name: path.value.patch for path in document.paths.path}["/api/v1/namespaces/{namespace}/pods/{name}"]
     assert json.loads(patch.vendor_extension[0].value.yaml) == {"group": "", "version": "v1", "kind": "Pod"}
     names = {one.parameter.non_body_parameter.query_parameter_sub_schema.name for one in patch.parameters}
