@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from functools import cache
 from typing import Any, Final
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.api.registry import Kind
 from controlplane.base.byte_limited_cache import VersionCache
@@ -225,8 +227,42 @@ def _read(kind: Kind, kv: KeyValue) -> bytes:
     if not is_at_its_key or (namespace and not kind.namespaced):
         raise _unreadable(kind, kv.key, f"its namespace {namespace!r} and name {name!r} do not match its key")
     metadata.ClearField("resourceVersion")  # kube-apiserver stores an empty one
-    canonical: bytes = obj.SerializeToString(deterministic=True)
-    return canonical
+    if kind.is_typed:
+        return _canonical(obj, raw)
+    encoded: bytes = obj.SerializeToString(deterministic=True)
+    return encoded
+
+
+def _canonical(obj: Any, stored: bytes) -> bytes:
+    """The canonical form of ``stored``. ``obj`` is its message without a resource version, and is changed.
+
+    Unknown fields are kept, because a newer release may have written them. But the library also takes a known field
+    with a wrong wire type for an unknown one. protobufjs does not check wire types, and would misread the rest of the
+    answer. So a message with such a field loses all its unknown fields.
+    """
+    obj.DiscardUnknownFields()
+    known: bytes = obj.SerializeToString(deterministic=True)
+    if known == stored:
+        return stored
+    obj.ParseFromString(stored)
+    obj.metadata.ClearField("resourceVersion")
+    whole: bytes = obj.SerializeToString(deterministic=True)
+    try:
+        return whole if whole == known or not _has_wrong_wire_type(obj) else known
+    except UnicodeDecodeError:  # a map has text that is not UTF-8, so it cannot be checked
+        return known
+
+
+def _has_wrong_wire_type(message: Any) -> bool:
+    unknown: Any = UnknownFieldSet(message)
+    if any(field.field_number in message.DESCRIPTOR.fields_by_number for field in unknown):
+        return True
+    for field, value in message.ListFields():
+        if field.message_type is not None:
+            items = value.values() if isinstance(value, Mapping) else value if field.is_repeated else (value,)
+            if any(isinstance(item, Message) and _has_wrong_wire_type(item) for item in items):
+                return True
+    return False
 
 
 def _parsed_leniently(kind: Kind, key: bytes, raw: bytes) -> Any:

@@ -101,3 +101,15 @@ def test_reading_returns_the_bytes_that_were_encoded() -> None:
     made.spec.securityContext.supplementalGroups.extend([1, 2])
     value, raw = storage.encode(PODS, made)
     assert storage.read(PODS, KeyValue(key=b"/registry/pods/default/a", value=value)) == raw
+
+
+@pytest.mark.parametrize(("field", "is_kept"), [(b"\xf8\x7f\x01", True), (b"\x08\x01", False)], ids=["new", "mistyped"])
+@pytest.mark.parametrize("place", ["", "metadata", "spec"])
+def test_unknown_fields_are_passed_on_unless_they_have_a_known_number(place: str, field: bytes, is_kept: bool) -> None:
+    """protobufjs would read the number in field 1 as a length, and fail on the whole list."""
+    made = pod("a")
+    _, plain = storage.encode(PODS, made)
+    (getattr(made, place) if place else made).MergeFromString(field)
+    value, raw = storage.encode(PODS, made)
+    assert raw != plain
+    assert storage.read(PODS, KeyValue(key=b"/registry/pods/default/a", value=value)) == (raw if is_kept else plain)
