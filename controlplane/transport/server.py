@@ -152,14 +152,20 @@ class HealthService:
         """Register the health service on ``server``. It reports the state of ``services`` (full names) and of the whole
         server (empty name)."""
         self._names = ("", *services)
+        self._state = health_pb2.HealthCheckResponse.NOT_SERVING
         self._servicer: Any = health.aio.HealthServicer()
+        self._servicer.List = self._list  # the library's class lacks this method
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def set_serving(self, serving: bool) -> None:
         """Set the state of all services. Clients that watch it are notified."""
-        state = health_pb2.HealthCheckResponse.SERVING if serving else health_pb2.HealthCheckResponse.NOT_SERVING
+        states = health_pb2.HealthCheckResponse
+        self._state = states.SERVING if serving else states.NOT_SERVING
         for name in self._names:
-            await self._servicer.set(name, state)
+            await self._servicer.set(name, self._state)
+
+    async def _list(self, _request: object, _context: object) -> Any:
+        return health_pb2.HealthListResponse(statuses={name: {"status": self._state} for name in self._names})
 
 
 def add_reflection(server: grpc.aio.Server, services: Iterable[str]) -> None:
