@@ -38,7 +38,7 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
 class agent:  # noqa: N801 - it is used like a function
     """The chaos agent of this machine, which may strike every process of the cluster."""
 
-    def __init__(self, qd: Qd) -> None:
+    def __init__(self, qd: Qd, address: str = ADDRESS) -> None:
         cluster = LocalCluster.open(qd.root)
         files = cluster.pki.ensure(identity.node("chaos-agent"), ["127.0.0.1"])
         start = [str(QD), "--folder", str(qd.root), "local", "start"]
@@ -61,7 +61,7 @@ class agent:  # noqa: N801 - it is used like a function
         config.write_text(yaml.safe_dump(raw))
         self._log = (qd.folder / "agent.log").open("wb")
         self._argv = [
-            str(QD), "chaos", "agent", "--config", str(config), "--listen", ADDRESS, "--tls-ca", str(files.ca),
+            str(QD), "chaos", "agent", "--config", str(config), "--listen", address, "--tls-ca", str(files.ca),
             "--tls-cert", str(files.cert), "--tls-key", str(files.key),
         ]  # fmt: skip
 
