@@ -38,13 +38,17 @@ ResponseT = TypeVar("ResponseT")
 
 
 class GrpcClient(TypedClient):
-    """An :class:`~controlplane.client.interface.ApiClient` over gRPC. Close it, or use it as a context manager.
+    """An :class:`~controlplane.client.interface.ApiClient` over gRPC. Close it, or use it as a context manager. Any
+    call raises UnavailableError if no replica answers within the timeout; for a write, the error's ``unknown_outcome``
+    says whether it may have been applied. A write raises FencedError if its ``fence`` no longer holds, and stores
+    nothing with ``dry_run``. Other refusals, such as a missing permission, raise ApiError.
 
     Args:
         endpoints: ``host:port`` of every replica, in any order.
         timeout_ms: the timeout for a call, including retries.
         attempt_timeout_ms: the shortest timeout for one attempt. It grows while replicas answer slowly.
         field_manager: the name that is recorded as the writer of fields.
+        credentials: the TLS credentials. None connects without TLS.
     """
 
     def __init__(
@@ -70,33 +74,38 @@ class GrpcClient(TypedClient):
         super().__init__(self._remote, rand=rand, field_manager=field_manager)
 
     async def kinds(self) -> Sequence[api_pb2.Kind]:
-        """The kinds that the replica serves."""
+        """Return the kinds that the replica serves, including custom kinds. Raises UnavailableError if no replica
+        answers."""
         return (await self._remote.kinds(api_pb2.KindsRequest())).kinds
 
     async def get_for_pod(
         self, resource: str, namespace: str, name: str, *, for_pod: str, serializable: bool = False
     ) -> api_pb2.Object:
-        """Get a Secret or ConfigMap that a pod refers to, for the agent that runs the pod."""
+        """Return a Secret or ConfigMap that a pod refers to, for the agent that runs the pod. Raises NotFoundError, or
+        ApiError if the caller's node may not read it."""
         request = api_pb2.GetRequest(
             resource=resource, namespace=namespace, name=name, for_pod=for_pod, serializable=serializable
         )
         return await self._remote.get(request)
 
     async def secret_for_ingress(self, namespace: str, name: str, *, ingress: str) -> api_pb2.Unstructured:
-        """Get a Secret with a certificate of an Ingress, for a node that serves the Ingress. The read needs no quorum,
-        so the result may be outdated."""
+        """Return a Secret with a certificate of an Ingress, for a node that serves the Ingress. The read needs no
+        quorum, so the result may be outdated. Raises NotFoundError, or ApiError if the caller's node may not read
+        it."""
         request = api_pb2.GetRequest(
             resource="secrets", namespace=namespace, name=name, for_ingress=ingress, serializable=True
         )
         return (await self._remote.get(request)).unstructured
 
     async def create_token(self, request: api_pb2.CreateTokenRequest) -> api_pb2.CreateTokenResponse:
-        """Create a service account token for a pod."""
+        """Create a service account token that is bound to a pod, and return it with its expiry time. Raises ApiError if
+        the account or the pod is missing, or the caller may not have the token."""
         return await self._remote.create_token(request)
 
     async def logs(self, request: api_pb2.LogsRequest) -> AsyncIterator[bytes]:
-        """Stream the log of a container. Replicas are tried in turn until one starts to answer. If the stream breaks
-        later, this raises UnavailableError, because the position at which to resume is unknown."""
+        """Return an iterator over the log of a container, in chunks of bytes. Replicas are tried in turn until one
+        starts to answer. Raises NotFoundError if the pod is missing, and UnavailableError if the stream breaks later,
+        because the position at which to resume is unknown."""
         begun = False
         for remaining in reversed(range(len(self.pool.endpoints))):
             try:
@@ -110,7 +119,7 @@ class GrpcClient(TypedClient):
                     raise
 
     async def close(self) -> None:
-        """Close all connections. Calls in flight fail."""
+        """Close all connections. Calls in flight fail. Returns nothing, and raises no ApiError."""
         await self.pool.close()
 
     async def __aenter__(self) -> Self:

@@ -88,7 +88,9 @@ class ApiClient(Protocol):
     all namespaces. Calls have a timeout of 10 s by default, which includes retries.
     """
 
-    async def get(self, kind: type[ObjT], name: str, *, namespace: str = "", serializable: bool = False) -> ObjT: ...
+    async def get(self, kind: type[ObjT], name: str, *, namespace: str = "", serializable: bool = False) -> ObjT:
+        """Return the object with this name. Raises NotFoundError."""
+        ...
 
     async def list(
         self,
@@ -100,13 +102,24 @@ class ApiClient(Protocol):
         limit: int = 0,
         continue_token: str = "",
         serializable: bool = False,
-    ) -> ListResult[ObjT]: ...
+    ) -> ListResult[ObjT]:
+        """Return a page of the matching objects. Raises ExpiredError if the revision of ``continue_token`` is
+        compacted."""
+        ...
 
-    async def create(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT: ...
+    async def create(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT:
+        """Create an object, and return it as stored. Raises AlreadyExistsError or InvalidError."""
+        ...
 
-    async def update(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT: ...
+    async def update(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT:
+        """Replace all of an object but its status, and return it. Raises ConflictError, NotFoundError or
+        InvalidError."""
+        ...
 
-    async def update_status(self, obj: ObjT, *, fence: api_pb2.Fence | None = None) -> ObjT: ...
+    async def update_status(self, obj: ObjT, *, fence: api_pb2.Fence | None = None) -> ObjT:
+        """Replace the status of an object, and return the object. Raises ConflictError, NotFoundError or
+        InvalidError."""
+        ...
 
     async def patch(
         self,
@@ -119,13 +132,15 @@ class ApiClient(Protocol):
         subresource: str = "",
         fence: api_pb2.Fence | None = None,
     ) -> ObjT:
-        """Patch an object. ``patch`` is a dict for a merge patch (RFC 7386) or, with ``json_patch``, a list of
-        operations (RFC 6902)."""
+        """Patch an object, and return it. ``patch`` is a dict for a merge patch (RFC 7386) or, with ``json_patch``, a
+        list of operations (RFC 6902). Raises NotFoundError or InvalidError."""
         ...
 
     async def apply(
         self, manifest: dict[str, object], *, default_namespace: str = "default", dry_run: bool = False
-    ) -> api_pb2.ApplyResponse: ...
+    ) -> api_pb2.ApplyResponse:
+        """Create or merge a manifest, and return the object with the outcome. Raises InvalidError."""
+        ...
 
     async def delete(
         self,
@@ -140,8 +155,10 @@ class ApiClient(Protocol):
         disruption: api_pb2.Disruption | None = None,
         fence: api_pb2.Fence | None = None,
     ) -> ObjT:
-        """Delete an object. ``disruption`` is for pods that the control plane deletes; it becomes the pod's condition
-        ``DisruptionTarget``."""
+        """Delete an object, and return its last state. Raises NotFoundError or ConflictError.
+
+        ``disruption`` is for pods that the control plane deletes; it becomes the pod's condition ``DisruptionTarget``.
+        """
         ...
 
     def watch(
@@ -153,15 +170,20 @@ class ApiClient(Protocol):
         field_selector: str = "",
         resource_version: str = "",
     ) -> AbstractAsyncContextManager[AsyncIterator[WatchEvent[ObjT]]]:
-        """Watch for events after ``resource_version``, including bookmarks.
+        """Return a context manager for the events after ``resource_version``, including bookmarks. Raises ExpiredError
+        if that revision was compacted, and UnavailableError when the replica fails.
 
-        Raises ExpiredError if that revision was compacted. This makes a single attempt and raises UnavailableError when
-        the replica fails. Informer resumes watches automatically.
+        This makes a single attempt. Informer resumes watches automatically.
         """
         ...
 
     async def bind(
         self, bindings: Sequence[api_pb2.Binding], *, fence: api_pb2.Fence | None = None
-    ) -> Sequence[api_pb2.BindResult]: ...
+    ) -> Sequence[api_pb2.BindResult]:
+        """Assign pods to nodes, and return one result for each binding. Raises ApiError if the whole request fails."""
+        ...
 
-    async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod: ...
+    async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod:
+        """Delete a pod if its disruption budget allows it, and return its last state. Raises NotFoundError or
+        ApiError."""
+        ...

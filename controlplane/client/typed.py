@@ -32,7 +32,7 @@ class TypedClient:
         self._field_manager = field_manager
 
     def with_field_manager(self, name: str) -> TypedClient:
-        """A client with the same connection whose writes have another field manager."""
+        """Return a client with the same connection whose writes have another field manager."""
         return TypedClient(self._calls, rand=self._rand, field_manager=name)
 
     def _options(self, fence: api_pb2.Fence | None = None, *, dry_run: bool = False) -> api_pb2.WriteOptions:
@@ -44,6 +44,8 @@ class TypedClient:
         )
 
     async def get(self, kind: type[ObjT], name: str, *, namespace: str = "", serializable: bool = False) -> ObjT:
+        """Return the object with this name. Raises NotFoundError. With ``serializable``, the read needs no quorum and
+        may be outdated."""
         request = api_pb2.GetRequest(
             resource=info_of(kind).resource, namespace=namespace, name=name, serializable=serializable
         )
@@ -60,6 +62,9 @@ class TypedClient:
         continue_token: str = "",
         serializable: bool = False,
     ) -> ListResult[ObjT]:
+        """Return the matching objects at one revision, as a ListResult. With ``limit``, pass its ``continue_token`` to
+        get the next page. Raises ExpiredError if the token's revision is compacted, and ApiError if a selector is
+        invalid."""
         request = api_pb2.ListRequest(
             resource=info_of(kind).resource,
             namespace=namespace,
@@ -78,14 +83,20 @@ class TypedClient:
         )
 
     async def create(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT:
+        """Create an object, and return it as stored. Raises AlreadyExistsError, InvalidError, or NotFoundError if its
+        namespace is missing."""
         request = api_pb2.CreateRequest(object=wrap(obj), options=self._options(fence, dry_run=dry_run))
         return unwrap(type(obj), await self._calls.create(request))
 
     async def update(self, obj: ObjT, *, fence: api_pb2.Fence | None = None, dry_run: bool = False) -> ObjT:
+        """Replace all of an object but its status, and return it as stored. Raises ConflictError if ``obj`` has an
+        outdated resource version, NotFoundError, or InvalidError."""
         request = api_pb2.UpdateRequest(object=wrap(obj), options=self._options(fence, dry_run=dry_run))
         return unwrap(type(obj), await self._calls.update(request))
 
     async def update_status(self, obj: ObjT, *, fence: api_pb2.Fence | None = None) -> ObjT:
+        """Replace the status of an object, and return the object as stored. Raises ConflictError if ``obj`` has an
+        outdated resource version, NotFoundError, or InvalidError."""
         request = api_pb2.UpdateRequest(object=wrap(obj), options=self._options(fence))
         return unwrap(type(obj), await self._calls.update_status(request))
 
@@ -100,6 +111,9 @@ class TypedClient:
         subresource: str = "",
         fence: api_pb2.Fence | None = None,
     ) -> ObjT:
+        """Patch an object, and return it as stored. ``patch`` is a dict for a merge patch (RFC 7386) or, with
+        ``json_patch``, a list of operations (RFC 6902). Raises NotFoundError, InvalidError, or ConflictError if the
+        patch has an outdated resource version."""
         request = api_pb2.PatchRequest(
             resource=info_of(kind).resource,
             namespace=namespace,
@@ -114,6 +128,9 @@ class TypedClient:
     async def apply(
         self, manifest: dict[str, object], *, default_namespace: str = "default", dry_run: bool = False
     ) -> api_pb2.ApplyResponse:
+        """Create the object of a manifest, or merge the manifest into it, as ``kubectl apply`` does. Returns the
+        object, the outcome (created, configured or unchanged) and warnings. Raises InvalidError, or ApiError if the
+        kind is unknown."""
         request = api_pb2.ApplyRequest(
             manifest=json.dumps(manifest).encode(),
             default_namespace=default_namespace,
@@ -134,6 +151,11 @@ class TypedClient:
         disruption: api_pb2.Disruption | None = None,
         fence: api_pb2.Fence | None = None,
     ) -> ObjT:
+        """Delete an object, and return its last state. Finalizers and a pod's grace period delay the removal. Raises
+        NotFoundError, or ConflictError if ``uid`` or ``resource_version`` is given and differs.
+
+        ``disruption`` is for pods that the control plane deletes; it becomes the pod's condition ``DisruptionTarget``.
+        """
         request = api_pb2.DeleteRequest(
             resource=info_of(kind).resource,
             namespace=namespace,
@@ -157,6 +179,9 @@ class TypedClient:
         field_selector: str = "",
         resource_version: str = "",
     ) -> AsyncIterator[AsyncIterator[WatchEvent[ObjT]]]:
+        """Return a context manager for an iterator of the WatchEvents after ``resource_version``, including bookmarks.
+        Without a version, the existing objects come first. The iterator raises ExpiredError if that revision is
+        compacted, and UnavailableError if the replica fails. It makes a single attempt; Informer resumes watches."""
         request = api_pb2.WatchRequest(
             resource=info_of(kind).resource,
             namespace=namespace,
@@ -171,10 +196,14 @@ class TypedClient:
     async def bind(
         self, bindings: Sequence[api_pb2.Binding], *, fence: api_pb2.Fence | None = None
     ) -> Sequence[api_pb2.BindResult]:
+        """Assign pods to nodes, and return one result for each binding, in order. A refused binding has its reason in
+        its result. Raises ApiError only if the whole request fails."""
         request = api_pb2.BindRequest(bindings=bindings, options=self._options(fence))
         return (await self._calls.bind(request)).results
 
     async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod:
+        """Delete a pod if its PodDisruptionBudget allows it, and return its last state. Raises NotFoundError, or
+        ApiError with the reason TooManyRequests if the budget allows no disruption now."""
         request = api_pb2.EvictRequest(
             namespace=namespace, name=name, grace_period_seconds=grace_period_s, options=self._options()
         )

@@ -109,7 +109,9 @@ class NodeGroup:
 class NodeGroups(Protocol):
     """Groups of machines that are scaled with the demand of the pods. See ``node_groups``."""
 
-    async def list(self) -> Sequence[NodeGroup]: ...
+    async def list(self) -> Sequence[NodeGroup]:
+        """Return all groups."""
+        ...
 
     async def grow(self, group: str) -> None:
         """Add a machine to the group. Its agent registers the Node itself."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 
 import pytest
 
-from tests.manual import metrics
+from controlplane.client import ApiClient, GrpcClient
+from tests.manual import metrics, python_names
 from tests.manual.markdown import generated_page, prose, table
 from tests.manual.reference import FOLDER, GENERATORS
 from tests.tidy.sources import ROOT, modules
@@ -15,6 +17,19 @@ from tests.tidy.sources import ROOT, modules
 @pytest.mark.parametrize("name", GENERATORS)
 def test_generated_page_is_up_to_date(name: str) -> None:
     assert (FOLDER / name).read_text(encoding="utf-8") == generated_page(GENERATORS[name]()), "run make docs"
+
+
+def test_every_public_method_has_a_description() -> None:
+    assert re.findall(r"^\| (.*) \|  \|$", "\n".join(python_names.page()), re.MULTILINE) == []
+
+
+@pytest.mark.parametrize("client", [GrpcClient, ApiClient])
+def test_every_call_of_a_client_says_what_it_returns_and_raises(client: type) -> None:
+    methods = dict(inspect.getmembers(client, inspect.isfunction))
+    calls = [name for name in methods if not name.startswith("_") and name != "with_field_manager"]
+    summaries = {name: (inspect.getdoc(methods[name]) or "").partition("\n\n")[0].lower() for name in calls}
+    assert len(summaries) > 10
+    assert [name for name, text in summaries.items() if "return" not in text or "raises" not in text] == []
 
 
 def test_every_metric_with_a_literal_name_is_on_the_page() -> None:
