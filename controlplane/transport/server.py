@@ -152,9 +152,9 @@ class HealthService:
         """Register the health service on ``server``. It reports the state of ``services`` (full names) and of the whole
         server (empty name)."""
         self._names = ("", *services)
-        self._state = health_pb2.HealthCheckResponse.NOT_SERVING
+        self._state: int = health_pb2.HealthCheckResponse.NOT_SERVING
         self._servicer: Any = health.aio.HealthServicer()
-        self._servicer.List = self._list  # the library's class lacks this method
+        self._servicer.List = self._list  # type: ignore[attr-defined] # the library's class lacks this method
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
     async def set_serving(self, serving: bool) -> None:
@@ -165,7 +165,8 @@ class HealthService:
             await self._servicer.set(name, self._state)
 
     async def _list(self, _request: object, _context: object) -> Any:
-        return health_pb2.HealthListResponse(statuses={name: {"status": self._state} for name in self._names})
+        statuses = {name: {"status": self._state} for name in self._names}
+        return health_pb2.HealthListResponse(statuses=statuses)  # type: ignore[attr-defined] # the stubs lack it
 
 
 def add_reflection(server: grpc.aio.Server, services: Iterable[str]) -> None:

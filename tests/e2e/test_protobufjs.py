@@ -19,15 +19,15 @@ import pytest
 from google.protobuf import any_pb2, duration_pb2
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.message_factory import GetMessageClass
-from google.rpc import error_details_pb2, status_pb2
+from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from controlplane.local.cluster import LocalCluster
+from tests.e2e.chaos_agent_support import agent
 from tests.e2e.protobufjs import calls
 from tests.e2e.protobufjs.calls import Answer, Recorder
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
-from tests.e2e.test_chaos_agent import agent
 from tests.ports import free_port
 from tests.wire_format import duplicates
 
@@ -136,7 +136,7 @@ def test_a_node_client_updates_what_it_got_and_changes_nothing_else(
     resources = ["pods", "deployments", "configmaps", "secrets", "services", "leases"]
     cluster = LocalCluster.open(qd.root)
     admin = cluster.pki.admin
-    settings = {
+    settings: dict[str, Any] = {
         "proto": PROTO,
         "address": cluster.spec.replicas[0].client,
         "tls": [admin.ca, admin.key, admin.cert],

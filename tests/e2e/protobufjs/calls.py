@@ -17,7 +17,7 @@ import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message_factory import GetMessageClass
-from google.rpc.status_pb2 import Status
+from google.rpc.status_pb2 import Status  # type: ignore[import-untyped]
 
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s import meta_v1_pb2, openapi_v2_pb2
@@ -109,8 +109,9 @@ class Recorder:
         options = [("grpc.enable_http_proxy", 0)]
         with grpc.secure_channel(at or self.cluster.spec.replicas[0].client, self._tls, options) as channel:
             path = f"/{method.containing_service.full_name}/{method.name}"
+            call: Any = channel.stream_stream(path)
             try:
-                yield map(record, channel.stream_stream(path)(send(), timeout=PATIENCE_S))
+                yield map(record, call(send(), timeout=PATIENCE_S))
             finally:
                 done.set()
 
