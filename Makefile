@@ -28,11 +28,11 @@ ADDED_LINKS = $(shell grep -qs '"hosts": "loopback"' $(CLUSTER_FILE) && ! grep -
 CHAOS_UP = $(LOCAL_UP) $(if $(filter file,$(origin HOSTS)),$(addprefix --hosts ,$(if $(wildcard $(CLUSTER_FILE)),$(ADDED_LINKS),$(NEW_LINKS))))
 # The locks are whole: --no-deps, or pip, asked for a package with an extra, looks past its pin at what is newest.
 PIP = $(BIN)/python -m pip --disable-pip-version-check --quiet
-SOURCES := controlplane node chaos quarterdeck tests tools deploy
+SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | awk -F'\t' '{printf "  make %-11s %s\n", $$1, $$2}'
@@ -142,6 +142,26 @@ test-go: setup go-operator ## The envtest suite of that operator, on Quarterdeck
 	@variables=$$($(BIN)/qd envtest env --dir $(VENV)/envtest) && eval "$$variables" && cd examples/go-operator && \
 	  KUBEBUILDER_CONTROLPLANE_START_TIMEOUT=90s go test -vet=off -count=1 ./...
 
+GRPC := examples/grpc
+$(GRPC)/bin/client: $(addprefix $(GRPC)/,client.go go.mod deployment.json service_config.json) $(wildcard proto/k8s/*.proto) proto/quarterdeck/v1/api.proto
+	@command -v go >/dev/null || { echo "This example needs Go: https://go.dev/dl/"; exit 1; }
+	@echo "set-up: generating and building the Go client (about a minute the first time)"
+	@cd $(GRPC) && go generate && go build -buildvcs=false -o bin/client . && touch bin/client
+
+$(GRPC)/node_modules/.package-lock.json: $(GRPC)/package-lock.json
+	@command -v npm >/dev/null || { echo "This example needs Node and npm; on Debian install npm."; exit 1; }
+	@cd $(GRPC) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null
+
+grpc-examples: $(GRPC)/bin/client $(GRPC)/node_modules/.package-lock.json ## Download and build what grpc-go and grpc-node need
+
+grpc-python grpc-go grpc-node: export KUBECONFIG ?= $(or $(QD_FOLDER),.quarterdeck)/kubeconfig
+grpc-python: setup ## Run the gRPC client in examples/grpc on the running cluster; WRITES=15
+	@$(BIN)/python -u $(GRPC)/client.py $(WRITES)
+grpc-go: $(GRPC)/bin/client ## The same in Go
+	@$< $(WRITES)
+grpc-node: $(GRPC)/node_modules/.package-lock.json ## The same in Node
+	@node $(GRPC)/client.js $(WRITES)
+
 sim: setup-dev ## Simulate SEEDS seeds, or replay one: make sim SEED=7
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 	@$(if $(SEED),,PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(SEEDS))
@@ -189,6 +209,7 @@ lint: setup-dev
 
 types: setup-dev
 	@$(BIN)/mypy
+	@$(BIN)/mypy examples/grpc/client.py
 
 layers: setup-dev
 	@$(BIN)/lint-imports --no-logo
