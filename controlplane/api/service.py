@@ -51,6 +51,8 @@ SERVICE_NAMES: Final = ("quarterdeck.v1.Resources",)
 ERROR_DOMAIN: Final = "quarterdeck"
 #: The key of a log index in the initial metadata of a write's answer. The index is read before the write is proposed.
 LOG_INDEX_KEY: Final = "qd-log-index"
+#: gRPC libraries add this header when they repeat a call.
+_RETRY_KEY: Final = "grpc-previous-rpc-attempts"
 #: Limits for texts and lists of causes in trailers. By default, gRPC allows 8 KiB for all trailers of a call.
 _MESSAGE_CHARS_MAX: Final = 1_000
 _CAUSES_CHARS_MAX: Final = 1_500
@@ -177,6 +179,7 @@ class ResourceService:
             await check_pod_of_node(request.identity, path, message, self._api)
             await access.check(request, asked, local=getattr(message, "serializable", False))
             if call.writes:
+                self._date_automatic_retry(message.options, request)
                 if stream is not None and self._log_index is not None and message.options.request_id:
                     await stream.send_initial_metadata(((LOG_INDEX_KEY, str(self._log_index())),))
                 answer = await call.run(message, request)
@@ -196,6 +199,12 @@ class ResourceService:
             inflight.value -= 1
             request.begin_step("answer")
             metrics.count_request(labels, dry_run, code, self._clock.monotonic() - begin_s)
+
+    def _date_automatic_retry(self, options: api_pb2.WriteOptions, request: Request) -> None:
+        """Set ``born_index`` for a retry by gRPC's retry policy, which repeats the bytes of the first attempt. With the
+        index, a retry that would be refused gets the answer of the first attempt."""
+        if options.request_id and not options.born_index and any(key == _RETRY_KEY for key, _ in request.headers):
+            options.born_index = self._log_index() if self._log_index is not None else 1  # etcd ignores the value
 
     def _asked(self, request: Request, path: str, message: Any) -> Iterable[Attributes]:
         """Return the operations that roles must allow. For an HTTP request, this is the operation in its URL, even if

@@ -14,12 +14,13 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 from prometheus_client import REGISTRY
 
 from controlplane.api.service import add_services
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, StatusError
 from controlplane.client.status import to_api_error
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, ObjectReference
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 from controlplane.transport.server import listen, new_server
+from tests.tidy.sources import ROOT
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 
@@ -64,6 +65,34 @@ async def test_a_write_is_told_the_log_index_before_it_is_proposed(wire: Wire) -
     before = dict(await call.initial_metadata())
     await call
     assert before["qd-log-index"] == "41"
+
+
+async def test_an_automatic_retry_of_grpc_gets_the_first_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """gRPC repeats the same bytes, so it cannot set born_index. The retry of an applied write was refused."""
+    cluster = await Cluster().start()
+    await cluster.create(config_map("a", k="v"))
+    patch, lost = cluster.api.patch, []
+
+    async def lose_the_first_answer(*arguments: Any) -> api_pb2.Object:
+        answer = await patch(*arguments)
+        if lost:
+            return answer
+        lost.append(answer)
+        raise StatusError(Code.UNAVAILABLE, "the answer is lost", unknown_outcome=True)
+
+    monkeypatch.setattr(cluster.api, "patch", lose_the_first_answer)
+    server = new_server()
+    add_services(server, cluster.api)
+    port = listen(server, "127.0.0.1:0")
+    await server.start()
+    request = api_pb2.PatchRequest(resource="configmaps", namespace="default", name="a", type=api_pb2.PatchRequest.JSON)
+    request.patch, request.options.request_id = b'[{"op": "remove", "path": "/data/k"}]', b"0123456789abcdef"
+    options = [("grpc.service_config", (ROOT / "examples" / "grpc" / "service_config.json").read_text())]
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
+            assert [await ResourcesStub(channel).Patch(request)] == lost
+    finally:
+        await server.stop(None)
 
 
 async def test_a_written_object_can_be_read_listed_and_watched(wire: Wire) -> None:
