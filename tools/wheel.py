@@ -1,4 +1,5 @@
-"""Adds the compiled modules to the wheel if ``QD_NATIVE=on`` is set in the environment. hatchling runs this build hook.
+"""Adds the examples to the wheel, and the compiled modules if ``QD_NATIVE=on`` is set in the environment. hatchling
+runs this build hook.
 
 Compiling takes minutes, so it must be requested. ``make dist`` requests it, and so does ``QD_NATIVE=on pip install …``
 for the sources, which installs the compiler's packages for the build. Without a C compiler, the result is the wheel for
@@ -24,7 +25,7 @@ _ASKED = os.environ.get("QD_NATIVE") == "on"
 
 
 class CompiledModules(BuildHookInterface[Any]):
-    """The build hook that adds the compiled modules to the wheel."""
+    """The build hook that adds the examples and the compiled modules to the wheel."""
 
     PLUGIN_NAME = "custom"
 
@@ -39,8 +40,16 @@ class CompiledModules(BuildHookInterface[Any]):
         return [*re.findall(r"^[\w.-]+==[^ \\]+", locked, re.MULTILINE), *project["dependencies"]]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Add the modules before the files are packed."""
-        if not _ASKED or version != "standard":  # an editable install uses the sources
+        """Add the examples and the modules before the files are packed."""
+        if version != "standard":  # an editable install uses the sources
+            return
+        # controlplane/cli/examples.py finds the examples there. Including the folder as a whole would also pack what
+        # .gitignore names, such as node_modules.
+        for file in Path(self.root, "examples").rglob("*"):
+            name = file.relative_to(self.root).as_posix()
+            if file.is_file() and not self.build_config.path_is_excluded(name):
+                build_data["force_include"][str(file)] = f"quarterdeck/{name}"
+        if not _ASKED:
             return
         native = self._native()
         if lacks := native["missing"]():

@@ -15,6 +15,8 @@ from controlplane.cli.included_files import included_folder, write_files
 __all__ = ["ExampleFile", "examples", "examples_folder"]
 
 _FOLDER = "examples"
+#: Folders that appear in a checkout when the examples run.
+_GENERATED = frozenset({"__pycache__", "bin", "node_modules", "pb"})
 
 
 def examples_folder() -> Path:
@@ -46,5 +48,5 @@ def examples(folder: Path) -> None:
     Existing files that differ are not overwritten.
     """
     source = examples_folder()
-    files = (file for file in source.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
-    write_files(source, files, folder)
+    files = (file for file in source.rglob("*") if _GENERATED.isdisjoint(file.relative_to(source).parts))
+    write_files(source, filter(Path.is_file, files), folder)

@@ -77,6 +77,14 @@ def test_the_examples_can_be_written_out(run: Run, tmp_path: Path) -> None:
     assert all((tmp_path / name).is_file() for name in written)
 
 
+def test_the_wheel_has_the_committed_examples_and_nothing_generated(installed: Path) -> None:
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "examples"]
+    committed = subprocess.run(listing, cwd=REPOSITORY, check=True, capture_output=True, text=True).stdout.split()
+    package = installed / "quarterdeck"
+    files = (file for file in (package / "examples").rglob("*") if file.is_file() and "__pycache__" not in file.parts)
+    assert {file.relative_to(package).as_posix() for file in files} == set(committed)
+
+
 def test_development_tools_say_that_they_need_a_clone(installed: Path, tmp_path: Path) -> None:
     assert not (installed / "tools").exists()
     (tmp_path / "tools").mkdir()

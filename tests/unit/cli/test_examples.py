@@ -43,6 +43,15 @@ def test_they_are_written_once_and_what_was_changed_is_kept(empty: Path) -> None
     assert changed.read_text() == "mine"
 
 
+def test_generated_files_of_a_checkout_are_not_written(empty: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("client.js", "node_modules/yaml/index.js", "pb/api.pb.go", "bin/client"):
+        file = empty / "bin" / "checkout" / "grpc" / name
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    monkeypatch.setattr("controlplane.cli.examples.examples_folder", lambda: empty / "bin" / "checkout")
+    assert qd("examples").stdout.split() == ["examples/grpc/client.js"]
+
+
 def test_a_folder_that_cannot_be_made_is_named(empty: Path) -> None:
     (empty / "file").write_text("")
     refused = qd("examples", "file/below")
