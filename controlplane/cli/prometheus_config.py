@@ -34,7 +34,7 @@ def included(name: str) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Discovery:
-    """Where Prometheus asks for the targets: at one address, or else at several replicas.
+    """The sources of the targets: one address, or else several replicas.
 
     Attributes:
         address: the address of the API that leads to a running replica.

@@ -11,6 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from tests.e2e.machines import machines_on
 from tests.e2e.prometheus import Prometheus, get, ingress_address, running_prometheus, start_application
 from tests.e2e.support import PATIENCE_S, QD, REPOSITORY, Qd, wait_until
 
@@ -101,17 +102,35 @@ def test_without_an_api_address_a_dead_source_disappears_when_its_replica_is_rem
         prometheus.wait_for_targets("kubelet", "node-1 up")
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        pytest.param(("--no-tls", "--replicas", "1"), id="plain"),
-        pytest.param(
-            ("--store", "etcd", "--replicas", "2"),
-            id="etcd",
-            marks=[pytest.mark.long, pytest.mark.needs("etcd", "etcd-server")],
-        ),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.hosts
+@pytest.mark.timeout(600)
+def test_with_an_api_address_discovery_outlives_the_first_machine_and_the_majority(tmp_path: Path) -> None:
+    config = tmp_path / "monitoring" / "prometheus.yml"
+    with machines_on(tmp_path, ("m1", "m2", "m3"), network=318) as machines:
+        machines.found("m1")
+        machines.qd("m1", "api-address", machines.hosts.free_address(100))
+        machines.qd("m1", "prometheus", "--write", "monitoring")
+        with running_prometheus(config) as prometheus:
+            for name in ("m2", "m3"):
+                machines.join(name, "m1")
+            machines.link_down("m1")
+            machines.die("m1")
+            for job in ("kube-apiserver", "cadvisor"):
+                prometheus.wait_for_targets(job, "m1 down", "m2 up", "m3 up")
+            machines.qd("m2", "member", "remove", "m1")
+            machines.qd("m2", "delete", "node", "m1")
+            for job in ("kube-apiserver", "cadvisor"):
+                prometheus.wait_for_targets(job, "m2 up", "m3 up")
+        machines.link_down("m2")
+        machines.die("m2")
+        with running_prometheus(config) as prometheus:
+            prometheus.wait_for_targets("kube-apiserver", "m2 down", "m3 up")
+
+
+@pytest.mark.long
+@pytest.mark.needs("etcd", "etcd-server")
+@pytest.mark.parametrize("options", [("--no-tls", "--replicas", "1"), ("--store", "etcd")], ids=["plain", "etcd"])
 def test_run_prints_a_graph_with_data_and_ends_with_the_cluster(qd: Qd, options: tuple[str, ...]) -> None:
     qd.ok("local", "up", "--nodes", "1", "--port-base", str(PORT_BASE), *options)
     argv = [QD, "prometheus", "--run"]
