@@ -152,6 +152,13 @@ def test_a_service_of_containers_is_read_watched_over_adopted_and_put_away(qd: Q
     counted = run_in(qd, one, "sh", "-c", "wc -c; exit 7", said="x" * 200_000)
     assert (counted.stdout.strip(), counted.returncode) == ("200000", 7)
 
+    # The node proxy has the usage of the containers, with the figures of their control groups and networks.
+    usage = kubectl(qd, "get", "--raw", "/api/v1/nodes/node-1/proxy/metrics/cadvisor").stdout
+    measured = {line.partition("{")[0] for line in usage.splitlines() if f'pod="{one}"' in line}
+    assert measured >= {"container_memory_cache", "container_network_receive_bytes_total"}
+    summary = json.loads(kubectl(qd, "get", "--raw", "/api/v1/nodes/node-1/proxy/stats/summary").stdout)
+    assert {found["podRef"]["name"] for found in summary["pods"]} >= set(web)
+
     # The status of a failed container shows the reason, and the container is restarted.
     wait_until(lambda: "OOMKilled" in reasons(qd, "hungry"), PATIENCE_S)
     wait_until(lambda: pods(qd).get("sick", {}).get("restartCount", 0) > 0, PATIENCE_S)

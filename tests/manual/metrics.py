@@ -40,7 +40,7 @@ _FIGURES = (
     ("processor time, working set, RSS, swap", "all containers"),
     ("page cache, `container_memory_usage_bytes`", "containers with a control group for memory"),
     ("throttling, CPU quota", "containers whose CPU limit a control group enforces"),
-    ("reads, writes and their bytes by `device`", "containers whose control group counts them: `--runtime cri`"),
+    ("reads, writes and their bytes by `device`", "containers whose control group counts them, usually with CRI"),
     ("bytes read and written, without `device`", "other containers, if the agent may inspect their processes"),
     ("network", "pods with a routed network or `--runtime cri`; not if a helper process relays their connections"),
 )
@@ -67,6 +67,9 @@ With the permission `nodes/proxy`, these paths, `metrics` and `healthz` also wor
 An agent measures only when it is asked, and scrapes within 1 to 5 s share a result. It counts files in the background,
 at most every 10 s, and less often if there are many. A scrape waits 0.5 s for that, and then gets the previous count.
 The series of a volume disappear when its server has not answered for 30 s.
+
+On a busy machine with two cores, 100 pods and 100 claims, a scrape took 30 to 200 ms in the median, and 0.7 s at most.
+The slowest answer of the agent's `/livez` took 14 ms without scrapes, and 73 ms with up to 61 scrapes every 2 s.
 
 A figure that cannot be measured is absent:
 

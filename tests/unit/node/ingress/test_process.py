@@ -51,6 +51,15 @@ async def test_the_server_runs_only_for_ingresses_of_this_node_and_is_restarted(
         assert not second.is_running()
 
 
+async def test_a_server_that_reports_nothing_is_down_in_the_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.ingress.metrics_link.WAIT_S", 0.0)
+    async with running(["cat"]) as (api, process):
+        assert await process.metrics() == b""
+        await api.put_ingress("shop", defaultBackend=backend("web"))
+        await api.until(lambda: process.pid)
+        assert (await process.metrics()).endswith(b"\nquarterdeck_ingress_up 0\n")
+
+
 async def test_a_server_that_uses_too_much_memory_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(["cat"]) as (api, process):
         await api.put_ingress("shop", defaultBackend=backend("web"))

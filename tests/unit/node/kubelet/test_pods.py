@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node import metrics
 from node.kubelet.container_config import ContainerConfigs
 from node.layout import Layout
 from tests.unit.node.kubelet.pods_support import Machine
@@ -20,6 +21,21 @@ async def machine(layout: Layout) -> AsyncIterator[Machine]:
     made = Machine(layout)
     yield made
     await made.pods.abandon()
+
+
+async def test_the_probe_series_of_a_deleted_pod_disappear(machine: Machine) -> None:
+    def results() -> set[str]:
+        samples = (one for family in metrics.PROBES.collect() for one in family.samples)
+        return {one.labels["result"] for one in samples if one.labels["pod"] == "probed"}
+
+    pod = make_pod("probed")
+    pod.spec.containers[0].readinessProbe.handler.tcpSocket.port.intVal = 80
+    await machine.assigned(pod)
+    await machine.clock.run_for(10)
+    assert results() == {"successful"}
+    await machine.assigned()
+    await machine.clock.run_for(60)
+    assert results() == set()
 
 
 async def test_a_new_agent_does_not_run_a_dead_pod_again_that_was_replaced_meanwhile(machine: Machine) -> None:
