@@ -207,8 +207,8 @@ class Agent:
             rand=rand,
         )
         usage = UsageMeter(self.pods, self.runtime, clock)
-        self._stats = NodeStats(config.name, self._layout, self.pods, self.runtime, usage, clock)
-        self._usage_paths = UsagePaths(self._stats, clock)
+        stats = NodeStats(config.name, self._layout, self.pods, self.runtime, usage, clock)
+        self._usage_paths = UsagePaths(stats, clock)
         self._server = AgentServer(
             self.pods,
             self.runtime,
@@ -244,7 +244,7 @@ class Agent:
 
     async def _more_metrics(self) -> bytes:
         """Return the metrics of volumes, of Ingresses and of the node's certificate."""
-        texts = b"".join(await asyncio.gather(self._stats.volumes.get(), self._network.ingress_metrics()))
+        texts = b"".join(await asyncio.gather(self._usage_paths.volume_metrics(), self._network.ingress_metrics()))
         if self._tls is None:
             return texts
         return texts + metrics.certificate_metrics(self._tls.certificate.not_after_s - self._clock.wall_ms() / 1000)

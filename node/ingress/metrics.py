@@ -95,6 +95,12 @@ class IngressMetrics:
             counts = self._counts[key] = _Counts(key)
         return CountedRequest(counts, self._clock)
 
+    def count_unmatched(self, status: int) -> None:
+        """Count a request that was refused before it matched an Ingress."""
+        request = self.begin(None)
+        request.answered(status)
+        request.end()
+
     def follow(self, ingresses: Iterable[Ingress]) -> None:
         """Remove the series of all other Ingresses, and of Services that these no longer name."""
         kept = {_UNMATCHED, *(_key_of(one, backend) for one in ingresses for backend in _backends_of(one))}

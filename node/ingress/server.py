@@ -125,8 +125,15 @@ class IngressServer:
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""
-        is_routed = request.method != "CONNECT"
-        route = self._routes.find(request.headers.get("Host", ""), path_of(request)) if is_routed else None
+        try:
+            if request.method == "CONNECT":
+                raise web.HTTPNotImplemented(text="Ingresses do not serve the method CONNECT\n")
+            route = self._routes.find(request.headers.get("Host", ""), path_of(request))
+            if route is None:
+                raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
+        except web.HTTPException as error:
+            self.metrics.count_unmatched(error.status)
+            raise
         counted = self.metrics.begin(route)
         try:
             return await self._answer(request, route, counted)
@@ -137,12 +144,8 @@ class IngressServer:
             counted.end()
 
     async def _answer(
-        self, request: web.BaseRequest, route: IngressRoute | None, counted: CountedRequest
+        self, request: web.BaseRequest, route: IngressRoute, counted: CountedRequest
     ) -> web.StreamResponse:
-        if request.method == "CONNECT":
-            raise web.HTTPNotImplemented(text="Ingresses do not serve the method CONNECT\n")
-        if route is None:
-            raise web.HTTPNotFound(text="no Ingress has a rule for this host and path\n")
         policy = self._policies.of(route.ingress)
         if policy.restriction is not None and policy.restriction.is_refused:
             raise web.HTTPForbidden(text="this server cannot enforce the access rules of the Ingress\n")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from functools import partial
 
 from aiohttp import web
@@ -18,8 +19,12 @@ from node.storage.slow_calls import in_own_thread
 
 __all__ = ["UsagePaths"]
 
+log = logging.getLogger("quarterdeck.stats")
+
 #: The time limit of a scrape. It is shorter than the limits of Prometheus and of the node proxy.
 ANSWER_S = 6.0
+#: The time for which ``/metrics`` waits for the metrics of volumes.
+VOLUMES_S = 4.0
 
 
 class UsagePaths:
@@ -41,6 +46,15 @@ class UsagePaths:
         """Answer ``/stats/summary``."""
         is_short = request.query.get("only_cpu_and_memory") == "true"
         return await _answer(self._stats.short_summary if is_short else self._stats.summary, "application/json")
+
+    async def volume_metrics(self) -> bytes:
+        """Return the metrics of volumes. Empty if they cannot be measured, so that ``/metrics`` still has the rest."""
+        try:
+            async with asyncio.timeout(VOLUMES_S):
+                return await self._stats.volumes.get()
+        except (TimeoutError, RuntimeError) as error:  # the state disk hangs, or no thread can start
+            log.warning("event=volumes_not_measured why=%r", error)
+            return b""
 
     async def stop(self) -> None:
         """Abandon all measurements."""

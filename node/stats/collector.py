@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -121,7 +122,9 @@ class NodeStats:
             lambda: Measurement(at_ms, measure_machine(proc), measure_pods(pods, self._earlier, self._layout, proc))
         )
         self._earlier = {one.info.id: one for pod in measured.pods for one in pod.containers}
-        return measured
+        nanocores = {key: self._usage.nanocores(one.info, one.process_cpu_ns) for key, one in self._earlier.items()}
+        nanocores[""] = self._usage.machine_nanocores(measured.machine.cpu_s)
+        return replace(measured, nanocores=nanocores)
 
     async def _cadvisor(self) -> bytes:
         disks = await self._disks.own_files(self._running_pods())
@@ -133,11 +136,7 @@ class NodeStats:
             pods = self._running_pods()
             own, shared = await asyncio.gather(self._disks.own_files(pods), self._disks.shared_volumes(pods))
             disks = own | shared
-        measured = await self.measurement.get()
-        containers = (one for pod in measured.pods for one in pod.containers)
-        nanocores = {one.info.id: self._usage.nanocores(one.info, one.process_cpu_ns) for one in containers}
-        nanocores[""] = self._usage.machine_nanocores(measured.machine.cpu_s)
-        summary = Summary(self._node, measured, nanocores, disks)
+        summary = Summary(self._node, await self.measurement.get(), disks)
         return await in_own_thread(lambda: json.dumps(summary.as_json()).encode())
 
     async def _volumes(self) -> bytes:

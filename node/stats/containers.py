@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ from node.kubelet.usage import machine_cpu_s, process_families
 from node.layout import Layout
 from node.rules.resize import ContainerSize
 from node.runtime.base import ContainerInfo
-from node.stats.groups import CpuLimit, DeviceIo, GroupReader, Memory, numbers_in, text_of
+from node.stats.groups import CpuLimit, DeviceIo, GroupReader, Memory, lines_of, numbers_in
 
 __all__ = [
     "ContainerStats",
@@ -35,6 +35,26 @@ __all__ = [
 
 #: The prefixes of interfaces that carry only the traffic of this machine or of single pods.
 _INNER_INTERFACES: Final = ("lo", "veth", "docker", "qd")
+#: A pod has series for at most this many interfaces, because it may be able to create more.
+_POD_INTERFACES_MAX: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class _Counter:
+    """A counter that follows a sum over processes, and never falls. Prometheus would take a fall for a restart.
+
+    The sum falls for one measurement if a child exits while it is read. It falls for good if a process leaves the
+    family, or if its parent does not wait for it. So the second low sum in a row adds the difference to ``lost``.
+    """
+
+    value: int = 0
+    last_sum: int = 0
+    lost: int = 0
+
+    def after(self, new_sum: int) -> _Counter:
+        is_lost = max(self.last_sum, new_sum) + self.lost < self.value
+        lost = self.value - self.last_sum if is_lost else self.lost
+        return _Counter(max(self.value, new_sum + lost), new_sum, lost)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +83,7 @@ class ContainerStats:
         cpu_ns: the processor time since the container's start.
         process_cpu_ns: the same for its processes, which ``UsageMeter`` compares with its earlier measurements.
         memory_bytes_max: the memory limit; 0: there is none.
+        counters: the state of the counters by name, for the next measurement.
     """
 
     info: ContainerInfo
@@ -73,6 +94,7 @@ class ContainerStats:
     cpu_limit: CpuLimit | None = None
     io: Sequence[DeviceIo] = ()
     processes: int = 1
+    counters: Mapping[str, _Counter] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,18 +123,24 @@ class MachineStats:
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """All figures of one moment. ``at_ms`` is on the wall clock."""
+    """All figures of one moment.
+
+    Attributes:
+        at_ms: the time on the wall clock.
+        nanocores: the recent use of processors by container ID, and that of the machine under "".
+    """
 
     at_ms: int
     machine: MachineStats
     pods: Sequence[PodStats]
+    nanocores: Mapping[str, int] = field(default_factory=dict)
 
 
 def measure_machine(proc: Path = Path("/proc")) -> MachineStats:
     """Measure this machine."""
     memory, kib = psutil.virtual_memory(), numbers_in(f"{proc}/meminfo")
     swap_bytes = kib["SwapTotal"] * 1024 if "SwapTotal" in kib else None
-    routes = map(str.split, text_of(f"{proc}/net/route").splitlines())
+    routes = map(str.split, lines_of(f"{proc}/net/route"))
     return MachineStats(
         started_at_s=int(psutil.boot_time()),
         cores=os.cpu_count() or 1,
@@ -136,8 +164,7 @@ def measure_pods(
 ) -> list[PodStats]:
     """Measure pods. Containers that have ended meanwhile are left out.
 
-    ``earlier`` has the last figures by container ID. A sum over processes falls when a process leaves the family, and
-    Prometheus would take that for a restart from zero. So a counter stays at its earlier value instead.
+    ``earlier`` has the last figures by container ID.
     """
     families = process_families(proc, [info for pod in pods for info in pod.containers])
     reader, measured = GroupReader(proc), []
@@ -146,16 +173,23 @@ def measure_pods(
         specs = {one.name: one for one in (*pod.spec.initContainers, *pod.spec.containers)}
         for info in running.containers:
             process_ns, pids = families[info.id]
-            groups, before = reader.groups_of(info.id, info.pid), earlier.get(info.id)
+            groups = reader.groups_of(info.id, info.pid)
+            io = reader.io(groups)
+            sums = {"cpu_ns": reader.cpu_ns(groups) or process_ns} | ({} if io else _io_of(pids, proc))
+            counters = dict(earlier[info.id].counters) if info.id in earlier else {}
+            counters |= {name: counters.get(name, _Counter()).after(new_sum) for name, new_sum in sums.items()}
+            if "read_bytes" in sums:
+                io = [DeviceIo("", counters["read_bytes"].value, counters["write_bytes"].value)]
             stats = ContainerStats(
                 info,
-                cpu_ns=max(reader.cpu_ns(groups) or process_ns, before.cpu_ns if before else 0),
+                cpu_ns=counters["cpu_ns"].value,
                 process_cpu_ns=process_ns,
                 memory=reader.memory(groups) or _memory_of(pids, proc),
                 memory_bytes_max=ContainerSize.of(pod, specs[info.name]).limit("memory") if info.name in specs else 0,
                 cpu_limit=reader.cpu_limit(groups),
-                io=reader.io(groups) or _io_of(pids, proc, before.io if before else ()),
+                io=io,
                 processes=len(pids),
+                counters=counters,
             )
             if os.path.exists(f"{proc}/{info.pid}"):
                 containers.append(stats)
@@ -181,13 +215,10 @@ def _memory_of(pids: Sequence[int], proc: Path) -> Memory | None:
     return Memory((sum(anonymous) + sum(shared)) * 1024, rss=sum(anonymous) * 1024, swap=swap)
 
 
-def _io_of(pids: Sequence[int], proc: Path, before: Sequence[DeviceIo]) -> list[DeviceIo]:
-    counters = [one for pid in pids if (one := numbers_in(f"{proc}/{pid}/io"))]
-    if not counters:
-        return []
-    floor = next((one for one in before if not one.device), DeviceIo("", 0, 0))
-    read, written = (sum(one[name] for one in counters) for name in ("read_bytes", "write_bytes"))
-    return [DeviceIo("", max(read, floor.read_bytes), max(written, floor.written_bytes))]
+def _io_of(pids: Sequence[int], proc: Path) -> dict[str, int]:
+    """Return the bytes that processes have read from disks and written to them. Empty: they are unknown."""
+    found = [one for pid in pids if (one := numbers_in(f"{proc}/{pid}/io"))]
+    return {name: sum(one[name] for one in found) for name in ("read_bytes", "write_bytes")} if found else {}
 
 
 def _own_interfaces(pids: Sequence[int], proc: Path) -> list[Interface]:
@@ -196,13 +227,13 @@ def _own_interfaces(pids: Sequence[int], proc: Path) -> list[Interface]:
         with suppress(OSError):  # the process has ended
             # Each namespace has its own inode for this file. Unlike ns/net, every user may look at it.
             if os.stat(path).st_ino != os.stat(f"{proc}/self/net/dev").st_ino:
-                return [one for one in _interfaces(path) if one.name != "lo"]
+                return [one for one in _interfaces(path) if one.name != "lo"][:_POD_INTERFACES_MAX]
     return []
 
 
 def _interfaces(path: str) -> list[Interface]:
     found = []
-    for line in text_of(path).splitlines()[2:]:
+    for line in lines_of(path)[2:]:
         name, _, rest = line.rpartition(":")
         counters = [int(word) for word in rest.split()]
         found.append(Interface(name.strip(), counters[:4], counters[8:12]))

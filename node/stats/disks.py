@@ -203,6 +203,8 @@ class DiskMeter:
     def _measure_own_files(self, pods: Sequence[RunningPod], at_ms: int) -> dict[Place, DiskUsage]:
         disk, found = StateDisk(self._layout.root), {}
         for place, path in (NODE, str(self._layout.root)), *(one for pod in pods for one in self._own_places(pod)):
+            if place != NODE and os.path.islink(path):
+                continue  # the pod has replaced its directory; the target may be huge, or on a server that hangs
             try:
                 space = _space_of(path, at_ms)[1]
             except OSError:

@@ -11,7 +11,7 @@ from typing import Final
 
 from node.runtime.control_groups import hierarchies
 
-__all__ = ["CpuLimit", "DeviceIo", "GroupReader", "Memory", "numbers_in", "text_of"]
+__all__ = ["CpuLimit", "DeviceIo", "GroupReader", "Memory", "lines_of", "numbers_in"]
 
 _CONTROLLERS: Final = ("cpu", "cpuacct", "memory", "blkio")
 
@@ -51,7 +51,7 @@ class DeviceIo:
     writes: int | None = None
 
 
-def text_of(path: str) -> str:
+def _text_of(path: str) -> str:
     """Return the content of a kernel's file. Empty if the file is gone, or this user may not read it."""
     try:
         with open(path, "rb", buffering=0) as file:
@@ -60,14 +60,19 @@ def text_of(path: str) -> str:
         return ""
 
 
+def lines_of(path: str) -> list[str]:
+    """Return the lines of a kernel's file. ``str.splitlines`` would also split names that have control characters."""
+    return [line for line in _text_of(path).split("\n") if line]
+
+
 def numbers_in(path: str) -> dict[str, int]:
     """Return the first number of each line of a kernel's file, by the line's first word without a colon."""
-    lines = (line.split() for line in text_of(path).splitlines())
+    lines = (line.split() for line in lines_of(path))
     return {words[0].rstrip(":"): int(words[1]) for words in lines if len(words) > 1 and words[1].isdecimal()}
 
 
 def _number_in(path: str) -> int | None:
-    text = text_of(path).strip()
+    text = _text_of(path).strip()
     return int(text) if text.isdecimal() else None
 
 
@@ -76,7 +81,7 @@ class GroupReader:
 
     def __init__(self, proc: Path) -> None:
         self._proc = proc
-        mountinfo = text_of(f"{proc}/self/mountinfo")
+        mountinfo = _text_of(f"{proc}/self/mountinfo")
         self._mounts = {
             "" if unified else controller: (mount, root)
             for controller in _CONTROLLERS
@@ -86,7 +91,7 @@ class GroupReader:
     def groups_of(self, container_id: str, pid: int) -> dict[str, str]:
         """Return the directories of the groups that only this container uses. All runtimes put its ID in their name."""
         found = {}
-        for line in text_of(f"{self._proc}/{pid}/cgroup").splitlines():
+        for line in lines_of(f"{self._proc}/{pid}/cgroup"):
             _, controllers, path = line.split(":", 2)
             above, has_id, rest = path.partition(container_id)
             own = above + has_id + rest.partition("/")[0]  # the process may be in a group below the container's
@@ -105,9 +110,9 @@ class GroupReader:
     def cpu_limit(self, groups: dict[str, str]) -> CpuLimit | None:
         """Return the quota of a container. None: it has none."""
         if group := groups.get("cpu"):
-            limit = [text_of(f"{group}/cpu.cfs_{name}_us").strip() for name in ("quota", "period")]
+            limit = [_text_of(f"{group}/cpu.cfs_{name}_us").strip() for name in ("quota", "period")]
         elif group := groups.get(""):
-            limit = text_of(f"{group}/cpu.max").split()
+            limit = _text_of(f"{group}/cpu.max").split()
         else:
             return None
         if len(limit) != 2 or not all(map(str.isdecimal, limit)):
@@ -151,12 +156,12 @@ class GroupReader:
 
 
 def _by_operation(path: str) -> dict[tuple[str, str], int]:
-    lines = (line.split() for line in text_of(path).splitlines())
+    lines = (line.split() for line in lines_of(path))
     return {(words[0], words[1]): int(words[2]) for words in lines if len(words) == 3}
 
 
 def _unified_io(group: str) -> Iterator[DeviceIo]:
-    for number, *words in map(str.split, text_of(f"{group}/io.stat").splitlines()):
+    for number, *words in map(str.split, lines_of(f"{group}/io.stat")):
         stat = dict(word.partition("=")[::2] for word in words)
         if "rbytes" in stat:
             yield DeviceIo(_device_name(number), *(int(stat[name]) for name in ("rbytes", "wbytes", "rios", "wios")))

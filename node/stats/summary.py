@@ -21,22 +21,20 @@ class Summary:
     """The statistics of a node.
 
     Attributes:
-        nanocores: the recent use of processors by container ID, and that of the machine under "".
         disks: the usage of directories; None: report only processor time and memory.
     """
 
     node: str
     measured: Measurement
-    nanocores: Mapping[str, int]
     disks: Mapping[Place, DiskUsage] | None
 
     def as_json(self) -> _Json:
         """Return the JSON object. Unknown figures are left out."""
-        machine = self.measured.machine
+        machine, nanocores = self.measured.machine, self.measured.nanocores[""]
         node = {
             "nodeName": self.node,
             "startTime": time_text(machine.started_at_s),
-            "cpu": self._timed(usageNanoCores=self.nanocores[""], usageCoreNanoSeconds=round(machine.cpu_s * 1e9)),
+            "cpu": self._timed(usageNanoCores=nanocores, usageCoreNanoSeconds=round(machine.cpu_s * 1e9)),
             "memory": self._memory([machine.memory], machine.memory_bytes),
         }
         if self.disks is not None:
@@ -92,7 +90,7 @@ class Summary:
 
     def _cpu(self, containers: Sequence[ContainerStats]) -> _Json:
         return self._timed(
-            usageNanoCores=sum(self.nanocores[one.info.id] for one in containers),
+            usageNanoCores=sum(self.measured.nanocores[one.info.id] for one in containers),
             usageCoreNanoSeconds=sum(one.cpu_ns for one in containers),
         )
 

@@ -47,12 +47,16 @@ async def test_hosts_paths_and_methods_of_clients_add_no_series(site: Site) -> N
     assert len(sizes) == 1
 
 
+async def test_a_request_with_an_invalid_path_is_counted(site: Site) -> None:
+    answer = await site.raw(b"GET /a/../b HTTP/1.1\r\nHost: shop.example\r\nConnection: close\r\n\r\n")
+    assert answer.startswith(b"HTTP/1.1 400")
+    assert values(text_of(site), ingress="", code="400") == {REQUESTS: 1}
+
+
 def test_unusual_statuses_share_the_series_of_their_class() -> None:
     metrics = IngressMetrics(ManualClock())
     for status in (597, 598):
-        request = metrics.begin(None)
-        request.answered(status)
-        request.end()
+        metrics.count_unmatched(status)
     assert values(b"".join(metrics.parts()), code="5xx") == {REQUESTS: 2}
 
 

@@ -113,6 +113,53 @@ async def test_counters_do_not_fall_when_a_process_leaves_the_family(node: FakeN
     assert (found["container_cpu_usage_seconds_total"], found["container_fs_writes_bytes_total"]) == (5, 40)
 
 
+async def test_counters_rise_again_after_a_process_has_left_the_family(node: FakeNode) -> None:
+    """Regression: the rate was zero until the remaining processes had used as much as the lost one."""
+    node.add_pod("web", 10)
+    node.process(11, 10, cpu_s=500)
+    await node.cadvisor()
+    shutil.rmtree(node.proc / "11")
+    await node.cadvisor()
+    node.process(10, cpu_s=3)
+    write(node.proc, {"10/io": "read_bytes: 10\nwrite_bytes: 27\n"})
+    found = await node.cadvisor(pod="web")
+    assert (found["container_cpu_usage_seconds_total"], found["container_fs_writes_bytes_total"]) == (503, 47)
+
+
+async def test_a_child_that_exits_during_a_measurement_is_not_counted_twice(node: FakeNode) -> None:
+    node.add_pod("web", 10)
+    node.process(11, 10, cpu_s=500)
+    await node.cadvisor()
+    shutil.rmtree(node.proc / "11")
+    await node.cadvisor()
+    node.process(10, cpu_s=501)  # the parent has waited for its child
+    assert (await node.cadvisor(pod="web"))["container_cpu_usage_seconds_total"] == 501
+
+
+async def test_the_recent_cpu_usage_does_not_fall_while_a_measurement_is_reused(node: FakeNode) -> None:
+    node.add_pod("web", 10)
+    node.process(10, cpu_s=2)
+    node.clock.advance(2)
+    await node.stats.measurement.get()
+    node.clock.advance(0.9)
+    assert json.loads(await node.stats.short_summary.get())["pods"][0]["cpu"]["usageNanoCores"] == 10**9
+
+
+async def test_unusual_names_of_groups_and_interfaces_do_not_fail_the_scrape(node: FakeNode) -> None:
+    """Regression: Python splits lines at more characters than the kernel forbids in these names."""
+    node.add_pod("web", 10)
+    use_version_2(node, "/crio-id-web.scope/a\x1cb")
+    write(node.proc, {"10/net/dev": INTERFACES.replace("eth0", "a\x1cb")})
+    assert OF_GROUPS.items() <= (await node.cadvisor(pod="web")).items()
+
+
+async def test_a_pod_with_many_interfaces_has_series_for_only_the_first_eight(node: FakeNode) -> None:
+    node.add_pod("web", 10)
+    write(node.proc, {"10/net/dev": INTERFACES + "".join(f"tap{number}:{' 0' * 16}\n" for number in range(50))})
+    network = (await node.summary())["pods"][0]["network"]
+    assert (network["name"], len(network["interfaces"])) == ("eth0", 8)
+
+
 async def test_only_an_interface_that_carries_the_traffic_of_one_pod_is_reported(node: FakeNode) -> None:
     for name, pid in (("routed", 10), ("host", 20), ("relayed", 30)):
         node.add_pod(name, pid)

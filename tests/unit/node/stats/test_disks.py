@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from node.serving import usage_paths
 from node.stats import disks
 from tests.unit.node.stats.support import FakeNode, repeat, values, write
 from tests.unit.node.support import eventually
@@ -38,6 +39,52 @@ async def test_a_volume_that_is_missing_has_no_series(node: FakeNode) -> None:
     assert await node.volumes("orders")
     node.layout.persistent_volume("orders").rmdir()
     assert await node.volumes("orders") == {}
+
+
+async def test_a_directory_that_its_pod_has_replaced_with_a_link_is_not_measured(node: FakeNode) -> None:
+    """Regression: the agent walked the link's target, and charged it to the pod."""
+    node.add_pod("web", 10).spec.volumes.add(name="scratch").volumeSource.emptyDir.SetInParent()
+    node.layout.volume("uid-web", "scratch").symlink_to(node.proc)
+    node.layout.container_dir("uid-web", "main").symlink_to(node.proc)
+    (stats,) = (await node.summary())["pods"]
+    assert "volume" not in stats
+    assert "rootfs" not in stats["containers"][0]
+
+
+async def test_the_metrics_of_volumes_are_left_out_if_no_thread_can_start(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the agent's whole ``/metrics`` failed when the machine had run out of processes."""
+
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    node.add_pod("one", 10, data="orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        assert await usage_paths.UsagePaths(node.stats, node.clock).volume_metrics() == b""
+    assert await node.volumes("orders")
+
+
+async def test_the_metrics_of_volumes_are_left_out_while_the_state_disk_hangs(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: the agent's whole ``/metrics`` waited for the disk."""
+    node.add_pod("one", 10, data="orders")
+    real, released = os.readlink, threading.Event()
+
+    def hang(path: Any) -> Any:
+        if str(path).endswith("/data"):
+            released.wait()
+        return real(path)
+
+    monkeypatch.setattr(os, "readlink", hang)
+    monkeypatch.setattr(usage_paths, "VOLUMES_S", 0.001)
+    try:
+        assert await usage_paths.UsagePaths(node.stats, node.clock).volume_metrics() == b""
+    finally:
+        released.set()
+    assert await node.volumes("orders"), "the cancelled scrape has not ended the shared measurement"
 
 
 async def test_volumes_are_counted_by_kind_and_state(node: FakeNode) -> None:
