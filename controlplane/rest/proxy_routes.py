@@ -1,4 +1,4 @@
-"""Decides how the subresource ``proxy`` reaches a node: at which port, with which certificate, and how patiently.
+"""Decides how the subresource ``proxy`` reaches a node: its port, the certificate, and the time limit.
 
 An agent has the kubelet's paths on two ports. The usage of containers comes from its HTTPS port, and everything else
 from its HTTP port.
@@ -31,7 +31,7 @@ SILENT_S = 2.0
 
 @dataclass(frozen=True, slots=True)
 class ProxyRoute:
-    """The way of one request.
+    """The destination, certificate and time limit of one request.
 
     Attributes:
         tls: presents the replica's certificate; None: the request has no certificate.
@@ -68,7 +68,7 @@ class ProxyRoute:
 def route_to_node(
     ports: NodeDestinations, method: str, path: str, replica_tls: Callable[[], ssl.SSLContext | None]
 ) -> ProxyRoute:
-    """Choose the way of a request to a node. ``replica_tls`` returns None in a cluster without TLS. Raises ApiError."""
+    """Choose the route to a node. ``replica_tls`` returns None in a cluster without TLS. Raises ApiError."""
     if ports.secure is None and not ports.is_agent:
         return ProxyRoute(ports.asked)
     node = ports.node

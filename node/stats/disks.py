@@ -186,10 +186,10 @@ class DiskMeter:
         async with self._walks[device]:
             began_s = self._clock.monotonic()
             counted = await in_own_thread(partial(_count_volume, self._layout.root, path))
-        # Alerts need a figure. The kubelet reports that of the file system for every volume that is a directory.
+        # Alerts need a figure. Without a count, report the usage of the whole file system, as the kubelet does.
         volume.walked = counted or (space.used_bytes or 0, space.inodes_used or 0)
         volume.walk_s = self._clock.monotonic() - began_s
-        # Large volumes share their part of the time, and do not make small ones wait.
+        # The pause grows with the number of volumes. A slower volume counts only as much as this one.
         all_s = sum(min(one.walk_s, volume.walk_s) for one in self._volumes.values())
         volume.walk_after_s = began_s + all_s * _WALK_SHARE
 

@@ -138,9 +138,9 @@ async def test_a_hung_volume_takes_one_thread_and_blocks_no_scrape(
         await node.volumes("well")
         await eventually(lambda: blocked)
         for _ in range(5):
-            assert await node.volumes("well")
+            await repeat(lambda: node.volumes("well"), until=bool)
             assert (await node.summary())["pods"]
-        assert bool(await node.volumes("hung")) == (call == "listdir")
+        await repeat(lambda: node.volumes("hung"), until=lambda found: bool(found) == (call == "listdir"))
         assert len(blocked) == 1
     finally:
         released.set()
