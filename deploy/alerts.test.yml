@@ -138,6 +138,31 @@ tests:
         eval_time: 1m
         exp_samples: [{labels: "{}", value: 1}]
 
+  - name: with an external etcd, two of three replicas are down
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '1x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r2"}', values: '0x20'}
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r3"}', values: '0x20'}
+      - {series: 'etcd_requests_total{job="kube-apiserver",cluster="c",instance="r1",operation="Range"}', values: '1+1x20'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="QuarterdeckReplicaDown"}', value: 2}]
+
+  - name: two of three members of an external etcd are down
+    interval: 15s
+    input_series:
+      - {series: 'up{job="kube-apiserver",cluster="c",instance="r1"}', values: '1x20'}
+      - {series: 'etcd_requests_total{job="kube-apiserver",cluster="c",instance="r1",operation="Range"}', values: '1+1x20'}
+      - {series: 'up{job="etcd",cluster="c",instance="e1"}', values: '1x20'}
+      - {series: 'up{job="etcd",cluster="c",instance="e2"}', values: '1 0x19'}
+      - {series: 'up{job="etcd",cluster="c",instance="e3"}', values: '1 0x19'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="QuarterdeckNoMajority"}', value: 1}]
+
   - name: QuarterdeckProblem
     interval: 15s
     input_series:

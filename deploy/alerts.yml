@@ -25,12 +25,14 @@ groups:
       - alert: QuarterdeckNoMajority
         # Only voters count. A replica that is down cannot report its role, so its last report applies. After a day
         # without a report it counts as a voter, which can cause a false alarm but cannot hide a lost majority.
-        expr: avg by (cluster) (up{job="kube-apiserver"}
-          unless on (cluster, instance) last_over_time(etcd_server_is_learner[1d]) == 1) <= 0.5
+        # With an external etcd, its members vote, and one replica is enough. Only such a replica has etcd_requests_total.
+        expr: max by (cluster) (avg by (cluster, job) (up{job=~"kube-apiserver|etcd"}
+          unless on (cluster, instance) last_over_time(etcd_server_is_learner[1d]) == 1
+          unless on (cluster, job) etcd_requests_total{job="kube-apiserver"}) <= 0.5)
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: At least half of the voting replicas of {{ $labels.cluster }} are down, and nothing can be written.
+          summary: At least half of the voting replicas or etcd members of {{ $labels.cluster }} are down, and nothing can be written.
           action: Start them again with their data directories. qd status says more.
       - alert: QuarterdeckReplicaDown
         expr: up{job="kube-apiserver"} == 0
