@@ -51,6 +51,7 @@ class ObjectCounts:
             ended, self._counting = self._counting, None
             ended.result()
         if self._counting is None and self._clock.monotonic() >= self._next_s:
+            self._next_s = self._clock.monotonic() + self._period_s
             self._counting = asyncio.create_task(self._count())
             await asyncio.wait({self._counting}, timeout=_WAIT_S)
 
@@ -82,4 +83,4 @@ class ObjectCounts:
                 log.debug("event=objects_not_counted reason=%s", error.message)
                 return
             await turns.give()
-        self.counts, self._next_s = counts, self._clock.monotonic() + self._period_s
+        self.counts = counts

@@ -60,3 +60,12 @@ async def test_a_failing_or_hung_store_leaves_the_previous_counts(monkeypatch: p
         await counts.refresh()
         assert counts.counts["pods"] == 2
     await counts.stop()
+
+
+async def test_a_failing_store_is_also_asked_once_in_a_period() -> None:
+    """Regression: if a count timed out in a large etcd, every scrape made etcd visit all keys again."""
+    counts = ObjectCounts(kv := store(), ServedKinds(), SystemClock(), period_s=3600)
+    kv.range.side_effect = StatusError(Code.DEADLINE_EXCEEDED, "too many keys")
+    await counts.refresh()
+    await counts.refresh()
+    kv.range.assert_called_once()
