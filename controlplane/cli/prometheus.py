@@ -15,7 +15,8 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, find_folder, settings_of
-from controlplane.cli.prometheus_config import DASHBOARD, RULES, SERVER_NAME, Discovery, configuration, included
+from controlplane.cli.included_files import included_folder
+from controlplane.cli.prometheus_config import DASHBOARD, RULES, SERVER_NAME, Discovery, configuration
 from controlplane.client import ApiError, EtcdClient
 from controlplane.client.operator_client import OperatorClient
 from controlplane.local import hints
@@ -44,11 +45,14 @@ _POLL_S: Final = 0.2
     metavar="FOLDER",
     help="Write the configuration, the alert rules and the Grafana dashboard there, for use on any machine.",
 )
+@click.option("--force", is_flag=True, help="With --write, replace existing files that differ.")
 @click.option("--run", is_flag=True, help="Run Prometheus for the local cluster, and print the address of a graph.")
 @click.option("--cluster-name", help="Value of the label `cluster`. Default: local, or quarterdeck on machines.")
 @click.pass_context
 @coroutine
-async def prometheus(context: click.Context, folder: Path | None, run: bool, cluster_name: str | None) -> None:
+async def prometheus(
+    context: click.Context, folder: Path | None, force: bool, run: bool, cluster_name: str | None
+) -> None:
     """Print a configuration for Prometheus, with the alert rules.
 
     Prometheus then finds added and removed replicas and nodes by itself. A dead one remains a target that is down.
@@ -61,7 +65,7 @@ async def prometheus(context: click.Context, folder: Path | None, run: bool, clu
         assert local is not None
         folder = local.root / PROMETHEUS
     discovery = await _discovery_of_machines(settings) if local is None else _discovery_of(local)
-    files = {name: included(name) for name in (RULES, DASHBOARD)}
+    files = {name: included_folder("deploy").resolve() / name for name in (RULES, DASHBOARD)}
     if folder is not None and not run and discovery.ca is not None:
         files["ca.crt"], discovery = discovery.ca, replace(discovery, ca=Path("ca.crt"))
     text = configuration(
@@ -76,21 +80,27 @@ async def prometheus(context: click.Context, folder: Path | None, run: bool, clu
     if folder is None:
         click.echo(text, nl=False)
         return
-    written = _write(folder, {"prometheus.yml": text, **{name: path.read_text() for name, path in files.items()}})
+    contents = {"prometheus.yml": text.encode(), **{name: path.read_bytes() for name, path in files.items()}}
+    written = _write(folder, contents, force=force or run)
     if local is not None and run:
         await _run(local, written[0].resolve())
     else:
         click.echo("\n".join(map(str, written)))
 
 
-def _write(folder: Path, texts: dict[str, str]) -> list[Path]:
+def _write(folder: Path, contents: dict[str, bytes], *, force: bool) -> list[Path]:
+    """Write the files, and return their paths. Without ``force``, write nothing if an existing file differs."""
+    files = {folder / name: data for name, data in contents.items()}
     try:
+        differing = [str(path) for path, data in files.items() if path.exists() and path.read_bytes() != data]
+        if differing and not force:
+            fail(f"existing files differ: {', '.join(differing)}; replace them with --force, or choose another folder")
         folder.mkdir(parents=True, exist_ok=True)
-        for name, text in texts.items():
-            (folder / name).write_text(text)
+        for path, data in files.items():
+            path.write_bytes(data)
     except OSError as error:
         fail(f"cannot write {error.filename}: {error.strerror}")
-    return [folder / name for name in texts]
+    return list(files)
 
 
 def _local_cluster(settings: CliSettings) -> LocalCluster | None:

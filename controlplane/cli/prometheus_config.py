@@ -1,4 +1,4 @@
-"""Makes the configuration of Prometheus for a cluster, and finds the alert rules and the dashboard.
+"""Makes the configuration of Prometheus for a cluster.
 
 The names of the jobs are those that kubernetes-mixin expects. ``server/scrape_targets.py`` serves the targets.
 """
@@ -12,10 +12,9 @@ from typing import Any, Final
 
 import yaml
 
-import quarterdeck
 from controlplane.transport.tls import TlsFiles
 
-__all__ = ["DASHBOARD", "RULES", "SERVER_NAME", "Discovery", "configuration", "included"]
+__all__ = ["DASHBOARD", "RULES", "SERVER_NAME", "Discovery", "configuration"]
 
 RULES: Final = "alerts.yml"
 DASHBOARD: Final = "dashboard.json"
@@ -23,13 +22,6 @@ DASHBOARD: Final = "dashboard.json"
 SERVER_NAME: Final = "kubernetes"
 #: The agents of these releases serve only ``/metrics`` on their HTTP port.
 _OLD_AGENTS: Final = r"v0\.[0-5]\..*"
-
-
-def included(name: str) -> Path:
-    """Return the path of a file of deploy/, which is in the installed package, or beside the package in a checkout."""
-    package = Path(quarterdeck.__file__).resolve().parent
-    inside = package / "deploy" / name
-    return inside if inside.is_file() else package.parent / "deploy" / name
 
 
 @dataclass(frozen=True, slots=True)

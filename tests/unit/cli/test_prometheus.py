@@ -49,3 +49,21 @@ def test_run_says_how_to_install_prometheus(tmp_path: Path, monkeypatch: pytest.
     result = prometheus(tmp_path, "--run")
     assert result.exit_code == 2
     assert "apt install prometheus" in result.stderr
+
+
+def test_write_replaces_a_changed_file_only_with_force(tmp_path: Path) -> None:
+    rules = tmp_path / "written" / "alerts.yml"
+    assert prometheus(tmp_path, "--write", str(rules.parent)).exit_code == 0
+    again = ["--folder", str(tmp_path / "cluster"), "prometheus", "--write", str(rules.parent)]
+    assert CliRunner().invoke(cli, again).exit_code == 0
+    rules.write_text("# mine")
+    refused = CliRunner().invoke(cli, again)
+    assert (refused.exit_code, rules.read_text()) == (1, "# mine")
+    assert "--force" in refused.stderr
+    assert CliRunner().invoke(cli, [*again, "--force"]).exit_code == 0
+    assert "QuarterdeckNoMajority" in rules.read_text()
+
+
+def test_a_cluster_name_may_contain_any_character(tmp_path: Path) -> None:
+    printed = yaml.safe_load(prometheus(tmp_path, "--cluster-name", 'a "b"\n#c: $1').stdout)
+    assert {job["relabel_configs"][0]["replacement"] for job in printed["scrape_configs"]} == {'a "b"\n#c: $$1'}
