@@ -40,6 +40,7 @@ from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.selector_index import SelectorIndexes
 from controlplane.api.stored.selectors import parse_selectors, required_term
 from controlplane.api.stored.shared_watches import SharedWatches
+from controlplane.api.stored.storage import drop_mistyped_fields
 from controlplane.api.stored.watching import open_watch
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
@@ -254,8 +255,10 @@ class ApiServer:
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
+        size = wrapped.ByteSize()
+        await call_cooperatively(size, drop_mistyped_fields, obj)
         if not kind.is_typed:
-            await call_cooperatively(wrapped.ByteSize(), check_text, obj)
+            await call_cooperatively(size, check_text, obj)
         return kind, obj
 
     async def update(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
@@ -379,27 +382,32 @@ class ApiServer:
         """Change the stored object, or create it if there is none. The second value tells whether it was created.
         ``writer`` is None for a server-side apply."""
         verb = "apply" if writer is None else "update"
-        modify = partial(
-            self._writes.modify, origin, kind, target, options, change, verb=verb, sent_bytes=sent_bytes, force=force
-        )
-        try:
-            return await modify(), False
-        except NotFoundError:
-            pass  # the object is created below
-        if origin.caller.limited:
-            meta = target.metadata
-            await self.access.check(origin, (attributes_of(kind, "create", meta.namespace, meta.name),))
         # A retry of the whole write uses the same request ids in the same order: first those of the change, then those
         # of the create.
         then = api_pb2.WriteOptions()
         then.CopyFrom(options)
         then.request_id = attempt_id(options.request_id, ATTEMPTS_MAX)
+
+        async def modify() -> tuple[WriteResult, bool]:
+            written = await self._writes.modify(
+                origin, kind, target, options, change,
+                verb=verb, sent_bytes=sent_bytes, force=force, create_id=then.request_id,
+            )  # fmt: skip
+            return written, written.created_earlier
+
+        try:
+            return await modify()
+        except NotFoundError:
+            pass  # the object is created below
+        if origin.caller.limited:
+            meta = target.metadata
+            await self.access.check(origin, (attributes_of(kind, "create", meta.namespace, meta.name),))
         try:
             return await self._writes.create(
                 origin, kind, await call_cooperatively(sent_bytes, new), then, writer
             ), True
         except AlreadyExistsError:  # another client has just created it
-            return await modify(), False
+            return await modify()
 
     async def delete(self, request: api_pb2.DeleteRequest, origin: Request | None = None) -> api_pb2.Object:
         """Mark an object as deleted, and return its last known state. See ``lifecycle.begin_deletion``.

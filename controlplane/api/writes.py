@@ -8,13 +8,14 @@ and of the fence.
   rest on such a read alone (an error, or "nothing to change") is repeated with a linearizable read first.
 - Every committed write is logged as one line by the logger ``quarterdeck.audit``, with the object and the caller.
 - A retry of a whole write uses the same request ids in the same order. So the write happens once, and the retry gets
-  the same answer.
+  the same answer. After a lost race, the next commit gets a new id only if the store remembers the failed one.
+  Otherwise, a retry could succeed with the earlier id, although the write has succeeded with the later one.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -26,6 +27,7 @@ from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
 from controlplane.api.contention import ContendedObjects, WriterTurn
 from controlplane.api.ownership.recording import FieldWriter, keep_times, record_create
+from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
@@ -51,6 +53,7 @@ from controlplane.kube.errors import (
     ConflictError,
     ExpiredError,
     InvalidError,
+    NotFoundError,
     UnavailableError,
     bad_request,
 )
@@ -88,10 +91,12 @@ def record(request: Request, kind: Kind, namespace: str, name: str, verb: str, r
 
 @dataclass(frozen=True, slots=True)
 class WriteResult:
-    """The result of a write. ``changed`` is False if there was nothing to change."""
+    """The result of a write. ``changed`` is False if there was nothing to change. ``created_earlier`` means that an
+    earlier attempt of the same write has created the object."""
 
     obj: Any
     changed: bool
+    created_earlier: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +150,10 @@ class Writes:
         review = await self._admission.review(request, "CREATE", kind, options)
         size = wanted.ByteSize()
         prepare = partial(lifecycle.prepare_create, by_control_plane=request.caller is CONTROL_PLANE)
+        used_ids = 0
         for attempt in range(ATTEMPTS_MAX):
             request.begin_step("admission")
-            request_id = attempt_id(options.request_id, attempt)
+            request_id = attempt_id(options.request_id, used_ids)
             obj = kind.message()
             obj.CopyFrom(wanted)
             # With a request id, the name and uid are derived from it, so that a retry creates the very same object.
@@ -163,7 +169,7 @@ class Writes:
                 if options.dry_run:
                     await self._chain.charge(write)
             except ApiError as error:
-                return await self._first_outcome(error, kind, meta, commit_id, options)
+                return await self._first_outcome(error, kind, meta, [commit_id], options)
             obj = write.new
             value, raw = await self._encoded(kind, obj, size, is_applied=writer is None)
             if options.dry_run:
@@ -175,7 +181,7 @@ class Writes:
                 try:
                     charge = await self._chain.charge(write)
                 except ApiError as error:
-                    return await self._first_outcome(error, kind, meta, commit_id, options)
+                    return await self._first_outcome(error, kind, meta, [commit_id], options)
                 request.begin_commit(kind, raw)
                 result = await self._store.commit(
                     {key: 0, **write.compare, **plan.compare, **charge.compare},
@@ -193,6 +199,8 @@ class Writes:
             if there and wanted.metadata.name:
                 raise await self._exists(kind, meta)
             plan.refuse_taken(result.found)
+            if there or self._store.kv.remembers_failed_transactions:  # a taken name needs a new id for another name
+                used_ids += 1
         raise _contended(kind, wanted.metadata.name)
 
     async def _admit_new(self, write: Write, sent: Any) -> AddressPlan:
@@ -220,19 +228,22 @@ class Writes:
         subresource: str = "",
         sent_bytes: int = 0,
         force: bool = False,
+        create_id: bytes = b"",
     ) -> WriteResult:
         """Read an object, change it, and write it. If another write came in between, start again.
 
         ``target`` names the object. If it has a resource version, that must equal the stored one. ``verb`` appears in
         the audit log. ``subresource`` is the subresource that is changed, such as ``status``; empty for the object
         itself. ``sent_bytes`` is the size of the patch, if the client sent one. ``force`` is the option of a
-        server-side apply. Raises ApiError and its subclasses, and whatever ``change`` raises.
+        server-side apply. ``create_id`` is the request id with which the same write creates a missing object; if it has
+        done so, the result is that object as it was created. Raises ApiError and its subclasses, and whatever
+        ``change`` raises.
         """
         _check_writable(kind)
         turn = WriterTurn(self._contended, (kind.qualified, target.metadata.namespace, target.metadata.name))
         try:
             return await self._modify(
-                request, kind, target, options, change, turn, verb, subresource, sent_bytes, force
+                request, kind, target, options, change, turn, verb, subresource, sent_bytes, force, create_id
             )
         finally:
             turn.end()
@@ -249,6 +260,7 @@ class Writes:
         subresource: str,
         sent_bytes: int,
         force: bool,
+        create_id: bytes,
     ) -> WriteResult:
         namespace, name = target.metadata.namespace, target.metadata.name
         wanted_revision = parse_resource_version(target.metadata.resourceVersion)
@@ -257,6 +269,10 @@ class Writes:
             new = change(old)
             kind.set_times(new, old, self._now_s())
             return new
+
+        def id_of_commit(number: int) -> bytes:
+            used_ids = number if self._store.kv.remembers_failed_transactions else 0
+            return attempt_id(options.request_id, used_ids, b"change " + _identity(kind, target))
 
         operation = "DELETE" if verb == "delete" else "UPDATE"
         review = await self._admission.review(request, operation, kind, options, subresource=subresource)
@@ -272,12 +288,14 @@ class Writes:
                 request.begin_step("queue")
                 await turn.wait()
             request.begin_step("admission")
-            commit_id = attempt_id(options.request_id, commits, b"change " + _identity(kind, target))
             is_outdated = False
             try:
                 stored = await self._store.require(kind, namespace, name, serializable=not fresh)
                 is_outdated = wanted_revision not in (0, stored.mod_revision)
                 write = Write(request, kind, operation, None, stored.message(), options, subresource, review, not fresh)
+                if create_id and write.old.metadata.uid in _uids_from(create_id):
+                    created = await self._as_committed(kind, target.metadata, Committed(stored.create_revision))
+                    return WriteResult((created or stored).message(), True, created_earlier=True)
                 sent = sent_bytes or target.ByteSize()
                 step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
                 if is_outdated and not options.request_id:
@@ -288,7 +306,8 @@ class Writes:
                     refusal = (
                         lifecycle.conflict(kind, name) if is_outdated and isinstance(error, InvalidError) else error
                     )
-                    return await self._first_outcome(refusal, kind, target.metadata, commit_id, options)
+                    ids = map(id_of_commit, range(commits, ATTEMPTS_MAX))
+                    return await self._first_outcome(refusal, kind, target.metadata, ids, options, verb)
                 fresh = True
                 continue
             expected = wanted_revision or stored.mod_revision
@@ -306,7 +325,7 @@ class Writes:
             result = await self._store.commit(
                 {key: expected, **step.plan.compare},
                 [step.op, *step.plan.ops],
-                request_id=commit_id,
+                request_id=id_of_commit(commits),
                 first_attempt_index=options.born_index,
                 fence=_fence(options),
             )
@@ -314,6 +333,8 @@ class Writes:
                 record(request, kind, namespace, name, verb, result.revision)
                 if step.is_charged:
                     await self._chain.limits.publish(namespace)
+                if verb == "delete" and 0 < result.revision <= stored.read_revision:  # an earlier attempt committed
+                    return WriteResult(await self._as_deleted(kind, target.metadata, result) or step.obj, True)
                 if step.gone:  # as in Kubernetes, an update that removes the last finalizer keeps the old version
                     step.obj.metadata.resourceVersion = str(result.revision if verb == "delete" else expected)
                     return WriteResult(step.obj, True)
@@ -422,28 +443,46 @@ class Writes:
                 raise UnavailableError(error.code, text, reason=error.reason, unknown_outcome=True) from error
             raise ApiError(Code.INTERNAL, text, reason="InternalError", unknown_outcome=True) from error
 
+    async def _as_deleted(self, kind: Kind, meta: Any, committed: Committed) -> Any:
+        """Read an object as a committed deletion has left it, or its last state if the deletion has removed it."""
+        stored = await self._as_committed(kind, meta, committed)
+        stored = stored or await self._as_committed(kind, meta, Committed(committed.revision - 1))
+        return stored and storage.decode(kind, stored.raw, committed.revision)
+
     async def _first_outcome(
-        self, error: ApiError, kind: Kind, meta: Any, request_id: bytes, options: api_pb2.WriteOptions
+        self,
+        error: ApiError,
+        kind: Kind,
+        meta: Any,
+        commit_ids: Iterable[bytes],
+        options: api_pb2.WriteOptions,
+        verb: str = "create",
     ) -> WriteResult:
         """Return the result of the first attempt if this is a retry of a committed write. Otherwise, raise ``error``.
 
-        This is necessary because a webhook may deny a retry although it allowed the first attempt. The store finds the
-        first attempt by its request id. The request to the store is a transaction whose comparison always fails, so it
-        writes nothing.
+        A webhook may deny a retry although it allowed the first attempt, and the retry of a deletion finds no object.
+        The store finds the first attempt by the request ids of its commits. The request to the store is a transaction
+        whose comparison always fails, so it writes nothing.
         """
-        if not options.born_index or options.dry_run or isinstance(error, UnavailableError):
+        may_have_deleted = verb == "delete" and options.request_id and isinstance(error, NotFoundError)
+        if not (options.born_index or may_have_deleted) or options.dry_run or isinstance(error, UnavailableError):
             raise error
-        key = storage.storage_key(kind, meta.namespace, meta.name)
-        first = await self._store.commit(
-            {key: _NO_REVISION},
-            [delete_op(key + b"\0")],  # a transaction without operations would be a read, and reads have no request id
-            request_id=request_id,
-            first_attempt_index=options.born_index,
-        )
-        if isinstance(first, Committed):
-            stored = await self._as_committed(kind, meta, first)
-            if stored is not None:  # None: the first attempt was a deletion
-                return WriteResult(stored.message(), True)
+        key, revision = storage.storage_key(kind, meta.namespace, meta.name), self._store.kv.revision
+        for commit_id in commit_ids:
+            first = await self._store.commit(
+                {key: _NO_REVISION},
+                [delete_op(key + b"\0")],  # a transaction without operations is a read, and reads have no request id
+                request_id=commit_id,
+                first_attempt_index=options.born_index,
+            )
+            if isinstance(first, Committed):
+                if verb == "delete" and (deleted := await self._as_deleted(kind, meta, first)):
+                    return WriteResult(deleted, True)
+                if stored := await self._as_committed(kind, meta, first):  # None: the write removed the last finalizer
+                    return WriteResult(stored.message(), True)
+                break
+            if first.revision >= revision:  # an older failure is a lost race, after which the write used the next id
+                break
         raise error
 
     async def _exists(self, kind: Kind, meta: Any) -> AlreadyExistsError:
@@ -468,6 +507,11 @@ def _identity(kind: Kind, obj: Any) -> bytes:
     """The object's name as part of request ids. It must be the same in all releases, because a retry may reach a
     replica of another release."""
     return storage.old_key_of(kind, obj.metadata.namespace, obj.metadata.name)
+
+
+def _uids_from(request_id: bytes) -> set[str]:
+    """Return the uids that :meth:`Writes.create` may give to a named object under this request id."""
+    return {new_uid(SeededRand(attempt_id(request_id, attempt).hex())) for attempt in range(ATTEMPTS_MAX)}
 
 
 def _check_writable(kind: Kind) -> None:

@@ -182,6 +182,8 @@ class LocalKV:
         request_bytes_max: largest size of a serialized write.
     """
 
+    remembers_failed_transactions = True
+
     def __init__(
         self,
         raft: RaftHandle,

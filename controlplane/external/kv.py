@@ -70,6 +70,8 @@ class RemoteKV:
             etcd version sends them reliably.
     """
 
+    remembers_failed_transactions = False  # a branch that only reads leaves no marker
+
     def __init__(
         self,
         connection: EtcdConnection,

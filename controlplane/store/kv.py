@@ -17,6 +17,9 @@ from controlplane.pb.etcd import rpc_pb2 as e
 class KVStore(Protocol):
     """Ranges, transactions, leases and watches. Timeouts are in milliseconds. None means the store's default (5 s)."""
 
+    #: Whether a transaction whose comparison failed uses up its request id, so that a repetition fails again.
+    remembers_failed_transactions: bool
+
     async def range(self, request: e.RangeRequest, *, timeout_ms: int | None = None) -> e.RangeResponse:
         """Read a range. The read is linearizable unless ``request.serializable`` is set."""
         ...

@@ -48,6 +48,7 @@ class EncryptedStore:
     def __init__(self, inner: KVStore, encryption: Encryption) -> None:
         self._inner = inner
         self._encryption = encryption
+        self.remembers_failed_transactions = inner.remembers_failed_transactions
         # These calls carry no values.
         self.compact = inner.compact
         self.lease_grant, self.lease_revoke = inner.lease_grant, inner.lease_revoke

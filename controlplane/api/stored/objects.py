@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final
 
@@ -70,6 +70,7 @@ class Stored:
     mod_revision: int
     read_revision: int
     value: bytes = b""
+    create_revision: int = 0
 
     def message(self) -> Any:
         """Decode the object into a new message with its resource version."""
@@ -89,9 +90,11 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Stale:
-    """A comparison failed, and nothing was written. ``found`` has the actual mod revisions (0: no such key)."""
+    """A comparison failed, and nothing was written. ``found`` has the actual mod revisions (0: no such key).
+    ``revision`` is the revision of the store at that time."""
 
     found: Mapping[bytes, int]
+    revision: int = field(default=0, compare=False)
 
 
 class ObjectStore:
@@ -116,7 +119,7 @@ class ObjectStore:
             return None
         (converted,) = await self.converter.for_reading(kind, [found])
         raw = await call_cooperatively(len(converted.value), storage.read, kind, converted)
-        return Stored(kind, found.key, raw, found.mod_revision, read_revision, found.value)
+        return Stored(kind, found.key, raw, found.mod_revision, read_revision, found.value, found.create_revision)
 
     async def stored_version(self, kind: Kind, namespace: str, name: str) -> str:
         """The apiVersion in which a custom object is stored. For a missing object, the kind's storage version."""
@@ -202,9 +205,9 @@ class ObjectStore:
         for key, answer in zip(expected, response.responses, strict=False):
             kvs = answer.response_range.kvs
             found[key] = kvs[0].mod_revision if kvs else 0
-        if fence is not None and any(found[key] != revision for key, revision in fences.items()):
+        if fence is not None and any(found.get(key, revision) != revision for key, revision in fences.items()):
             raise fenced(fence)
-        return Stale(found)
+        return Stale(found, response.header.revision)
 
 
 def read_or_skip(kind: Kind, kv: KeyValue) -> bytes | None:

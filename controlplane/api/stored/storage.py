@@ -28,7 +28,7 @@ from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code
 from controlplane.base.text import printable
 from controlplane.kube.encoding.unstructured import from_stored, to_stored
-from controlplane.kube.encoding.utf8 import parse_utf8
+from controlplane.kube.encoding.utf8 import is_utf8, parse_utf8
 from controlplane.kube.errors import ApiError, InvalidError, UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
@@ -39,6 +39,7 @@ __all__ = [
     "REGISTRY",
     "closed_value",
     "decode",
+    "drop_mistyped_fields",
     "encode",
     "is_at_old_place",
     "is_closed",
@@ -251,6 +252,15 @@ def _canonical(obj: Any, stored: bytes) -> bytes:
         return whole if whole == known or not _has_wrong_wire_type(obj) else known
     except UnicodeDecodeError:  # a map has text that is not UTF-8, so it cannot be checked
         return known
+
+
+def drop_mistyped_fields(obj: Any) -> None:
+    """Remove from a client's object the fields that :func:`read` would not pass on."""
+    known = type(obj)()
+    known.CopyFrom(obj)
+    known.DiscardUnknownFields()
+    if known.ByteSize() != obj.ByteSize() and (not is_utf8(obj) or _has_wrong_wire_type(obj)):
+        obj.DiscardUnknownFields()
 
 
 def _has_wrong_wire_type(message: Any) -> bool:
