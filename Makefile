@@ -154,7 +154,8 @@ $(GRPC)/node_modules/.package-lock.json: $(GRPC)/package-lock.json
 
 grpc-examples: $(GRPC)/bin/client $(GRPC)/node_modules/.package-lock.json ## Download and build what grpc-go and grpc-node need
 
-grpc-python grpc-go grpc-node: export KUBECONFIG ?= $(or $(QD_FOLDER),.quarterdeck)/kubeconfig
+# The shell's KUBECONFIG may name a cluster in production.
+grpc-python grpc-go grpc-node: override export KUBECONFIG := $(or $(QD_FOLDER),.quarterdeck)/kubeconfig
 grpc-python: setup ## Run the gRPC client in examples/grpc on the running cluster; WRITES=15
 	@$(BIN)/python -u $(GRPC)/client.py $(WRITES)
 grpc-go: $(GRPC)/bin/client ## The same in Go

@@ -38,7 +38,7 @@ import (
 )
 
 const name = "hello-go"
-const noCluster = "Start a cluster with `make cluster`, or set KUBECONFIG."
+const noCluster = "Start a cluster with `make cluster` or `qd local up`."
 
 var (
 	//go:embed service_config.json
@@ -195,9 +195,7 @@ func main() {
 	_, err = write(api.Delete, &pb.DeleteRequest{
 		Resource: "deployments", Namespace: "default", Name: name, Options: &pb.WriteOptions{},
 	})
-	if status.Code(err) != codes.NotFound { // an earlier attempt may have deleted it
-		mustWrite(err)
-	}
+	mustWrite(err)
 	fmt.Println("deleted deployment", name)
 }
 

@@ -9,12 +9,13 @@ const protoLoader = require("@grpc/proto-loader");
 const yaml = require("yaml");
 
 // Node needs no generated code: it loads the proto files when it starts.
+// Leave the option `defaults` off: with it, an Update would send a zero for every unset field.
 const loading = { includeDirs: [`${__dirname}/../../proto`], keepCase: true, enums: String, longs: String };
 const pb = grpc.loadPackageDefinition(protoLoader.loadSync("quarterdeck/v1/api.proto", loading)).quarterdeck.v1;
 
 const NAME = "hello-node";
 const KUBECONFIG = process.env.KUBECONFIG || ".quarterdeck/kubeconfig";
-const NO_CLUSTER = "Start a cluster with `make cluster`, or set KUBECONFIG.";
+const NO_CLUSTER = "Start a cluster with `make cluster` or `qd local up`.";
 // After these codes, another replica may answer. The outcome of a write is unknown.
 const TRANSIENT = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.CANCELLED];
 
@@ -126,9 +127,7 @@ async function main(writes) {
   }
 
   console.log("stored writes:", ...stored.deployment.spec.template.spec.containers[0].args.slice(1));
-  await write(api, "Delete", deployment).catch((error) => {
-    if (error.code !== grpc.status.NOT_FOUND) throw error; // an earlier attempt may have deleted it
-  });
+  await write(api, "Delete", deployment);
   console.log(`deleted deployment ${NAME}`);
   process.exit(0);
 }

@@ -21,7 +21,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 NAME = "hello-python"
 HERE = Path(__file__).parent
 KUBECONFIG = Path(os.environ.get("KUBECONFIG") or ".quarterdeck/kubeconfig")
-NO_CLUSTER = "Start a cluster with `make cluster`, or set KUBECONFIG."
+NO_CLUSTER = "Start a cluster with `make cluster` or `qd local up`."
 # After these codes, another replica may answer. The outcome of a write is unknown.
 TRANSIENT = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
 
@@ -65,9 +65,8 @@ async def write(method: Any, request: Any) -> Any:
             if error.code() not in TRANSIENT or time.monotonic() > deadline:
                 raise
             # This header dates the first attempt. The cluster then knows whether it still remembers the id.
-            request.options.born_index = request.options.born_index or int(
-                error.initial_metadata().get("qd-log-index") or 0
-            )
+            index = error.initial_metadata().get("qd-log-index")
+            request.options.born_index = request.options.born_index or int(index or 0)
             print(f"write failed with {error.code().name}; repeating it")
             await asyncio.sleep(0.2)
 
@@ -124,11 +123,7 @@ async def main(writes: int) -> None:
 
     watching.cancel()
     print("stored writes:", *stored.deployment.spec.template.spec.containers[0].args[1:])
-    try:
-        await write(api.Delete, pb.DeleteRequest(**deployment))
-    except grpc.aio.AioRpcError as error:
-        if error.code() != grpc.StatusCode.NOT_FOUND:  # an earlier attempt may have deleted it
-            raise
+    await write(api.Delete, pb.DeleteRequest(**deployment))
     print(f"deleted deployment {NAME}")
 
 

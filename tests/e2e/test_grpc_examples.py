@@ -69,11 +69,14 @@ class Relay:
 
     async def listen(self, replica: str) -> str:
         """Return a new address that leads to the replica."""
-        self._servers.append(await asyncio.start_server(partial(self._serve, replica), "127.0.0.1", 0))
+        self._servers.append(await asyncio.start_server(partial(self._accept, replica), "127.0.0.1", 0))
         return f"127.0.0.1:{self._servers[-1].sockets[0].getsockname()[1]}"
 
-    async def _serve(self, replica: str, requests: asyncio.StreamReader, program: asyncio.StreamWriter) -> None:
+    def _accept(self, replica: str, requests: asyncio.StreamReader, program: asyncio.StreamWriter) -> None:
         self._writers.append(program)
+        self._tasks.add(asyncio.create_task(self._serve(replica, requests, program)))
+
+    async def _serve(self, replica: str, requests: asyncio.StreamReader, program: asyncio.StreamWriter) -> None:
         try:
             answers, server = await asyncio.open_connection(*split_address(replica))
         except OSError:  # the replica is dead
@@ -105,10 +108,19 @@ class Relay:
             self._writers.pop().close()
         self.passes_answers.set()
 
-    def close(self) -> None:
+    async def close(self) -> None:
+        """Close all sockets. The program must have exited."""
+        await settle()  # asyncio leaks a connection that it is accepting while the server closes
         for server in self._servers:
             server.close()
         self.reset()
+        await settle()
+
+
+async def settle() -> None:
+    """Let asyncio finish opening and closing sockets. On a busy machine, a short sleep may be one turn of the loop."""
+    for _ in range(20):
+        await asyncio.sleep(0)
 
 
 class Program:
@@ -169,8 +181,7 @@ async def programs(qd: Qd, tmp_path: Path) -> AsyncIterator[list[Program]]:
         for program in started:
             program.process.kill()
             program.process.wait()
-            program.relay.close()
-        await asyncio.sleep(0.1)  # the loop closes the sockets
+            await program.relay.close()
 
 
 @pytest.fixture
@@ -199,6 +210,14 @@ async def hold_back_the_answer_to_a_write(program: Program, observer: GrpcClient
                 return
         program.relay.passes_answers.set()  # keep-alives closed the connections before the next write
         await program.goes_on()
+
+
+async def disconnect_between_writes(program: Program) -> None:
+    """Cut the program off in its pause after a write. A compaction would remove the result of an unanswered write."""
+    writes = len(program.writes)
+    await program.until(lambda: len(program.writes) > writes)
+    program.relay.silence()
+    program.relay.passes_answers.clear()  # new connections cannot finish their handshake
 
 
 async def history(observer: GrpcClient, kind: Any, name: str, since: str, is_last: Callable[[Any], bool]) -> list[Any]:
@@ -258,8 +277,7 @@ async def test_no_event_is_missed_and_no_write_is_doubled_while_replicas_fail(
 
 async def test_a_watch_whose_revision_is_compacted_lists_again(qd: Qd, programs: list[Program]) -> None:
     cluster = LocalCluster.open(qd.root)
-    for program in programs:
-        program.relay.passes_answers.clear()
+    await asyncio.gather(*(disconnect_between_writes(program) for program in programs))
     async with EtcdClient(cluster.spec.endpoints, credentials=cluster.credentials()) as store:
         for _ in range(2):
             await store.put(b"/later", b"")
@@ -302,7 +320,7 @@ def test_without_a_cluster_the_programs_say_how_to_start_one(tmp_path: Path, is_
     for code, output in run_all(tmp_path).values():
         assert code == 1
         assert output.startswith("cannot reach the cluster of .quarterdeck/kubeconfig: ")
-        assert output.endswith("Start a cluster with `make cluster`, or set KUBECONFIG.\n")
+        assert output.endswith("Start a cluster with `make cluster` or `qd local up`.\n")
 
 
 @pytest.mark.needs("grpcurl", "grpcurl from conda-forge")

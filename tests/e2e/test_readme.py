@@ -77,14 +77,15 @@ def test_a_client_and_a_graph_follow_the_death_of_the_leader(clone: Path, tmp_pa
 
     with ExitStack() as others:
         others.enter_context(terminal(clone, prometheus, second))
-        others.enter_context(terminal(clone, client, third))
+        others.enter_context(terminal(clone, f"export KUBECONFIG=another-cluster\n{client}", third))
         wait_until(lambda: "/graph?" in second.read_text() and "write 1 applied" in third.read_text(), 2 * PATIENCE_S)
+        (graph,) = re.findall(r"^http://\S+/graph\?\S+$", second.read_text(), re.MULTILINE)
+        wait_until(lambda: bool(leaders_in_graph(graph)), PATIENCE_S)  # Prometheus must see the first leader
         patient = chaos.replace("chaos run", f"chaos run {' '.join(SLACK)}")
         with terminal(clone, f"source .venv/bin/activate\n{patient}", first) as shell:
             assert shell.wait(4 * PATIENCE_S) == 0, first.read_text()
         assert "verdict: PASS" in first.read_text()
 
-        (graph,) = re.findall(r"^http://\S+/graph\?\S+$", second.read_text(), re.MULTILINE)
         wait_until(lambda: len(leaders_in_graph(graph)) >= 2, PATIENCE_S)
         applied = third.read_text().count(" applied")
         wait_until(lambda: third.read_text().count(" applied") > applied, PATIENCE_S)

@@ -68,6 +68,7 @@ def page() -> Iterator[str]:
     yield "# gRPC services"
     yield (
         f"These are the services and messages of the package `{PACKAGE}`, and [the services of etcd](#etcd). "
+        "[gRPC](grpc.md) explains how to connect, retry and resume a watch. "
         "`qd proto` writes their [proto files](../../proto/README.md). Types that start with `k8s` are described in "
         f"[Kubernetes' reference]({_KUBERNETES})."
     )
