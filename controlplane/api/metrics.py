@@ -70,6 +70,7 @@ _HTTP: Final = {
     Code.OK: 200, Code.CANCELLED: 499, Code.INVALID_ARGUMENT: 422, Code.DEADLINE_EXCEEDED: 504, Code.NOT_FOUND: 404,
     Code.ALREADY_EXISTS: 409, Code.PERMISSION_DENIED: 403, Code.RESOURCE_EXHAUSTED: 429, Code.FAILED_PRECONDITION: 412,
     Code.ABORTED: 409, Code.OUT_OF_RANGE: 410, Code.UNIMPLEMENTED: 501, Code.UNAVAILABLE: 503,
+    Code.UNAUTHENTICATED: 401,
 }  # fmt: skip
 #: HTTP codes for reasons, where they do not follow from the gRPC code.
 _HTTP_OF_REASON: Final = {
