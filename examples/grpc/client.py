@@ -15,7 +15,7 @@ import grpc
 import yaml
 
 # protoc has generated these modules from proto/. They are installed with Quarterdeck.
-from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
+from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 
 NAME = "hello-python"
@@ -78,14 +78,16 @@ async def watch(api: Any) -> None:
     while True:
         try:
             if not revision:
-                listed = await api.List(pb.ListRequest(**pods))
+                listed = await api.List(api_pb2.ListRequest(**pods))
                 revision = listed.resource_version
                 print(f"listed {len(listed.items)} pods at revision {revision}")
-            async for event in api.Watch(pb.WatchRequest(**pods, resource_version=revision, bookmarks=True)):
+            async for event in api.Watch(api_pb2.WatchRequest(**pods, resource_version=revision, bookmarks=True)):
                 revision = event.resource_version  # bookmarks keep it recent while no pod changes
-                if event.type != pb.WatchEvent.BOOKMARK:
+                if event.type != api_pb2.WatchEvent.BOOKMARK:
                     pod = event.object.pod
-                    print(f"  {revision} {pb.WatchEvent.Type.Name(event.type)} {pod.metadata.name} {pod.status.phase}")
+                    print(
+                        f"  {revision} {api_pb2.WatchEvent.Type.Name(event.type)} {pod.metadata.name} {pod.status.phase}"
+                    )
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.OUT_OF_RANGE:
                 print(f"revision {revision} is compacted; listing again")
@@ -100,7 +102,7 @@ async def watch(api: Any) -> None:
 async def main(writes: int) -> None:
     try:
         api: Any = ResourcesStub(connect())
-        await api.Kinds(pb.KindsRequest())
+        await api.Kinds(api_pb2.KindsRequest())
     except (OSError, LookupError, ValueError, grpc.aio.AioRpcError) as error:
         why = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
         sys.exit(f"cannot reach the cluster of {KUBECONFIG}: {why}\n{NO_CLUSTER}")
@@ -109,7 +111,7 @@ async def main(writes: int) -> None:
     watching = asyncio.create_task(watch(api))
 
     manifest = (HERE / "deployment.json").read_text().replace("NAME", NAME)
-    stored = (await write(api.Apply, pb.ApplyRequest(manifest=manifest.encode()))).object
+    stored = (await write(api.Apply, api_pb2.ApplyRequest(manifest=manifest.encode()))).object
     print(f"applied deployment {NAME}")
     deployment: dict[str, Any] = {"resource": "deployments", "namespace": "default", "name": NAME}
     for number in range(1, writes + 1):
@@ -117,13 +119,15 @@ async def main(writes: int) -> None:
             break
         # Each write appends its number to the pod's arguments, so a doubled write would show there.
         patch = json.dumps([{"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": str(number)}])
-        stored = await write(api.Patch, pb.PatchRequest(**deployment, type=pb.PatchRequest.JSON, patch=patch.encode()))
+        stored = await write(
+            api.Patch, api_pb2.PatchRequest(**deployment, type=api_pb2.PatchRequest.JSON, patch=patch.encode())
+        )
         print(f"write {number} applied")
         await asyncio.sleep(2)
 
     watching.cancel()
     print("stored writes:", *stored.deployment.spec.template.spec.containers[0].args[1:])
-    await write(api.Delete, pb.DeleteRequest(**deployment))
+    await write(api.Delete, api_pb2.DeleteRequest(**deployment))
     print(f"deleted deployment {NAME}")
 
 
