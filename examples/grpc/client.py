@@ -84,10 +84,8 @@ async def watch(api: Any) -> None:
             async for event in api.Watch(api_pb2.WatchRequest(**pods, resource_version=revision, bookmarks=True)):
                 revision = event.resource_version  # bookmarks keep it recent while no pod changes
                 if event.type != api_pb2.WatchEvent.BOOKMARK:
-                    pod = event.object.pod
-                    print(
-                        f"  {revision} {api_pb2.WatchEvent.Type.Name(event.type)} {pod.metadata.name} {pod.status.phase}"
-                    )
+                    pod, change = event.object.pod, api_pb2.WatchEvent.Type.Name(event.type)
+                    print(f"  {revision} {change} {pod.metadata.name} {pod.status.phase}")
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.OUT_OF_RANGE:
                 print(f"revision {revision} is compacted; listing again")
