@@ -1,0 +1,51 @@
+"""The application that a run breaks and judges: its workloads, and the URLs at which its users reach it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+__all__ = ["DEFAULT_TARGET", "Target", "TargetUrl", "WorkloadName"]
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class WorkloadName:
+    """The name of a Deployment, a StatefulSet or a DaemonSet."""
+
+    namespace: str
+    kind: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.kind.lower()}/{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class TargetUrl:
+    """A URL that the load requests with GET.
+
+    Attributes:
+        url: gives the scheme, the ``Host`` header and the path. The scheme ``tcp`` only opens a connection.
+        address: where to connect. None: resolve the URL's host.
+        service: ``NAMESPACE/NAME`` of the Service that answers, if it is known.
+        inside: on test machines, the requests come from the network of a pod, on a machine that no fault has hit.
+        statuses: the statuses of a good answer. Empty: 200 to 399.
+    """
+
+    url: str
+    address: tuple[str, int] | None = None
+    service: str = ""
+    inside: bool = False
+    statuses: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """Only faults of nodes may touch pods that do not belong to ``workloads``. A fault of one workload takes the first,
+    unless it names another."""
+
+    workloads: tuple[WorkloadName, ...]
+    urls: tuple[TargetUrl, ...] = ()
+
+
+DEFAULT_TARGET: Final = Target((WorkloadName("default", "Deployment", "web"),))
