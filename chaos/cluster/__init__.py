@@ -1,7 +1,7 @@
 """The test cluster: access to it, observation of it, and a record of its current faults.
 
-Start with ``cluster``, whose object all faults and probes get. ``target`` names the application of a run.
-``selectors`` turns targets into names. ``undo`` keeps
+Start with ``cluster``, whose object all faults and probes get. ``target`` names the application of a run, and
+``workloads`` observes its pods. ``selectors`` turns the targets of faults into names. ``undo`` keeps
 the list of what must be undone, which is on disk before a fault is injected. ``links`` and ``shaper`` break links, and
 ``cuts`` has the links that users cut themselves.
 

@@ -17,15 +17,16 @@ from typing import Any, ClassVar, Final, ParamSpec, TypeVar
 from chaos.cluster.links import Links, links_of
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.managers import appointment
-from chaos.cluster.observe import DeploymentPods, ReplicaConnections
+from chaos.cluster.observe import DeploymentPods, PodView, ReplicaConnections
 from chaos.cluster.selectors import ObservedCluster
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import UndoList
+from chaos.cluster.workloads import TargetPods, pods_wanted, read_workload
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.local.cluster import LocalCluster
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 
 __all__ = ["NAMESPACE", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
 
@@ -33,7 +34,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 NAMESPACE: Final = "default"
-#: Name of the Deployment and the Service that experiments use.
+#: Name of the Deployment and the Service of the default target.
 WORKLOAD: Final = "web"
 _PATIENCE_S: Final = 30.0
 _ASK_AGAIN_S: Final = 0.2
@@ -56,7 +57,7 @@ class TestCluster:
     client: ApiClient
     kv: EtcdClient
     replicas: ReplicaConnections
-    pods: DeploymentPods
+    pods: PodView
     links: Links | None
     clock: Clock
     rand: Rand
@@ -65,6 +66,7 @@ class TestCluster:
     seen: ObservedCluster
     #: The snapshot from which a lost control plane is restored.
     snapshot: Path | None = None
+    target: Target = DEFAULT_TARGET
 
     @classmethod
     @asynccontextmanager
@@ -75,13 +77,14 @@ class TestCluster:
         say: Callable[[str], None],
         clock: Clock | None = None,
         rand: Rand | None = None,
-        app: str = WORKLOAD,
+        app: str = "",
         broken: bool = False,
+        target: Target = DEFAULT_TARGET,
     ) -> AsyncIterator[TestCluster]:
         """Open the test cluster.
 
         Args:
-            app: value of the label ``app`` of the observed pods.
+            app: observe the pods of ``default`` whose label ``app`` has this value, instead of the target's pods.
             broken: do not wait for the cluster to answer.
         """
         clock, rand = clock or SystemClock(), rand or SystemRand()
@@ -93,12 +96,15 @@ class TestCluster:
             ReplicaConnections({r.name: r.client for r in spec.replicas}, clock, credentials) as replicas,
             DeploymentPods(
                 client, namespace=NAMESPACE, label_selector=f"app={app}", clock=clock, rand=rand, wait=not broken
-            ) as pods,
+            )
+            if app
+            else TargetPods(client, target.workloads, clock=clock, rand=rand, wait=not broken) as pods,
         ):
             yield cls(
                 local=local, client=client, kv=kv, replicas=replicas, pods=pods,
                 links=links_of(local), clock=clock, rand=rand, say=say, undo=UndoList(local.root / "chaos"),
                 seen=ObservedCluster(tuple(r.name for r in spec.replicas), tuple(n.name for n in spec.nodes)),
+                target=target,
             )  # fmt: skip
 
     async def look(self) -> ObservedCluster:
@@ -130,6 +136,7 @@ class TestCluster:
             down=frozenset((down | silent) & set(names)),
             pods=tuple(self.pods.views()),
             wanted=self.seen.wanted,
+            wanted_of=self.seen.wanted_of,
             member_ids={**self.seen.member_ids, **ids},
             store=tuple(member.name for member in spec.store),
             store_down=frozenset(down & {member.name for member in spec.store}),
@@ -146,10 +153,14 @@ class TestCluster:
             return self.seen.manager
         return found.replica if found is not None else None
 
+    async def read_wanted(self) -> dict[str, int]:
+        """Return how many pods each workload of the target requests now. Raises ApiError."""
+        return {str(name): pods_wanted(await read_workload(self.client, name)) for name in self.target.workloads}
+
     async def count_wanted(self) -> int:
-        """Return how many pods the workload requests, and store the number in ``seen``. Raises ApiError."""
-        deployment = await self.client.get(Deployment, WORKLOAD, namespace=NAMESPACE)
-        self.seen = replace(self.seen, wanted=deployment.spec.replicas)
+        """Return how many pods the target requests, and store the numbers in ``seen``. Raises ApiError."""
+        wanted = await self.read_wanted()
+        self.seen = replace(self.seen, wanted=sum(wanted.values()), wanted_of=wanted)
         return self.seen.wanted
 
     async def patiently(self, call: Callable[[], Awaitable[T]], *, timeout_s: float = _PATIENCE_S) -> T:

@@ -6,6 +6,7 @@ Comparisons are functions of :class:`ObservedPod` values.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Self
@@ -28,6 +29,7 @@ __all__ = [
     "DeploymentPods",
     "ObservedPod",
     "PodChanges",
+    "PodView",
     "ReplicaConnections",
     "compare",
     "containers_of_pods",
@@ -54,6 +56,9 @@ class ObservedPod:
     containers: tuple[tuple[str, int], ...] = ()
     #: Whether its restartPolicy restarts a killed container.
     starts_again: bool = True
+    namespace: str = ""
+    #: ``NAMESPACE/KIND/NAME`` of the target's workload that has this pod.
+    workload: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +80,7 @@ class PodChanges:
     seen: int = 0
 
 
-def view(pod: Pod) -> ObservedPod:
+def view(pod: Pod, workload: str = "") -> ObservedPod:
     """Create the view of an API object."""
     return ObservedPod(
         uid=pod.metadata.uid,
@@ -86,6 +91,8 @@ def view(pod: Pod) -> ObservedPod:
         deleting=pod.metadata.HasField("deletionTimestamp"),
         containers=tuple((status.name, status.restartCount) for status in pod.status.containerStatuses),
         starts_again=pod.spec.restartPolicy != "Never",
+        namespace=pod.metadata.namespace,
+        workload=workload,
     )
 
 
@@ -154,11 +161,45 @@ def containers_of_pods(cluster: LocalCluster) -> Mapping[str, Mapping[str, int]]
 
 def _containers(cluster: LocalCluster, node: str) -> Mapping[str, Mapping[str, int]]:
     directory = cluster.node_dir(node)
+    if isinstance(cluster, MachineCluster):
+        return local_pods.containers(directory, cluster.machines.boot_id(node))
     return cluster.containerd.running(directory) if cluster.spec.has_images else local_pods.containers(directory)
 
 
-class DeploymentPods:
-    """A live view of the pods of one Deployment. Use it as a context manager."""
+class PodView(ABC):
+    """A live view of some pods."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+
+    @abstractmethod
+    def views(self) -> list[ObservedPod]:
+        """Return all pods, including those that are being deleted."""
+
+    @abstractmethod
+    def _has_seen(self, revision: int) -> bool:
+        """Whether this view is at least as new as the revision."""
+
+    def ready(self, *, not_on: Collection[str] = ()) -> list[ObservedPod]:
+        """Return the pods that serve: they are Ready, not being deleted, and not on a node of ``not_on``."""
+        return [pod for pod in self.views() if pod.ready and not pod.deleting and pod.node not in not_on]
+
+    async def until(self, done: Callable[[], bool], timeout_s: float) -> float | None:
+        """Return the seconds until the condition held, or None on timeout."""
+        began_s = self._clock.monotonic()
+        while not done():
+            if self._clock.monotonic() - began_s > timeout_s:
+                return None
+            await self._clock.sleep(POLL_S)
+        return self._clock.monotonic() - began_s
+
+    async def caught_up(self, revision: int, timeout_s: float) -> bool:
+        """Wait until this view is at least as new as the revision. Return False on timeout."""
+        return await self.until(lambda: self._has_seen(revision), timeout_s) is not None
+
+
+class DeploymentPods(PodView):
+    """A live view of the pods that match a label selector, whoever controls them. Use it as a context manager."""
 
     def __init__(
         self,
@@ -171,8 +212,8 @@ class DeploymentPods:
         wait: bool = True,
     ) -> None:
         """``wait``: wait for the first list on entry. Without it, there may be no data for a long time."""
+        super().__init__(clock)
         self._wait = wait
-        self._clock = clock
         self._informer = Informer(
             client, Pod, namespace=namespace, label_selector=label_selector, clock=clock, rand=rand, backoff_cap_s=0.2
         )
@@ -190,25 +231,10 @@ class DeploymentPods:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def views(self) -> list[ObservedPod]:
-        """Return all pods, including those that are being deleted."""
         return sorted((view(pod) for pod in self._informer.list()), key=lambda pod: pod.name)
 
-    def ready(self, *, not_on: Collection[str] = ()) -> list[ObservedPod]:
-        """Return the pods that serve: they are Ready, not being deleted, and not on a node of ``not_on``."""
-        return [pod for pod in self.views() if pod.ready and not pod.deleting and pod.node not in not_on]
-
-    async def until(self, done: Callable[[], bool], timeout_s: float) -> float | None:
-        """Return the seconds until the condition held, or None on timeout."""
-        began_s = self._clock.monotonic()
-        while not done():
-            if self._clock.monotonic() - began_s > timeout_s:
-                return None
-            await self._clock.sleep(POLL_S)
-        return self._clock.monotonic() - began_s
-
-    async def caught_up(self, revision: int, timeout_s: float) -> bool:
-        """Wait until this view is at least as new as the revision. Return False on timeout."""
-        return await self.until(lambda: self._informer.resource_version >= revision, timeout_s) is not None
+    def _has_seen(self, revision: int) -> bool:
+        return self._informer.resource_version >= revision
 
 
 class ReplicaConnections:

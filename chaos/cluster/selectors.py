@@ -9,7 +9,8 @@ Selectors:
   scheduler and the controllers.
 - ``node`` (any), ``all-nodes``, ``busiest-node``, ``node-of-pod`` (a node with pods of the workload).
 - ``zone`` (any), ``zone-of-pod`` (a zone with pods of the workload), ``zone-1`` and so on.
-- ``pod`` (any pod of the workload), ``pod/NAME``, ``all-pods``.
+- ``pod`` (any pod of the workload), ``pod/NAME``, ``all-pods``, ``pod-of/NAMESPACE/KIND/NAME`` (any Ready pod of
+  that workload). Pods of other applications never match.
 - ``container`` (any container of the workload), ``container/POD/NAME``.
 - ``address-holder``, ``other-machine`` (any without the address), ``majority-with-holder``: test machines, by the
   address of ``qd api-address``. The replica and the node of a machine have its name, such as ``m1``.
@@ -97,7 +98,7 @@ class ObservedCluster:
     term: int = 0
     down: frozenset[str] = frozenset()
     pods: tuple[ObservedPod, ...] = field(default=())
-    #: How many pods the workload requested when the test cluster was opened.
+    #: How many pods the target requested when the trial began.
     wanted: int = 0
     member_ids: Mapping[str, int] = field(default_factory=dict)
     #: Members of the etcd cluster, if the state is stored in one.
@@ -108,6 +109,8 @@ class ObservedCluster:
     cut: frozenset[frozenset[str]] = frozenset()
     #: The test machines that have the cluster's movable address.
     holders: tuple[str, ...] = ()
+    #: ``wanted`` for each workload of the target.
+    wanted_of: Mapping[str, int] = field(default_factory=dict)
 
 
 def majority_of(size: int) -> int:
@@ -153,6 +156,10 @@ def check_selector(selector: str) -> None:
         if len(parts := selector.split("/")) != 3 or not all(parts):
             raise ConfigError(f"target {selector!r}: must be container/POD/NAME, for one container of one pod")
         return
+    if selector.startswith("pod-of/"):
+        if len(parts := selector.split("/")) != 4 or not all(parts):
+            raise ConfigError(f"target {selector!r}: must be pod-of/NAMESPACE/KIND/NAME, for one pod of a workload")
+        return
     near = difflib.get_close_matches(selector, SELECTORS, n=1)
     raise ConfigError(
         f"target {selector!r}: unknown{f'; did you mean {near[0]!r}?' if near else ''}; there are: "
@@ -171,9 +178,15 @@ def resolve(
     """
     check_selector(selector)
     found = _candidates(seen, selector, rand)
+    if not found and selector.startswith(("pod/", "container/")):
+        raise TargetError(
+            f"target {selector!r}: nothing matches now among the pods of {', '.join(seen.wanted_of) or 'the workload'}"
+            "; a run never touches the pods of another application, so name this pod's workload with -n and --workload"
+        )
     if not found and selector != "cluster":
         raise TargetError(f"target {selector!r}: nothing matches now ({_state(seen)})")
-    return _narrow(found, mode or SELECTORS.get(selector, "all"), value, rand)
+    usual = "one" if selector.startswith("pod-of/") else SELECTORS.get(selector, "all")
+    return _narrow(found, mode or usual, value, rand)
 
 
 def _candidates(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, ...]:
@@ -202,8 +215,10 @@ def _candidates(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, 
         return pick(among, rand) if among else ()
     if selector.startswith("zone-"):
         return zones(seen).get(selector, ())
-    if selector in {"pod", "all-pods"}:
-        return tuple(f"pod/{pod.name}" for pod in seen.pods if pod.ready and not pod.deleting)
+    if selector in {"pod", "all-pods"} or selector.startswith("pod-of/"):
+        workload = selector.partition("/")[2].lower()
+        live = [pod for pod in seen.pods if pod.ready and not pod.deleting]
+        return tuple(f"pod/{pod.name}" for pod in live if workload in {"", pod.workload})
     if selector.startswith("pod/"):
         return (selector,) if any(f"pod/{pod.name}" == selector for pod in seen.pods) else ()
     if selector == "container":

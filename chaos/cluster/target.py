@@ -47,5 +47,10 @@ class Target:
     workloads: tuple[WorkloadName, ...]
     urls: tuple[TargetUrl, ...] = ()
 
+    @property
+    def is_default(self) -> bool:
+        """Whether nobody has named a target. A user's own ``default/web`` is an ordinary target."""
+        return self is DEFAULT_TARGET
+
 
 DEFAULT_TARGET: Final = Target((WorkloadName("default", "Deployment", "web"),))

@@ -23,6 +23,7 @@ from controlplane.base.private_files import open_private
 __all__ = [
     "FORMAT_VERSION",
     "JSON",
+    "BlockedError",
     "DeviationError",
     "Entry",
     "FaultError",
@@ -44,6 +45,16 @@ class FaultError(QuarterdeckError):
 
 class DeviationError(QuarterdeckError):
     """The cluster did not behave as the experiment expects. The message says what the experiment waited for."""
+
+
+class BlockedError(DeviationError):
+    """Disruption budgets kept pods on a drained node. ``detail`` has the node, the pods and the budgets."""
+
+    def __init__(self, node: str, pods: list[str], budgets: list[str], after_s: float) -> None:
+        super().__init__(
+            f"after {after_s:.0f} s, the disruption budget {', '.join(budgets)} still keeps {', '.join(pods)} on {node}"
+        )
+        self.detail: dict[str, JSON] = {"node": node, "pods": pods, "budgets": budgets}
 
 
 class ImpossibleError(QuarterdeckError):

@@ -23,7 +23,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.cluster.cluster import WORKLOAD, TestCluster
+from chaos.cluster.cluster import TestCluster
 from chaos.cluster.undo import only_one
 from chaos.experiment.file import arguments_of
 from chaos.run.observers import ReplicaObserver
@@ -101,7 +101,7 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
     if folder is None or not LocalCluster.exists(folder):
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
     local = LocalCluster.open(folder)
-    app = os.environ.get("QD_CHAOS_APP", WORKLOAD)
+    app = os.environ.get("QD_CHAOS_APP", "")
     earlier = _earlier_results(folder.resolve())
     if earlier.snapshot is not None and not earlier.snapshot.exists():  # the cluster was created anew
         earlier.snapshot = None

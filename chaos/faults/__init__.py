@@ -60,8 +60,8 @@ REGISTRY: Final[Mapping[str, Fault]] = {
     )
     for fault in module.FAULTS
 }
-#: The faults that work on test machines besides their own. These faults need only the API.
-_ALSO_ON_MACHINES: Final = frozenset({"compact", "drain", "move-leader", "rollout", "scale", "snapshot-cut"})
+#: The faults that work on test machines besides their own. They need only the API, or the processes of pods.
+_ALSO_ON_MACHINES: Final = frozenset({"compact", "drain", "kill", "move-leader", "rollout", "scale", "snapshot-cut"})
 #: Faults that chaos agents can inject. The value is the agent's act that the fault needs besides killing, starting and
 #: API calls; empty if it needs no other act.
 _BY_AGENTS: Final[Mapping[str, str]] = {

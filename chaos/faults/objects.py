@@ -1,33 +1,46 @@
 """Faults that users and programs cause through the API: scaling, a rollout, a drain, and new nodes or pods.
 
-Each fault changes the workload (the Deployment ``web``) or a node through the API, as a user would.
+Each fault changes a workload of the target or a node through the API, as a user would. Only ``drain`` and
+``node-add``, which are faults of nodes, remove pods outside the target.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Final
 
-from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster, run_in_thread
-from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
-from chaos.faults.fault import Fault, integer, known, nodes_only
+from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
+from chaos.cluster.undo import JSON, BlockedError, DeviationError, FaultError, ImpossibleError, Injection, Undo
+from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, read_workload
+from chaos.faults.fault import Fault, integer, known, nodes_only, number
+from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
-from controlplane.cli.rollout import rollout_state
-from controlplane.client import ConflictError, NotFoundError
+from controlplane.cli.eviction import NodeEviction, pod_label, pods_of_node
+from controlplane.cli.rollout import RolloutError, rollout_state
+from controlplane.client import ApiError, NotFoundError
+from controlplane.kube.labels import selector_matches_labels
 from controlplane.local.spec import NODES_MAX
-from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
-__all__ = ["FAULTS"]
+__all__ = ["FAULTS", "workload_in"]
 
 _PODS_MAX: Final = 500
 _ROLLOUT_TIMEOUT_S: Final = 60.0
 _DRAIN_TIMEOUT_S: Final = 60.0
+_WITHIN_MAX_S: Final = 3600.0
+#: Time beyond its grace period in which an evicted pod must be gone.
+_REMOVAL_S: Final = 10.0
 _POD_TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.05
 #: Default name of the pod that ``pod-add`` creates.
 _BESIDE_POD: Final = "chaos-pair"
 _RESTARTED_AT: Final = "quarterdeck.dev/restarted-at"
+_WORKLOAD: Final = {"workload": "NAMESPACE/KIND/NAME of a workload of the target; default: the first"}
 
 
 class Scale(Fault):
@@ -37,25 +50,41 @@ class Scale(Fault):
     pods_leave = "some"
     doc = "change the number of pods of the workload; healing restores it"
     target = ""
-    params: Mapping[str, str] = {"replicas": "new number of pods", "times": "or a factor for the current number"}
+    params: Mapping[str, str] = {
+        "replicas": "new number of pods", "times": "or a factor for the current number", **_WORKLOAD,
+    }  # fmt: skip
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        now = cluster.seen.wanted
+        workload = _chosen(self.name, cluster, params)
+        if workload.kind == "DaemonSet":
+            raise ImpossibleError(f"{workload} cannot be scaled, because a DaemonSet has one pod on each node")
+        now = cluster.seen.wanted_of.get(str(workload), cluster.seen.wanted)
         times = integer(self.name, params, "times", 1, 1, 100)
         wanted = integer(self.name, params, "replicas", max(1, now * times), 0, _PODS_MAX)
         # When the workload shrinks, some pods are deleted for a good reason, and it is not known which.
         excused = ("*",) if wanted < now else ()
-        undo = (Undo(self.name, {"replicas": now}),)
-        says = f"{WORKLOAD} from {now} to {wanted} pods"
-        return Injection(self.name, (), {"replicas": wanted}, undo, quorum_lost=False, says=says, excused=excused)
+        undo = (Undo(self.name, {"replicas": now, "workload": str(workload)}),)
+        args = {"replicas": wanted, "workload": str(workload)}
+        says = f"{_said(cluster, workload)} from {now} to {wanted} pods"
+        return Injection(self.name, (), args, undo, quorum_lost=False, says=says, excused=excused)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        await _ask(cluster, int(injection.args["replicas"]))
+        workload = workload_in(injection.args)
+        if not cluster.target.is_default and (scaler := await _autoscaler(cluster, workload)):
+            raise ImpossibleError(
+                f"{workload} cannot be scaled, because the autoscaler {scaler} would reverse the change; "
+                "remove the autoscaler for this experiment"
+            )
+        await _patch(cluster, workload, {"replicas": int(injection.args["replicas"])})
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        await cluster.patiently(lambda: _ask(cluster, int(undo.args["replicas"])))
+        spec = {"replicas": int(undo.args["replicas"])}
+        try:
+            await cluster.patiently(lambda: _patch(cluster, workload_in(undo.args), spec))
+        except NotFoundError:
+            pass  # the workload was deleted meanwhile
 
 
 class Rollout(Fault):
@@ -64,27 +93,32 @@ class Rollout(Fault):
     name = "rollout"
     doc = "replace every pod of the workload with a rolling update; returns when it is complete"
     target = ""
-    params: Mapping[str, str] = {}
+    params: Mapping[str, str] = {**_WORKLOAD, "within_s": f"time limit in seconds, {_ROLLOUT_TIMEOUT_S:g} by default"}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
-        args = {"stamp": rand.token(4).hex()}
-        return Injection(
-            self.name, (), args, (), quorum_lost=False, says=f"a rolling update of {WORKLOAD}", excused=("*",)
-        )
+        workload = _chosen(self.name, cluster, params)
+        within_s = number(self.name, params, "within_s", _ROLLOUT_TIMEOUT_S, 0, _WITHIN_MAX_S)
+        args = {"stamp": rand.token(4).hex(), "workload": str(workload), "within_s": within_s}
+        says = f"a rolling update of {_said(cluster, workload)}"
+        return Injection(self.name, (), args, (), quorum_lost=False, says=says, excused=("*",))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        began_s = cluster.clock.monotonic()
-        patch = {"spec": {"template": {"metadata": {"annotations": {_RESTARTED_AT: injection.args["stamp"]}}}}}
-        await cluster.patiently(lambda: cluster.client.patch(Deployment, WORKLOAD, patch, namespace=NAMESPACE))
+        began_s, within_s = cluster.clock.monotonic(), injection.args["within_s"]
+        workload = workload_in(injection.args)
+        read = partial(read_workload, cluster.client, workload)
+        if why := _never_rolls(await cluster.patiently(read)):
+            raise ImpossibleError(f"{workload} cannot be rolled out, because {why}")
+        # With the same seed, an earlier run has left the same stamp. The time makes the template differ.
+        stamp = f"{injection.args['stamp']}-{cluster.clock.wall_ms()}"
+        spec = {"template": {"metadata": {"annotations": {_RESTARTED_AT: stamp}}}}
+        await cluster.patiently(lambda: _patch(cluster, workload, spec))
         while True:
-            text, complete = rollout_state(
-                await cluster.patiently(lambda: cluster.client.get(Deployment, WORKLOAD, namespace=NAMESPACE))
-            )
+            text, complete = _rollout_state(await cluster.patiently(read))
             if complete:
                 return {"rollout_s": round(cluster.clock.monotonic() - began_s, 3)}
-            if cluster.clock.monotonic() - began_s > _ROLLOUT_TIMEOUT_S:
-                raise DeviationError(f"the rollout is not complete after {_ROLLOUT_TIMEOUT_S:g} s: {text}")
+            if cluster.clock.monotonic() - began_s > within_s:
+                raise DeviationError(f"the rollout is not complete after {within_s:g} s: {text}")
             await cluster.clock.sleep(_POLL_S)
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
@@ -92,12 +126,13 @@ class Rollout(Fault):
 
 
 class Drain(Fault):
-    """A node is drained for maintenance."""
+    """A node is drained for maintenance, as by ``qd drain --ignore-daemonsets --delete-emptydir-data``. Pods without
+    a controller stay, because healing could not bring them back."""
 
     name = "drain"
     doc = "cordon a node and evict its pods; healing makes the node schedulable again"
     target = "busiest-node"
-    params: Mapping[str, str] = {}
+    params: Mapping[str, str] = {"within_s": f"seconds in which budgets may refuse, {_DRAIN_TIMEOUT_S:g} by default"}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
@@ -105,26 +140,19 @@ class Drain(Fault):
         undo = tuple(Undo(self.name, {"uncordon": name}) for name in targets)
         pods = sum(1 for pod in cluster.seen.pods if pod.node in targets and not pod.deleting)
         says = f"drain {', '.join(targets)} with {pods} pods"
-        return Injection(self.name, tuple(targets), {}, undo, quorum_lost=False, says=says, excused=tuple(targets))
+        args = {"within_s": number(self.name, params, "within_s", _DRAIN_TIMEOUT_S, 0, _WITHIN_MAX_S)}
+        return Injection(self.name, tuple(targets), args, undo, quorum_lost=False, says=says, excused=tuple(targets))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         began_s = cluster.clock.monotonic()
         for name in injection.victims:
             patch = {"spec": {"unschedulable": True}}
             await cluster.patiently(lambda name=name, patch=patch: cluster.client.patch(Node, name, patch))  # type: ignore[misc]
-        asked: set[str] = set()
-        while left := [pod for pod in cluster.pods.views() if pod.node in injection.victims]:
-            for pod in left:
-                if pod.uid not in asked and not pod.deleting:
-                    try:
-                        await cluster.client.evict(pod.name, namespace=NAMESPACE)
-                        asked.add(pod.uid)
-                    except (NotFoundError, ConflictError):
-                        pass  # the pod was deleted or changed meanwhile; the next loop sees it
-            if cluster.clock.monotonic() - began_s > _DRAIN_TIMEOUT_S:
-                raise DeviationError(f"still on {', '.join(injection.victims)}: {', '.join(pod.name for pod in left)}")
-            await cluster.clock.sleep(_POLL_S)
-        return {"pods_evicted": len(asked), "drained_s": round(cluster.clock.monotonic() - began_s, 3)}
+        evictions = [NodeEviction(cluster.client, name, cluster.clock, lambda _: None) for name in injection.victims]
+        for eviction in evictions:
+            await _evict(cluster, eviction, injection.args["within_s"])
+        evicted = sum(len(eviction.evicted) for eviction in evictions)
+        return {"pods_evicted": evicted, "drained_s": round(cluster.clock.monotonic() - began_s, 3)}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         name = undo.args["uncordon"]
@@ -176,18 +204,26 @@ class PodAdd(Fault):
     pods_leave = "victims"
     doc = "add a pod like the workload's, with a second container; healing removes it"
     target = ""
-    params: Mapping[str, str] = {"name": f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`"}
+    params: Mapping[str, str] = {
+        "name": f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`", **_WORKLOAD,
+    }  # fmt: skip
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         name = str(params.get("name", _BESIDE_POD))
-        undo = (Undo(self.name, {"delete": name}),)
-        return Injection(self.name, (f"pod/{name}",), {"name": name}, undo, quorum_lost=False, says=f"pod {name} joins")
+        workload = _chosen(self.name, cluster, params)
+        if workload.kind != "Deployment":
+            raise ImpossibleError(f"{self.name} needs a Deployment, but the workload is {workload}")
+        undo = (Undo(self.name, {"delete": name, "workload": str(workload)}),)
+        args = {"name": name, "workload": str(workload)}
+        return Injection(self.name, (f"pod/{name}",), args, undo, quorum_lost=False, says=f"pod {name} joins")
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        template = (await cluster.client.get(Deployment, WORKLOAD, namespace=NAMESPACE)).spec.template
+        workload = workload_in(injection.args)
+        template = (await read_workload(cluster.client, workload)).spec.template
         pod = Pod(metadata=template.metadata, spec=template.spec)
-        pod.metadata.name, pod.metadata.namespace = injection.args["name"], NAMESPACE
+        pod.metadata.name, pod.metadata.namespace = injection.args["name"], workload.namespace
+        pod.metadata.annotations[ADDED_TO] = str(workload)
         pod.spec.containers.add(name="beside", image=pod.spec.containers[0].image, command=["sleep", "86400"])
         await cluster.client.create(pod)
         began_s = cluster.clock.monotonic()
@@ -198,8 +234,12 @@ class PodAdd(Fault):
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        name, namespace = undo.args["delete"], workload_in(undo.args).namespace
         try:
-            await cluster.patiently(lambda: cluster.client.delete(Pod, undo.args["delete"], namespace=NAMESPACE))
+            pod = await cluster.patiently(lambda: cluster.client.get(Pod, name, namespace=namespace))
+            # Another application may have had a pod of this name. Earlier releases wrote neither of the two values.
+            if pod.metadata.annotations.get(ADDED_TO) == undo.args.get("workload"):
+                await cluster.patiently(lambda: cluster.client.delete(Pod, name, namespace=namespace))
         except NotFoundError:
             pass  # the pod was never created, or is already deleted
 
@@ -207,5 +247,111 @@ class PodAdd(Fault):
 FAULTS: Final[tuple[Fault, ...]] = (Scale(), Rollout(), Drain(), NodeAdd(), PodAdd())
 
 
-async def _ask(cluster: TestCluster, replicas: int) -> None:
-    await cluster.client.patch(Deployment, WORKLOAD, {"spec": {"replicas": replicas}}, namespace=NAMESPACE)
+def workload_in(args: Mapping[str, JSON]) -> WorkloadName:
+    """Return the workload that the arguments of an injection or an undo step name. The undo lists of earlier releases
+    name none, and mean the default target."""
+    if "workload" not in args:
+        return DEFAULT_TARGET.workloads[0]
+    namespace, kind, name = args["workload"].split("/")
+    return WorkloadName(namespace, next(each for each in MESSAGES if each.lower() == kind), name)
+
+
+def _chosen(fault: str, cluster: TestCluster, params: Mapping[str, JSON]) -> WorkloadName:
+    """Return the workload that the parameter ``workload`` names. Raises ConfigError if it is outside the target."""
+    workloads, asked = cluster.target.workloads, str(params.get("workload") or "").lower()
+    for workload in workloads:
+        if asked in {"", str(workload)}:
+            return workload
+    raise ConfigError(f"{fault}: workload {asked!r} is not in the target, which has: {', '.join(map(str, workloads))}")
+
+
+def _said(cluster: TestCluster, workload: WorkloadName) -> str:
+    return workload.name if cluster.target.is_default else str(workload)
+
+
+async def _patch(cluster: TestCluster, workload: WorkloadName, spec: Mapping[str, JSON]) -> None:
+    await cluster.client.patch(MESSAGES[workload.kind], workload.name, {"spec": spec}, namespace=workload.namespace)
+
+
+async def _autoscaler(cluster: TestCluster, workload: WorkloadName) -> str:
+    """Return the name of the workload's autoscaler, or an empty string."""
+    for scaler in (await cluster.client.list(HorizontalPodAutoscaler, namespace=workload.namespace)).items:
+        if (scaler.spec.scaleTargetRef.kind, scaler.spec.scaleTargetRef.name) == (workload.kind, workload.name):
+            return scaler.metadata.name
+    return ""
+
+
+# -- rollouts ----------------------------------------------------------------------------------------------------------
+
+
+def _never_rolls(workload: Workload) -> str:
+    """Return the reason why a new template would replace no pod, or an empty string."""
+    if isinstance(workload, Deployment):
+        return "it is paused" if workload.spec.paused else ""
+    return "its update strategy is OnDelete" if workload.spec.updateStrategy.type == "OnDelete" else ""
+
+
+def _rollout_state(workload: Workload) -> tuple[str, bool]:
+    """Describe a rollout, and say whether it is complete. Raises DeviationError after its progress deadline."""
+    match workload:
+        case Deployment():
+            try:
+                return rollout_state(workload)
+            except RolloutError as error:
+                raise DeviationError(str(error)) from error
+        case StatefulSet():
+            wanted, available = workload.spec.replicas, workload.status.availableReplicas
+            due, updated = (
+                wanted - workload.spec.updateStrategy.rollingUpdate.partition,
+                workload.status.updatedReplicas,
+            )
+        case DaemonSet():
+            wanted, available = workload.status.desiredNumberScheduled, workload.status.numberAvailable
+            due, updated = wanted, workload.status.updatedNumberScheduled
+    if workload.status.observedGeneration < workload.metadata.generation:
+        return "its controller has not seen the new template", False
+    text = f"{updated} of {due} pods are updated, and {available} of {wanted} are available"
+    return text, updated >= due and available >= wanted
+
+
+# -- drains ------------------------------------------------------------------------------------------------------------
+
+
+async def _evict(cluster: TestCluster, eviction: NodeEviction, within_s: float) -> None:
+    """Evict the pods of a node, and wait until they are gone.
+
+    Raises:
+        BlockedError: a budget still refuses after ``within_s``, or a pod has several budgets, which the API refuses.
+        DeviationError: an evicted pod has outlived its grace period.
+    """
+    began_s = cluster.clock.monotonic()
+
+    async def run(limit_s: float) -> list[Pod]:
+        return await cluster.patiently(lambda: eviction.run(began_s + limit_s - cluster.clock.monotonic()))
+
+    try:
+        left = await run(within_s)
+        if left and not eviction.refused(left):
+            left = await run(within_s + max(pod.spec.terminationGracePeriodSeconds for pod in left) + _REMOVAL_S)
+        refused = eviction.refused(left)
+    except ApiError as error:
+        if error.code is not Code.INTERNAL:
+            raise
+        left = await pods_of_node(cluster.client, eviction.node)
+        if not (refused := [pod for pod in left if len(await _budgets(cluster, pod)) > 1]):
+            raise
+    if budgets := sorted({name for pod in refused for name in await _budgets(cluster, pod)}):
+        raise BlockedError(eviction.node, list(map(pod_label, refused)), budgets, cluster.clock.monotonic() - began_s)
+    if left:
+        raise DeviationError(f"still on {eviction.node}: {', '.join(map(pod_label, left))}")
+
+
+async def _budgets(cluster: TestCluster, pod: Pod) -> list[str]:
+    """Return ``NAMESPACE/NAME`` of each disruption budget that guards the pod."""
+    namespace = pod.metadata.namespace
+    budgets = await cluster.patiently(lambda: cluster.client.list(PodDisruptionBudget, namespace=namespace))
+    return [
+        f"{namespace}/{budget.metadata.name}"
+        for budget in budgets.items
+        if budget.spec.HasField("selector") and selector_matches_labels(budget.spec.selector, pod.metadata.labels)
+    ]

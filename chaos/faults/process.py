@@ -18,9 +18,10 @@ from dataclasses import replace
 from typing import Final
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import containers_of_pods, processes_of_pods
 from chaos.cluster.selectors import TargetError, quorum_lost
-from chaos.cluster.undo import JSON, FaultError, Injection, Undo
+from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults.fault import Fault, known, nodes_only
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import Rand
@@ -44,6 +45,8 @@ class Kill(Fault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
+        if isinstance(cluster.local, MachineCluster) and split(targets)[1]:
+            raise ImpossibleError("on test machines, kill takes only pods and containers; use pull-plug for a machine")
         # If an agent is down for longer than its node's deadline, the node counts as dead and its pods are started on
         # other nodes.
         nodes = tuple(name for name in targets if name in cluster.seen.nodes)
@@ -139,9 +142,6 @@ class NodeDeath(Fault):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         nodes_only(self.name, targets, cluster.seen.nodes)
-        left = {pod.node for pod in cluster.seen.pods if pod.ready} - set(targets)
-        if cluster.seen.pods and not left:
-            raise TargetError(f"{self.name}: all pods are on {', '.join(targets)}, so no pod would be left to serve")
         says = f"kill -9 {', '.join(targets)} with {_pods_on(cluster, targets)} pods"
         return _injection(self.name, cluster, targets, says, starts=True, excused=tuple(targets))
 

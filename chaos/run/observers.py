@@ -13,6 +13,7 @@ from typing import Final, Self
 
 from chaos.cluster.cluster import WORKLOAD, TestCluster
 from chaos.cluster.observe import ObservedPod, ReplicaConnections
+from chaos.cluster.target import DEFAULT_TARGET
 from chaos.history import NodeSeen, PodSeen, Recorder
 from chaos.workload import fetch
 from controlplane.base.clock import Clock
@@ -238,15 +239,20 @@ class NodeObserver:
         for uid, pod in now.items():
             was = self._pods.get(uid)
             if was is None or (was.node, was.deleting) != (pod.node, pod.deleting):
-                self._recorder.pod(PodSeen(now_ns, WORKLOAD, uid, pod.name, pod.node, deleting=pod.deleting))
+                self._recorder.pod(PodSeen(now_ns, _workload(pod), uid, pod.name, pod.node, deleting=pod.deleting))
         for uid in self._pods.keys() - now.keys():
             pod = self._pods[uid]
-            self._recorder.pod(PodSeen(now_ns, WORKLOAD, uid, pod.name, pod.node, gone=True))
+            self._recorder.pod(PodSeen(now_ns, _workload(pod), uid, pod.name, pod.node, gone=True))
         self._pods = now
 
     def _write(self, found: list[NodeSeen]) -> None:
         for seen in found:
             self._recorder.node(seen)
+
+
+def _workload(pod: ObservedPod) -> str:
+    """Return the name of a pod's workload in the history, in which the default target is ``web``."""
+    return WORKLOAD if pod.workload in {"", str(DEFAULT_TARGET.workloads[0])} else pod.workload
 
 
 async def _has_session(address: str) -> bool:

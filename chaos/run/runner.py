@@ -14,7 +14,7 @@ import platform
 import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
@@ -24,6 +24,7 @@ import psutil
 
 from chaos.cluster.cluster import WORKLOAD, TestCluster, await_to_end, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import FaultError, UndoList, only_one
 from chaos.experiment.file import Experiment
 from chaos.faults.moments import AWAY_KEY
@@ -119,8 +120,9 @@ async def run(
     say: Callable[[str], None],
     display: Display | None = None,
     clock: Clock | None = None,
+    target: Target = DEFAULT_TARGET,
 ) -> RunResult:
-    """Play the experiments in order, ``repeat`` times, under one load, on a cluster that runs the workload.
+    """Play the experiments in order, ``repeat`` times, under one load, on a cluster that runs the target.
 
     Raises:
         ConfigError: :func:`check_runnable` refuses, the workload does not exist, or another run is active.
@@ -128,7 +130,7 @@ async def run(
     """
     check_runnable(local, experiments)
     with only_one(local.root / "chaos"):
-        runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock)
+        runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         return await runner.run()
 
 
@@ -212,7 +214,9 @@ class _Runner:
         say: Callable[[str], None],
         display: Display | None,
         clock: Clock | None,
+        target: Target,
     ) -> None:
+        self._target = target
         self._local = local
         self._experiments = experiments
         self._name, self._seed, self._repeat = name, seed, repeat
@@ -229,11 +233,11 @@ class _Runner:
     async def run(self) -> RunResult:
         self._folder.mkdir(parents=True, mode=0o700)
         await asyncio.to_thread(self._describe)
-        async with TestCluster.open(self._local, say=self._say, clock=self._clock) as cluster:
+        async with TestCluster.open(self._local, say=self._say, clock=self._clock, target=self._target) as cluster:
             address = await self._workload(cluster)
             steady_state = SteadyState(cluster, cluster.seen.wanted)
             await steady_state.prepare()
-            failure = await fetch(*address, timeout_s=2.0)
+            failure = await fetch(*address, timeout_s=2.0) if self._target.is_default else None
             if failure is not None:
                 raise QuarterdeckError(f"the Service at {address[0]}:{address[1]} does not answer: {failure}")
             cut_short = await self._under_load(cluster, steady_state, address)
@@ -241,13 +245,16 @@ class _Runner:
         return RunResult(report, self._folder, self._seed, cut_short, [log for _, log in self._trials])
 
     async def _workload(self, cluster: TestCluster) -> tuple[str, int]:
+        """Check that the target exists. Return the address for the load ``http``, which only the default target has."""
         try:
             await cluster.count_wanted()
-            return await workload_address(cluster)
+            return await workload_address(cluster) if self._target.is_default else ("", 0)
         except NotFoundError as error:
+            if not self._target.is_default:
+                raise ConfigError(f"a workload of the target does not exist: {error.message}") from error
             raise ConfigError(
                 f"the chaos workload needs a Deployment and a Service {WORKLOAD!r}: {error.message}. Try: qd apply "
-                "-f examples/web.yaml"
+                "-f examples/web.yaml, or name your own application with -n and --workload"
             ) from error
 
     async def _under_load(self, cluster: TestCluster, steady_state: SteadyState, address: tuple[str, int]) -> str:
@@ -329,8 +336,13 @@ class _Runner:
         """Play all trials. Return the reason why they ended early, or an empty string."""
         for n in range(1, self._repeat + 1):
             for experiment in self._experiments:
-                if self._trials and isinstance(self._local, MachineCluster):
+                if self._trials and self._target.is_default and isinstance(self._local, MachineCluster):
                     await steady_state.prepare()
+                if not self._target.is_default:  # an autoscaler may have changed the numbers
+                    try:
+                        await cluster.patiently(cluster.count_wanted)
+                    except StatusError as error:
+                        return f"{experiment.name}: the workloads cannot be read: {error.message}"
                 self._current = (experiment.name, n)
                 self._say(f"experiment: {experiment.name}" + (f", {n} of {self._repeat}" if self._repeat > 1 else ""))
                 trial = Trial(
@@ -373,6 +385,7 @@ class _Runner:
                 "tls": self._local.spec.tls,
                 **({"release": self._local.installed or "this"} if isinstance(self._local, MachineCluster) else {}),
             },
+            "target": asdict(self._target),
             "experiments": [{"name": e.name, **e.raw} for e in self._experiments],
         }
         write_private_text(self._folder / "experiment.json", json.dumps(text, indent=2, default=str) + "\n")

@@ -7,8 +7,10 @@ The steady state is also checked while faults are active. It may be lost then, w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Self
 
 from chaos.cluster.cluster import TestCluster
@@ -19,7 +21,7 @@ from chaos.run.probes import PROBES, node_ready, within
 from chaos.run.trial import Trial
 from chaos.workload.application import move_crowded_pod
 from chaos.workload.paths import find_paths, request
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import QuarterdeckError, StatusError
 
 __all__ = ["ActivityResult", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
 
@@ -28,6 +30,7 @@ _NODES_TIMEOUT_S: Final = 30.0
 _PODS_TIMEOUT_S: Final = 45.0
 _PATHS_TIMEOUT_S: Final = 60.0
 _MOVES_MAX: Final = 20
+_RECOUNT_S: Final = 0.5
 
 
 class NotSteadyError(QuarterdeckError):
@@ -37,16 +40,16 @@ class NotSteadyError(QuarterdeckError):
 @dataclass(frozen=True, slots=True)
 class SteadyState:
     """The steady state of the whole cluster, independent of the probes of an experiment. ``wanted`` is the number of
-    pods that the workload requests."""
+    pods that the target requested at the start."""
 
     cluster: TestCluster
     wanted: int
 
     async def wait(self) -> None:
-        """Wait until every replica serves, every node is Ready, and exactly the wanted number of pods exists, all
-        Ready, none being deleted, and each with a running process. The processes are checked because the API still
-        reports pods as Ready for a moment after their node has died. On test machines, also wait until every path to
-        the pods answers.
+        """Wait until every replica serves, every node is Ready, and each workload has exactly the pods that it wants,
+        all Ready, none being deleted, and each with a running process. The processes are checked because the API still
+        reports pods as Ready for a moment after their node has died. Then wait until the target's URLs answer, or, for
+        the default target on test machines, every path to the pods.
 
         Raises:
             NotSteadyError: the state was not reached in time.
@@ -60,19 +63,17 @@ class SteadyState:
                 f"after {_REPLICAS_TIMEOUT_S:g} s, not every replica serves (serving: {serving}); see: qd status"
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
-        if await cluster.pods.until(self._pods_settled, _PODS_TIMEOUT_S) is None:
-            raise NotSteadyError(
-                f"after {_PODS_TIMEOUT_S:g} s, fewer than {self.wanted} pods are Ready; see: qd get pods"
-            )
+        await self._until_pods_settled()
         if isinstance(local, MachineCluster):
-            await self._until_paths_answer(local)
+            if cluster.target.is_default:
+                await self._until_paths_answer(local)
             local.away.clear()
 
     async def prepare(self) -> None:
-        """Wait for the steady state before a fault. On test machines, also spread the pods evenly. That deletes pods,
-        so it is no part of the recovery from a fault. Raises like :meth:`wait`."""
+        """Wait for the steady state before a fault. On test machines, also spread the default target evenly. That
+        deletes pods, so it is no part of the recovery from a fault. Raises like :meth:`wait`."""
         await self.wait()
-        if not isinstance(self.cluster.local, MachineCluster):
+        if not (isinstance(self.cluster.local, MachineCluster) and self.cluster.target.is_default):
             return
         for _ in range(_MOVES_MAX):
             if not await self.cluster.patiently(lambda: move_crowded_pod(self.cluster)):
@@ -103,11 +104,39 @@ class SteadyState:
                 raise NotSteadyError(f"after {_NODES_TIMEOUT_S:g} s, {name} is not Ready; see: qd get nodes")
             await self.cluster.clock.sleep(POLL_S)
 
-    def _pods_settled(self) -> bool:
-        pods = self.cluster.pods
-        if not len(pods.views()) == len(pods.ready()) == self.wanted:
-            return False
-        return {pod.uid for pod in pods.ready()} <= set(processes_of_pods(self.cluster.local))
+    async def _until_pods_settled(self) -> None:
+        """Read the wanted numbers repeatedly, because an autoscaler or a returning node may change them."""
+        cluster = self.cluster
+        deadline_s = cluster.clock.monotonic() + _PODS_TIMEOUT_S
+        while True:
+            try:
+                wanted = await cluster.read_wanted()
+            except StatusError as error:
+                why = f"the workloads cannot be read: {error.message}"
+                await cluster.clock.sleep(_RECOUNT_S)
+            else:
+                await cluster.pods.until(partial(self._pods_settled, wanted), _RECOUNT_S)
+                if not (why := self._unsettled(wanted)):
+                    return
+            if cluster.clock.monotonic() > deadline_s:
+                raise NotSteadyError(f"after {_PODS_TIMEOUT_S:g} s, {why}; see: qd get pods -A")
+
+    def _pods_settled(self, wanted: Mapping[str, int]) -> bool:
+        return not self._unsettled(wanted)
+
+    def _unsettled(self, wanted: Mapping[str, int]) -> str:
+        """Describe how the pods differ from the steady state. Return an empty string if they do not."""
+        pods, ready = self.cluster.pods.views(), self.cluster.pods.ready()
+        if any(not pod.workload for pod in pods):  # the pods were chosen by a label
+            wanted = {"": self.wanted}
+        existing, serving = Counter(pod.workload for pod in pods), Counter(pod.workload for pod in ready)
+        if wrong := [name for name, count in wanted.items() if not existing[name] == serving[name] == count]:
+            return "; ".join(
+                f"{name or 'the workload'} wants {wanted[name]} pods, and {serving[name]} of {existing[name]} are Ready"
+                for name in wrong
+            )
+        running = processes_of_pods(self.cluster.local)
+        return "; ".join(f"{pod.name} has no running process" for pod in ready if pod.uid not in running)
 
 
 # -- checks while faults are active ------------------------------------------------------------------------------------

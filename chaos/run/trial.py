@@ -16,7 +16,7 @@ from typing import Any, Final
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod, compare, containers_of_pods, processes_of_pods
 from chaos.cluster.selectors import TargetError, resolve
-from chaos.cluster.undo import JSON, DeviationError, Entry, FaultError, ImpossibleError, Injection
+from chaos.cluster.undo import JSON, BlockedError, DeviationError, Entry, FaultError, ImpossibleError, Injection
 from chaos.experiment.file import Catalogue
 from chaos.faults import REGISTRY, fault_named, missing
 from chaos.history import Mark, Recorder
@@ -125,8 +125,13 @@ class Trial:
         mode, value = arguments.get("mode"), int(arguments.get("value") or 0)
         return fault.plan(self.cluster, resolve(seen, selector, source, mode=mode, value=value), params, source)
 
-    async def inject(self, name: str, arguments: Mapping[str, JSON], rand: Rand | None = None) -> ActiveFault:
+    async def inject(
+        self, name: str, arguments: Mapping[str, JSON], rand: Rand | None = None, *, is_random: bool = False
+    ) -> ActiveFault:
         """Plan a fault, write its undo steps to disk, and inject it.
+
+        ``is_random``: a schedule has drawn the fault. It then spares the last pods of the default target, because such
+        a run judges the cluster and needs a Service that can answer.
 
         Raises:
             BlastRadiusError: the fault would cost the quorum.
@@ -134,6 +139,10 @@ class Trial:
             ImpossibleError, ConfigError, FaultError: raised by :meth:`plan` or by the fault.
         """
         injection = await self.plan(name, arguments, rand)
+        if is_random and name == "node-death" and self.cluster.target.is_default:
+            pods = self.cluster.seen.pods
+            if pods and {pod.node for pod in pods if pod.ready} <= set(injection.victims):
+                raise TargetError(f"all pods are on {', '.join(injection.victims)}, so no pod would be left to serve")
         if injection.quorum_lost and not self.allow_quorum_loss:
             raise BlastRadiusError(
                 f"{injection.says}: the cluster would lose its majority; set allow-quorum-loss: true to allow that"
@@ -158,6 +167,9 @@ class Trial:
             self.census.include(injection.victims)
         try:
             active.facts = dict(await REGISTRY[name].inject(self.cluster, injection))
+        except BlockedError as error:
+            self.mark("blocked", **error.detail)
+            raise
         except TargetError as error:
             # Nothing was hit, so the fault must not count as active.
             await undo_entry(self.cluster, active.entry)

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Sequence
 
 import click
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.move import check_movable, move_living, volumes_on
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.get import list_all
+from controlplane.cli.eviction import NodeEviction, is_daemon, is_replaced, pod_label, pods_of_node
 from controlplane.cli.options import Seconds
-from controlplane.client import ApiError, ConflictError, NotFoundError
 from controlplane.kube.backups import claim_of
-from controlplane.kube.kinds import info_of
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["cordon", "drain", "uncordon"]
-
-_POLL_S = 0.1
-#: Pause before repeating an eviction that was refused because of a disruption budget.
-_REFUSED_S = 1.0
 
 
 def _node_name(word: str) -> str:
@@ -112,27 +105,28 @@ async def drain(
         if move_volumes:
             await check_movable(client, name)
         await _mark(client, name, unschedulable=True)
-        pods = await _pods_of(client, name)
-        daemons = [_label(pod) for pod in pods if _is_daemon(pod)]
+        pods = await pods_of_node(client, name)
+        daemons = [pod_label(pod) for pod in pods if is_daemon(pod)]
         if daemons and not ignore_daemonsets:
             fail(
                 f"cannot evict pods of DaemonSets (use --ignore-daemonsets to leave them): {', '.join(daemons)}; "
                 f"node/{name} stays cordoned"
             )
-        pods = [pod for pod in pods if not _is_daemon(pod)]
-        bare = [_label(pod) for pod in pods if not _replaced(pod)]
+        pods = [pod for pod in pods if not is_daemon(pod)]
+        bare = [pod_label(pod) for pod in pods if not is_replaced(pod)]
         if bare and not force:
             fail(
                 "cannot evict pods without a controller, because nothing replaces them (use --force to evict them "
                 f"anyway): {', '.join(bare)}; node/{name} stays cordoned"
             )
-        local = [_label(pod) for pod in pods if _has_local_data(pod)]
+        local = [pod_label(pod) for pod in pods if _has_local_data(pod)]
         if local and not delete_emptydir_data:
             fail(
                 "cannot evict pods with emptyDir volumes (use --delete-emptydir-data to delete their data): "
                 f"{', '.join(local)}; node/{name} stays cordoned"
             )
-        await _evict_all(client, name, pods, grace, timeout_s)
+        if left := await NodeEviction(client, name, SystemClock(), err.print, grace, force).run(timeout_s):
+            fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(pod_label, left))}")
         if move_volumes:
             await move_living(client, name)
         elif any(map(claims_of, pods)) and (staying := await volumes_on(client, name)):
@@ -143,54 +137,7 @@ async def drain(
         await client.close()
 
 
-async def _evict_all(client: Client, node: str, pods: list[Pod], grace_period_s: int | None, timeout_s: float) -> None:
-    deadline = time.monotonic() + timeout_s
-    asked: set[str] = set()
-    refused: dict[str, float] = {}
-    while pods:
-        for pod in pods:
-            uid = pod.metadata.uid
-            if uid in asked or pod.metadata.HasField("deletionTimestamp") or refused.get(uid, 0) > time.monotonic():
-                continue
-            try:
-                await client.evict(pod.metadata.name, namespace=pod.metadata.namespace, grace_period_s=grace_period_s)
-                err.print(f"evicting pod {_label(pod)}")
-                asked.add(uid)
-            except (NotFoundError, ConflictError):
-                pass  # the pod was removed or changed meanwhile, and the next list shows it
-            except ApiError as error:
-                if error.reason != "TooManyRequests":
-                    raise
-                if uid not in refused:
-                    why = error.causes[0].message if error.causes else error.message
-                    err.print(f"waiting to evict pod {_label(pod)}: {why}")
-                refused[uid] = time.monotonic() + _REFUSED_S
-        pods = [pod for pod in await _pods_of(client, node) if not _is_daemon(pod)]
-        if pods and time.monotonic() >= deadline:
-            fail(f"these pods are still on {node} after {timeout_s:g} s: {', '.join(_label(pod) for pod in pods)}")
-        if pods:
-            await asyncio.sleep(_POLL_S)
-
-
-async def _pods_of(client: Client, node: str) -> list[Pod]:
-    pods, _ = await list_all(client, info_of(Pod), "", field_selector=f"spec.nodeName={node}")
-    return [pod for pod in pods if "kubernetes.io/config.mirror" not in pod.metadata.annotations]  # not static pods
-
-
-def _is_daemon(pod: Pod) -> bool:
-    return any(ref.controller and ref.kind == "DaemonSet" for ref in pod.metadata.ownerReferences)
-
-
-def _replaced(pod: Pod) -> bool:
-    """Whether evicting the pod loses nothing, because a controller replaces it or it has ended already."""
-    return any(ref.controller for ref in pod.metadata.ownerReferences) or pod.status.phase in {"Succeeded", "Failed"}
-
-
 def _has_local_data(pod: Pod) -> bool:
     """Whether evicting the pod deletes files that its containers may still need."""
     ended = pod.status.phase in {"Succeeded", "Failed"}
     return not ended and any(volume.volumeSource.HasField("emptyDir") for volume in pod.spec.volumes)
-
-
-def _label(pod: Pod) -> str:
-    return f"{pod.metadata.namespace}/{pod.metadata.name}"

@@ -87,7 +87,6 @@ def test_pods_of_a_dead_node_have_a_reason_to_go(tmp_path: Path) -> None:
         ("kill", ["r9"], {}, "no process 'r9'"),
         ("kill", ["r1"], {"signal": 9}, "unknown parameter 'signal'"),
         ("node-death", ["r1"], {}, "r1 is not a node"),
-        ("node-death", ["node-1", "node-2", "node-3"], {}, "no pod would be left"),
         ("stop", ["pod/web-1"], {}, "not a pod"),
         ("stop", ["container/web-1/web"], {}, "not a pod or a container"),
     ],
@@ -192,9 +191,7 @@ def test_a_node_dies_where_the_workload_is_somebody_elses(tmp_path: Path) -> Non
     assert fault_named("node-death").plan(on, ["node-1"], {}, RAND).victims == ("node-1",)
 
 
-def test_a_node_with_all_the_pods_is_nobody_for_now_that_nothing_would_be_left_to_serve(tmp_path: Path) -> None:
-    """A schedule skips this fault and continues."""
+def test_the_node_with_all_pods_can_die(tmp_path: Path) -> None:
     one = tuple(replace(pod, node="node-1") for pod in PODS)
     on, _ = cluster(tmp_path, pods=one)
-    with pytest.raises(TargetError, match="no pod would be left to serve"):
-        fault_named("node-death").plan(on, ["node-1"], {}, SeededRand(1))
+    assert fault_named("node-death").plan(on, ["node-1"], {}, RAND).says == "kill -9 node-1 with 6 pods"
