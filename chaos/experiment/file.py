@@ -29,6 +29,7 @@ from controlplane.kube.encoding.config_file import Section, nearest
 from controlplane.kube.encoding.config_file import read_settings as read_file
 
 __all__ = [
+    "CHECK_PASSES",
     "RANDOM_FAULTS",
     "Activity",
     "Catalogue",
@@ -139,6 +140,8 @@ class Catalogue:
 
 #: Name of the action whose arguments are a schedule.
 RANDOM_FAULTS: Final = "random_faults"
+#: Name of the probe that runs a command of the user.
+CHECK_PASSES: Final = "check_passes"
 FOLDER: Final = Path(__file__).parents[1] / "experiments"
 _FILE_BYTES_MAX: Final = 1024 * 1024
 _DEPTH_MAX: Final = 32
@@ -191,8 +194,9 @@ def names() -> list[str]:
     return sorted(path.stem for path in FOLDER.glob("*.yaml"))
 
 
-def read(name_or_file: str, catalogue: Catalogue) -> Experiment:
-    """Read an experiment from a file, or one that comes with the program by its name.
+def read(name_or_file: str, catalogue: Catalogue, *, allow_commands: bool = False) -> Experiment:
+    """Read an experiment from a file, or one that comes with the program by its name. Reading runs and imports
+    nothing. Without ``allow_commands``, an experiment with the user's own commands or Python code is refused.
 
     Raises:
         ConfigError: the experiment does not exist or is invalid; the message names the place and similar names.
@@ -208,7 +212,7 @@ def read(name_or_file: str, catalogue: Catalogue) -> Experiment:
         )
     source = read_file(path, bytes_max=_FILE_BYTES_MAX)
     tags = {"tags": source.texts("tags")} if "tags" in source.values else {}
-    return parse(source.values | tags, path.stem, str(path), catalogue, source)
+    return parse(source.values | tags, path.stem, str(path), catalogue, source, allow_commands=allow_commands)
 
 
 def parse_schedule(arguments: Mapping[str, Any], catalogue: Catalogue) -> FaultSchedule:
@@ -216,10 +220,12 @@ def parse_schedule(arguments: Mapping[str, Any], catalogue: Catalogue) -> FaultS
     return _ExperimentReader(RANDOM_FAULTS, catalogue).schedule(arguments, "arguments")
 
 
-def parse(raw: Any, name: str, file: str, catalogue: Catalogue, source: Section | None = None) -> Experiment:
+def parse(
+    raw: Any, name: str, file: str, catalogue: Catalogue, source: Section | None = None, *, allow_commands: bool = False
+) -> Experiment:
     """Check everything that can be checked without a cluster, and return the experiment. Raises ConfigError, with the
     line in ``source``."""
-    reader = _ExperimentReader(file, catalogue, source)
+    reader = _ExperimentReader(file, catalogue, source, allow_commands=allow_commands)
     top = reader.mapping(raw, "")
     if "schedule" in top:
         reader.refuse(
@@ -253,8 +259,11 @@ def parse(raw: Any, name: str, file: str, catalogue: Catalogue, source: Section 
 class _ExperimentReader(_Reader):
     """Reads the parts of an experiment."""
 
-    def __init__(self, file: str, catalogue: Catalogue, source: Section | None = None) -> None:
+    def __init__(
+        self, file: str, catalogue: Catalogue, source: Section | None = None, *, allow_commands: bool = False
+    ) -> None:
         super().__init__(file, source)
+        self._allow_commands = allow_commands
         self._catalogue = catalogue
         self._configuration: dict[str, Any] = {}
 
@@ -294,6 +303,8 @@ class _ExperimentReader(_Reader):
         if func not in known:
             self.refuse(f"{where}.provider.func", f"{func!r}: unknown{near(func, known)}")
         arguments = self._arguments(provider.get("arguments") or {}, func, known[func], f"{where}.provider.arguments")
+        if func == CHECK_PASSES:
+            self._require_permission(f"{where}.provider.func", f"{func} runs a command")
         pauses = self.mapping(raw.get("pauses") or {}, f"{where}.pauses")
         self.keys(pauses, f"{where}.pauses", ("before", "after"))
         return Activity(
@@ -308,6 +319,10 @@ class _ExperimentReader(_Reader):
             tolerance=self.tolerance(raw.get("tolerance"), f"{where}.tolerance"),
             raw=raw,
         )
+
+    def _require_permission(self, where: str, what: str) -> None:
+        if not self._allow_commands:
+            self.refuse(where, f"{what} on this machine with your rights; if you trust the file, add --allow-commands")
 
     def _provider(self, provider: dict[str, Any], where: str) -> str:
         self.keys(provider, where, _PROVIDER)
@@ -421,7 +436,7 @@ BUDGETS: Final = (
     "requests_failed", "operations_failed", "operations_unknown", "leases_failed", "pods_restarted", "elections",
     "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
     "address_gap_s", "service_failed", "ingress_failed", "paths_failed", "failing_s", "reset_s", "address_settled_s",
-    "kept_pods_ended",
+    "kept_pods_ended", "urls_failed", "urls_failing_s", "urls_downtime_s",
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
@@ -442,6 +457,7 @@ class ExperimentSettings:
         proves: coincidences that the experiment claims (see ``claims``). A trial that lacks proof of one of them is
             INCONCLUSIVE.
         machines: the number of test machines that the experiment creates. 0: it uses the running cluster.
+        app: the fault and the subject of a trial of ``qd chaos app``, for its ``begin`` mark. Files cannot set it.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
@@ -454,6 +470,7 @@ class ExperimentSettings:
     nodes_min: int = 1
     proves: tuple[str, ...] = ()
     machines: int = 0
+    app: Mapping[str, str] = field(default_factory=dict)
 
 
 def read_settings(reader: _Reader, value: Any) -> ExperimentSettings:

@@ -14,7 +14,7 @@ __all__ = ["eased"]
 #: The actions that overload a cluster, each with its arguments that are sizes.
 _SIZES: Final = {"tenant": ("pods", "keys"), "flood": ("clients",), "dns_flood": ("clients",), "crowd": ("clients",)}
 #: The probes that give a budget its time. Their limits grow with the budgets.
-_WAITS: Final = frozenset({"connections_ended", "one_address_holder"})
+_WAITS: Final = frozenset({"connections_ended", "one_address_holder", "urls_answer", "check_passes"})
 #: A fight needs two clients.
 _SIZE_MIN: Final = 2
 

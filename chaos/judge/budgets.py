@@ -5,7 +5,7 @@ A budget that is None is not judged. Times are in seconds and memory is in MiB; 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final, Self
 
@@ -39,6 +39,9 @@ class TrialBudgets:
         reset_s: from the fault until the kept connections to the victims' pods have ended.
         address_settled_s: from the end of the fault until exactly one machine has the address.
         kept_pods_ended: pods of the fault ``kept-pods`` that were deleted or lost their process.
+        urls_failed, urls_failing_s, urls_downtime_s: failed requests to each URL, the time from the first to the last
+            of them, and the time in which the URL gave no good answer at all. An experiment that names none of them
+            and expects no downtime gets ``urls_downtime_s`` 0.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -71,10 +74,13 @@ class TrialBudgets:
     reset_s: float | None = None
     address_settled_s: float | None = None
     kept_pods_ended: int | None = None
+    urls_failed: int | None = None
+    urls_failing_s: float | None = None
+    urls_downtime_s: float | None = None
 
     @classmethod
-    def of(cls, given: Mapping[str, Any]) -> Self:
-        """Create the budgets from the settings of an experiment.
+    def of(cls, given: Mapping[str, Any], workload: Collection[str] = ()) -> Self:
+        """Create the budgets from the settings of an experiment with these parts of the load.
 
         Raises:
             ConfigError: a name is unknown, or a value has the wrong type.
@@ -95,6 +101,8 @@ class TrialBudgets:
             base = cls(
                 write_gap_s=None, operations_failed=None, operations_unknown=None, leases_failed=None, api_failed=None
             )
+        elif "urls" in workload and not any(name.startswith("urls_") for name in given):
+            base = cls(urls_downtime_s=0.0)
         return replace(base, **given)
 
 

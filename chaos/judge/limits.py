@@ -32,7 +32,7 @@ _COUNTS: Final = (
 )  # fmt: skip
 #: Allowed types for the details of marks. Most details are optional.
 _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
-    "begin": {"budgets": _OBJECT, "workload": _LIST, "proves": _LIST},
+    "begin": {"budgets": _OBJECT, "workload": _LIST, "proves": _LIST, "urls": _LIST, "app": _OBJECT},
     "fault": {"fault": (str,), "victims": _LIST, "excused": _LIST},
     "healed": {"proof": _OBJECT},
     "seen": {"roles": (dict,), "term": (int,)},

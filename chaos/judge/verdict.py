@@ -25,6 +25,7 @@ from chaos.judge.observed import observed_findings
 from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
 from chaos.judge.paths import path_findings, without_lost_clients
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
+from chaos.judge.urls import URL_PARTS, only_requests_urls, steady_urls, url_findings
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import uncollected
 
@@ -131,6 +132,11 @@ def _whole(history: History) -> Finding:
     return judge("the history is complete", int(ended), [], note="" if ended else "the run was cut short")
 
 
+def _without_urls(ops: Sequence[Op]) -> list[Op]:
+    """Leave out the requests to URLs, which have their own rules."""
+    return [op for op in ops if op.part not in URL_PARTS]
+
+
 def _gap_finding(rule: str, seen: int, gap_s: float, stalled_s: float, budget_s: float) -> Finding:
     """Judge the longest gap.
 
@@ -166,8 +172,8 @@ class _Trial:
         self._faults = [mark for mark in marks if mark.name == "fault"]
         self._healed = [mark for mark in marks if mark.name == "healed"]
         given = self._begin.detail.get("budgets")
-        self._budgets = budgets_of_old(experiment) if given is None else TrialBudgets.of(given)
         self._workload: Sequence[str] = self._begin.detail.get("workload") or _WORKLOAD
+        self._budgets = budgets_of_old(experiment) if given is None else TrialBudgets.of(given, self._workload)
         self._once = history.header.store == "embedded"
 
     def report(self) -> TrialReport:
@@ -176,12 +182,17 @@ class _Trial:
         observed = self._last["observed"].detail if "observed" in self._last else {}
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
-        findings += self._gap_findings(found, steady=steady)
-        certain = served(self._unspoiled(ops), self.window)
+        if not only_requests_urls(self._workload):
+            findings += self._gap_findings(found, steady=steady)
+        others = _without_urls(ops)
+        seen, certain = served(others, self.window), served(self._unspoiled(others), self.window)
         findings += [
             doubted(finding, without.verdict is not Verdict.FAIL)
-            for finding, without in zip(self._failure_findings(found), self._failure_findings(certain), strict=True)
+            for finding, without in zip(self._failure_findings(seen), self._failure_findings(certain), strict=True)
         ]
+        if "urls" in self._workload and self._faults:
+            since_fault = [op for op in ops if op.return_ns >= self._faults[0].at_ns]
+            findings += url_findings(since_fault, self.window, self._budgets, stalls)
         incident = incident_of(self._marks, self.window)
         findings += bystander_findings(ops, self._workload, incident, self._budgets, stalls)
         findings += path_findings(ops, self._marks, self.window.end_ns, self._budgets, stalls)
@@ -226,8 +237,16 @@ class _Trial:
             return [Finding("a fault was injected", Verdict.INCONCLUSIVE, 0, note="nothing was broken")]
         findings = self._traces()
         recovered = self._last["recovered"]
-        findings.append(self._steady("before", Window(self._begin.at_ns, self._faults[0].at_ns)))
-        findings.append(self._steady("after", Window(recovered.at_ns, self.window.end_ns)))
+        before, after = Window(self._begin.at_ns, self._faults[0].at_ns), Window(recovered.at_ns, self.window.end_ns)
+        if "urls" not in self._workload or {"kv", "txn", "http", "paths"} & set(self._workload):
+            findings += [self._steady("before", before), self._steady("after", after)]
+        if "urls" in self._workload:
+            ops, stalls = self._timeline.touching(self.window), self._history.stalls
+            urls = self._begin.detail.get("urls") or {op.key for op in ops if op.part in URL_PARTS}
+            findings += [
+                steady_urls("before", ops, before, urls, stalls),
+                steady_urls("after", ops, after, urls, stalls),
+            ]
         return findings
 
     def _impossible(self) -> list[Finding]:
@@ -306,7 +325,7 @@ class _Trial:
 
     def _steady(self, when: str, window: Window) -> Finding:
         """Check that there was enough load. Without load, a fault could not disturb anything."""
-        ops = self._timeline.touching(window)
+        ops = _without_urls(self._timeline.touching(window))
         seen = served(ops, window)
         enough, said = True, []
         if {"kv", "txn"} & set(self._workload):
@@ -336,7 +355,8 @@ class _Trial:
 
     def _failure_findings(self, found: ClientResults) -> list[Finding]:
         """Judge the operations and requests that failed."""
-        budgets, findings = self._budgets, [self._operations(found)]
+        budgets = self._budgets
+        findings = [] if only_requests_urls(self._workload) else [self._operations(found)]
         if found.leases_asked:
             findings.append(self._leases(found))
         if "http" in self._workload and budgets.requests_failed is not None:

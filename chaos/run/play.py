@@ -72,9 +72,12 @@ class _Play:
 
     async def play(self) -> TrialLog:
         trial, experiment, settings = self._trial, self._experiment, self._experiment.settings
+        urls = trial.load.urls if trial.load is not None else None
         trial.mark(
             "begin", title=experiment.title, seed=self._seed, budgets=dict(settings.budgets),
             workload=list(settings.workload), steady_s=settings.steady_s, proves=list(settings.proves),
+            **({"urls": [url.url for url in urls.urls]} if urls is not None else {}),
+            **({"app": dict(settings.app)} if settings.app else {}),
         )  # fmt: skip
         trial.census = PodCensus(trial.cluster)
         await self._steady()

@@ -17,8 +17,10 @@ from typing import Any, Final
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import JSON, DeviationError
+from chaos.experiment.file import CHECK_PASSES
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
+from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
@@ -433,6 +435,11 @@ PROBES: Final[Mapping[str, Probe]] = {
     "connections_ended": Probe("wait until kept connections to lost machines have ended", connections_ended, _WITHIN),
     "one_address_holder": Probe(
         "wait until exactly one machine has the address; measures address_settled_s", one_address_holder, _WITHIN
+    ),
+    "urls_answer": Probe("wait until every URL of the target answers", urls_answer, _WITHIN),
+    CHECK_PASSES: Probe(
+        "repeat a shell command until it exits with 0; needs --allow-commands", check_passes,
+        {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables"},
     ),
 }  # fmt: skip
 

@@ -7,6 +7,7 @@ Start with ``load``, which runs all parts. ``pace`` decides when a client acts.
 - The key-value API: ``fresh``, ``shared``, ``watchers``, ``leases``.
 - Pods: ``deploy``, ``stateful``, ``stateful_pod``.
 - Test machines: ``application`` runs on them, and ``paths`` has its users.
+- A user's application: ``urls`` has its users, and ``url_client`` sends their requests.
 - ``bystanders`` are programs that must not notice an overload.
 """
 

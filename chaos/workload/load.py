@@ -9,7 +9,9 @@ from typing import Final, Protocol, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import processes_by_node
+from chaos.cluster.target import TargetUrl
 from chaos.history import Listing, Recorder, Stalled
+from chaos.judge.urls import only_requests_urls
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
 from chaos.workload.bystanders import BYSTANDER_PARTS, Bystanders
 from chaos.workload.deploy import Rollouts
@@ -19,6 +21,7 @@ from chaos.workload.pace import Pace
 from chaos.workload.paths import PATH_PARTS, PathClients
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
 from chaos.workload.stateful import StatefulPods
+from chaos.workload.urls import UrlClients
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
@@ -30,10 +33,12 @@ from controlplane.transport.channel import Credentials
 __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetector", "shared_prefix"]
 
 #: All parts that a load can have, and the default parts.
-PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept")
+PARTS: Final = (
+    "kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept", "urls",
+)  # fmt: skip
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 #: The parts that work on test machines.
-MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept")
+MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept", "urls")
 
 _CATCH_UP_TIMEOUT_S = 5.0
 
@@ -48,7 +53,8 @@ class Rates:
 
     ``writes`` and ``reads`` are operations per second of each writer and each reader. ``requests`` is the total per
     second of all HTTP clients. ``answer_s`` is how long a client of the key-value API waits, including all its
-    attempts, before a call counts as failed. ``path_timeout_s`` is the same for a request on a path to test machines.
+    attempts, before a call counts as failed. ``path_timeout_s`` is the same for a request to a URL, or on a path to
+    test machines.
     """
 
     writes: float = 40.0
@@ -79,6 +85,7 @@ class Load:
         parts: Collection[str] = DEFAULT_PARTS,
         api: ApiClient | None = None,
         cluster: LocalCluster | None = None,
+        urls: Sequence[TargetUrl] = (),
     ) -> None:
         """Create the load.
 
@@ -87,9 +94,10 @@ class Load:
             credentials: client credentials for the endpoints.
             api, cluster: needed by the part ``deploy``, which changes a Deployment and observes the processes of its
             pods, and by the parts ``stateful``, ``api`` and ``dns``.
+            urls: the URLs of the part ``urls``.
 
         Raises:
-            ConfigError: a part is unknown, or needs a cluster and has none.
+            ConfigError: a part is unknown, or lacks its cluster or valid URLs.
         """
         if unknown := sorted(set(parts) - set(PARTS)):
             raise ConfigError(f"workload {', '.join(unknown)} is unknown; there are: {', '.join(PARTS)}")
@@ -150,6 +158,7 @@ class Load:
             if not isinstance(cluster, MachineCluster):
                 raise ConfigError("the workloads paths and kept need test machines")
             self.paths = PathClients(self._parts, cluster, recorder, clock, rates.path_timeout_s)
+        self.urls = UrlClients(urls, cluster, recorder, clock, rates.path_timeout_s) if "urls" in self._parts else None
 
     def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
         client = EtcdClient(
@@ -180,6 +189,8 @@ class Load:
             self._tasks += map(asyncio.create_task, await self.bystanders.start(self._stopping))
         if self.paths is not None:
             self._tasks += map(asyncio.create_task, await self.paths.start(self._stopping))
+        if self.urls is not None:
+            self._tasks += map(asyncio.create_task, await self.urls.start(self._stopping))
 
     def check(self) -> None:
         """Raise LoadError if a part has ended."""
@@ -193,17 +204,21 @@ class Load:
         self.check()
         self._stopping.set()
         await asyncio.gather(*self._tasks)
-        revision, rows = await read_prefix(self._clients[0], self._prefix)
-        # Events that have not been received by then are missing, and the checks report them.
-        if self._watching is not None:
-            await self._watcher.reached(max((row.mod_revision for row in rows), default=0), _CATCH_UP_TIMEOUT_S)
-        self._recorder.listing(Listing("final", 0, revision, self._recorder.now_ns(), rows))
+        if not only_requests_urls(self._parts):
+            await self._read_back()
         if self._contest is not None:
             await self._contest.finish()
         if self._rollouts is not None:
             await self._rollouts.finish()
         if self._stateful is not None:
             await self._stateful.finish()
+
+    async def _read_back(self) -> None:
+        revision, rows = await read_prefix(self._clients[0], self._prefix)
+        # Events that have not been received by then are missing, and the checks report them.
+        if self._watching is not None:
+            await self._watcher.reached(max((row.mod_revision for row in rows), default=0), _CATCH_UP_TIMEOUT_S)
+        self._recorder.listing(Listing("final", 0, revision, self._recorder.now_ns(), rows))
 
     async def close(self) -> None:
         """Cancel all running tasks and close the connections."""
@@ -217,6 +232,8 @@ class Load:
             await self._stateful.close()
         if self.bystanders is not None:
             await self.bystanders.close()
+        if self.urls is not None:
+            self.urls.close()
         await asyncio.gather(*(client.close() for client in self._clients))
 
     def _running(self) -> list[asyncio.Task[None]]:

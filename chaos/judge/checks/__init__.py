@@ -12,12 +12,12 @@
     stateful   never two pods with the same ordinal at the same time
 
 Start with ``fresh``. A rule is left out of the report if the history has no data for it. The rules of ``fresh`` are
-always included, because every run writes.
+always included, unless the load only requests URLs.
 """
 
 from __future__ import annotations
 
-from chaos.history import History
+from chaos.history import KEYED, History
 from chaos.judge.checks.appends import check_appends
 from chaos.judge.checks.fresh import check_fresh
 from chaos.judge.checks.leases import check_leases, check_locks
@@ -28,6 +28,7 @@ from chaos.judge.checks.search import check_by_search
 from chaos.judge.checks.stateful import check_stateful
 from chaos.judge.checks.watches import check_watches
 from chaos.judge.findings import Finding
+from chaos.judge.urls import only_requests_urls
 
 __all__ = ["Lineage", "Restore", "check_all"]
 
@@ -36,8 +37,10 @@ def check_all(history: History) -> list[Finding]:
     """Check all rules, in the order in which they are shown."""
     lineage = Lineage.of(history)
     log = KeyLog(history, lineage)
+    workload = {part for mark in history.marks if mark.name == "begin" for part in mark.detail.get("workload") or ()}
+    without_keys = only_requests_urls(workload) and not any(op.kind in KEYED for op in history.ops)
     return [
-        *check_fresh(history, lineage),
+        *([] if without_keys else check_fresh(history, lineage)),
         *check_registers(log),
         *check_by_search(history, lineage),
         *check_appends(history, lineage),

@@ -1,0 +1,263 @@
+"""The users of an application: they request each of its URLs in three ways.
+
+- ``url-new``: on a new connection, without a retry.
+- ``url-kept``: on kept connections. Like a browser, the client tries once more if a reused connection ends before the
+  first byte of the answer.
+- ``url-slow``: on a new connection, and the request takes two seconds to send. So some requests are always in progress,
+  and a server that drops requests at SIGTERM is found.
+
+Requests are sent on schedule, whether or not the earlier ones have ended. ``chaos.judge.urls`` judges the records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from itertools import count
+from typing import Any, Final
+
+from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.target import TargetUrl
+from chaos.history import Op, Recorder
+from chaos.judge.urls import KEPT, NEW, SLOW, shown_url
+from chaos.workload.pace import Pace
+from chaos.workload.url_client import Connection, RequestError, UnansweredError, UrlClient
+from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.errors import ConfigError
+from controlplane.local.cluster import LocalCluster
+
+__all__ = ["URLS_MAX", "UrlClients", "UrlUser", "request_url", "unanswered_urls"]
+
+URLS_MAX: Final = 60
+#: Requests a second to each URL. More URLs than ``_URLS_AT_FULL_RATE`` share the requests of that many.
+_RATES_PER_S: Final = {NEW: 10.0, KEPT: 5.0, SLOW: 4.0}
+_URLS_AT_FULL_RATE: Final = 6
+#: A pod gets SIGTERM about a second after its last new request. A slow request must outlast that second.
+_SLOW_S: Final = 2.0
+#: The kept connections to each URL. There are several, so that they reach several pods.
+_KEPT_CONNECTIONS: Final = 3
+#: The test of a server's concurrency holds this many connections, which is more than the load holds. It sends a request
+#: after each, because a burst of connections would overflow a short listen queue.
+_HELD_CONNECTIONS: Final = 12
+
+
+class _NoClientPodError(RequestError):
+    """A request could not be sent. That says nothing about the application."""
+
+
+class UrlUser:
+    """Sends single requests to one URL. A request fails after ``timeout_s``.
+
+    Raises:
+        ConfigError: the URL is invalid.
+    """
+
+    def __init__(self, url: TargetUrl, local: LocalCluster | None, clock: Clock, timeout_s: float) -> None:
+        self.client = UrlClient(url)
+        self._machines = local if url.inside and isinstance(local, MachineCluster) else None
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._turns = count()
+        #: Number of a kept connection -> the machine of its client, and the connection while it is idle.
+        self._idle: dict[int, tuple[str, Connection]] = {}
+
+    async def request(self, part: str = NEW, number: int = 0) -> tuple[str, str] | None:
+        """Send a request. Return the machine of its client and its error, which both may be empty. Return None if the
+        client's own pod or machine was missing."""
+        via, why = "", ""
+        place = number % _KEPT_CONNECTIONS
+        try:
+            async with _limited(self._timeout_s, _SLOW_S if part == SLOW else 0.0):
+                if part == KEPT and (idle := self._take(place)):
+                    via, connection = idle
+                    with suppress(UnansweredError):  # the retry follows
+                        await self._exchange(part, place, via, connection)
+                        return via, ""
+                via, sock = self._socket(via)
+                await self._exchange(part, place, via, await self.client.connect(sock))
+        except _NoClientPodError:
+            return None
+        except RequestError as error:
+            why = str(error)
+        return None if why and self._is_away(via) else (via, why)
+
+    async def failure(self) -> str:
+        """Send a request on a new connection. Return its error, or an empty string."""
+        result = await self.request()
+        return "no client pod runs from which to send the request" if result is None else result[1]
+
+    async def tolerates(self, part: str) -> bool:
+        """Report whether the server answers other requests while it has kept or slow connections."""
+        began_s = self._clock.monotonic()
+        if await self.failure():
+            return False
+        patience_s = 2 * (self._clock.monotonic() - began_s) + self._timeout_s / 4
+        with ExitStack() as stack:
+            try:
+                for _ in range(_HELD_CONNECTIONS):
+                    async with _limited(patience_s):
+                        connection = await self.client.connect(self._socket()[1])
+                        stack.callback(connection.drop)
+                        self.client.begin(connection, keep=part == KEPT)
+                        if part == KEPT:
+                            await self.client.finish(connection)
+                    async with _limited(patience_s):
+                        if await self.failure():
+                            return False
+            except RequestError:
+                return False
+        return True
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        while self._idle:
+            self._idle.popitem()[1][1].drop()
+
+    async def _exchange(self, part: str, place: int, via: str, connection: Connection) -> None:
+        """Send a request and read its answer. Then keep or close the connection."""
+        reusable = False
+        try:
+            if not self.client.only_connects:
+                self.client.begin(connection, keep=part == KEPT)
+                if part == SLOW:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(_SLOW_S):
+                            await connection.ended.wait()
+                reusable = await self.client.finish(connection)
+        finally:
+            if reusable and part == KEPT and place not in self._idle:
+                self._idle[place] = via, connection
+            else:
+                connection.drop()
+
+    def _take(self, place: int) -> tuple[str, Connection] | None:
+        if place not in self._idle:
+            return None
+        via, connection = self._idle.pop(place)
+        if self._is_away(via) or not connection.is_connected() or connection.should_close:
+            connection.drop()
+            return None
+        return via, connection
+
+    def _is_away(self, machine: str) -> bool:
+        return self._machines is not None and machine in self._machines.away
+
+    def _socket(self, preferred: str = "") -> tuple[str, socket.socket | None]:
+        """Return a machine and a socket in its client pod. The machines take turns. A URL that is requested from this
+        host needs neither."""
+        if self._machines is None:
+            return "", None
+        present = [name for name in self._machines.names if not self._is_away(name)]
+        first = present.index(preferred) if preferred in present else next(self._turns) % max(1, len(present))
+        for name in (*present[first:], *present[:first]):
+            with suppress(OSError):  # the pod is missing for a moment, so the next machine sends the request
+                return name, self._machines.socket_in_pod(name)
+        raise _NoClientPodError("no client pod runs")
+
+
+@asynccontextmanager
+async def _limited(timeout_s: float, sending_s: float = 0.0) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(sending_s + timeout_s):
+            yield
+    except TimeoutError:
+        raise RequestError(f"no answer within {timeout_s:g} s") from None
+
+
+async def request_url(local: LocalCluster | None, url: TargetUrl, timeout_s: float) -> str | None:
+    """Send one request. Return None if it got a good answer, or otherwise a description of the failure. Raises
+    ConfigError for an invalid URL."""
+    return await UrlUser(url, local, SystemClock(), timeout_s).failure() or None
+
+
+async def unanswered_urls(
+    urls: Sequence[TargetUrl], local: LocalCluster | None, timeout_s: float = 2.0, *, times: int = 1
+) -> dict[str, str]:
+    """Request each URL ``times`` in a row. Return URL -> error for those that failed. Raises ConfigError for an invalid
+    URL."""
+
+    async def first_failure(user: UrlUser) -> str:
+        for _ in range(times):
+            if why := await user.failure():
+                return why
+        return ""
+
+    errors = await asyncio.gather(*(first_failure(UrlUser(url, local, SystemClock(), timeout_s)) for url in urls))
+    return {url.url: why for url, why in zip(urls, errors, strict=True) if why}
+
+
+class UrlClients:
+    """The clients of the part ``urls``. A request fails after ``timeout_s``.
+
+    Raises:
+        ConfigError: a URL is invalid, or there are none or too many.
+    """
+
+    def __init__(
+        self, urls: Sequence[TargetUrl], local: LocalCluster | None, recorder: Recorder, clock: Clock, timeout_s: float
+    ) -> None:
+        self.urls = tuple({url.url: url for url in urls}.values())
+        if not 1 <= len(self.urls) <= URLS_MAX:
+            raise ConfigError(
+                f"the workload urls needs 1 to {URLS_MAX} URLs, but there are {len(self.urls)}; name them with --url"
+            )
+        self.timeout_s = timeout_s
+        self._users = [UrlUser(url, local, clock, timeout_s) for url in self.urls]
+        self._recorder = recorder
+        self._clock = clock
+
+    async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
+        """Find out which clients each server tolerates, and return them. They run until ``stopping`` is set."""
+        clients = [(user, NEW) for user in self._users]
+        speakers = [user for user in self._users if not user.client.only_connects]
+        for part in (KEPT, SLOW):
+            tolerated = await asyncio.gather(*(user.tolerates(part) for user in speakers))
+            for user, at_once in zip(speakers, tolerated, strict=True):
+                # The test of another URL may have blocked this one, so a second test runs alone.
+                if at_once or await user.tolerates(part):
+                    clients.append((user, part))
+                else:
+                    self._leave_out(user.client.target.url, part)
+        share = min(1.0, _URLS_AT_FULL_RATE / len(self._users))
+        return [
+            self._repeat(user, part, share * _RATES_PER_S[part], n / len(clients), stopping)
+            for n, (user, part) in enumerate(clients)
+        ]
+
+    def close(self) -> None:
+        """Close the kept connections."""
+        for user in self._users:
+            user.close()
+
+    def _leave_out(self, url: str, part: str) -> None:
+        kind = "kept connections" if part == KEPT else "slow requests"
+        text = f"{shown_url(url)} got no {kind}, because its server did not answer other requests beside them."
+        self._recorder.mark("run", 1, "clients-left-out", url=url, part=part, text=text)
+
+    async def _repeat(self, user: UrlUser, part: str, rate_per_s: float, phase: float, stopping: asyncio.Event) -> None:
+        recorder, url = self._recorder, user.client.target.url
+        endpoint = "{}:{}".format(*user.client.address)
+
+        async def record(number: int) -> None:
+            call_ns = recorder.now_ns()
+            if (result := await user.request(part, number)) is None:
+                return
+            via, why = result
+            op_id = recorder.next_id()
+            recorder.op(
+                Op(
+                    op_id, f"{part}.{op_id}", "http", endpoint, url, call_ns, recorder.now_ns(),
+                    "fail" if why else "ok", attempts_failed=int(bool(why)), error=why, part=part, via=via,
+                )
+            )  # fmt: skip
+
+        await self._clock.sleep(phase / rate_per_s)  # clients that start together would send in bursts
+        pace = Pace(rate_per_s, self._clock)
+        async with asyncio.TaskGroup() as outstanding:
+            for number in count():
+                if stopping.is_set():
+                    return
+                outstanding.create_task(record(number))
+                await pace.slot()
