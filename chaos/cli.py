@@ -21,8 +21,10 @@ import click
 from chaos import releases
 from chaos.agent.cli import agent
 from chaos.cluster import machine_cluster
+from chaos.cluster.choice import TargetChoice
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import only_one
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
@@ -35,6 +37,7 @@ from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
 from chaos.run.machines import temporary_machines
+from chaos.run.retarget import retargeted
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.soak import soak
@@ -46,7 +49,7 @@ from controlplane.cli.bring_up import bring_up
 from controlplane.cli.candidates import SuggestedText
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.examples import ExampleFile
-from controlplane.cli.options import output_option
+from controlplane.cli.options import offer_namespaces, output_option
 from controlplane.cli.tables import table
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
@@ -105,6 +108,45 @@ def _agents(function: Callable[..., Any]) -> Callable[..., Any]:
     )(function)  # fmt: skip
 
 
+def _target(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that name a user's application. :func:`_choice` reads them."""
+    for option in (
+        click.option(
+            "--url", "urls", multiple=True, metavar="URL",
+            help="URL of the application; repeatable. Default: the Service of each workload.",
+        ),
+        click.option(
+            "--workload", "workloads", multiple=True, metavar="[KIND/]NAME",
+            help="Workload of the application; repeatable. Default: default/web, or the namespace's only workload.",
+        ),
+        click.option(
+            "--namespace", "-n", default="", shell_complete=offer_namespaces, help="Namespace of the application."
+        ),
+    ):  # fmt: skip
+        function = option(function)
+    return function
+
+
+def _choice(context: click.Context, namespace: str, workloads: Sequence[str], urls: Sequence[str]) -> TargetChoice:
+    return TargetChoice(namespace or settings_of(context).namespace, tuple(workloads), tuple(urls))
+
+
+async def _found(choice: TargetChoice, local: LocalCluster | None) -> Target:
+    """Find the target, and say what it is unless it is the default."""
+    target = DEFAULT_TARGET if local is None else await choice.on(local)
+    if not target.is_default:
+        err.print(f"target: {target}", markup=False, highlight=False)
+    return target
+
+
+def _refuse_namespace(context: click.Context) -> None:
+    """Refuse ``qd -n NAMESPACE`` for a command that would break ``default/web`` instead."""
+    if _choice(context, "", (), ()).names_application:
+        raise ConfigError(
+            f"`qd chaos {context.info_name}` tests only {NAMESPACE}/{WORKLOAD}; for your application, use: qd chaos run"
+        )
+
+
 def _if_started(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options for a cluster that is started if none runs here."""
     for option in (
@@ -152,6 +194,7 @@ async def demo(
 
     Starts a cluster if none is running here, and leaves it running.
     """
+    _refuse_namespace(context)
     began = time.monotonic()
     cluster = await _started(settings_of(context), **wanted)
     known = catalogue()
@@ -197,6 +240,7 @@ async def run_all(
 
     Starts a cluster if none is running here, and leaves it running.
     """
+    _refuse_namespace(context)
     began = time.monotonic()
     chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
     cluster = await _started(settings_of(context), **wanted)
@@ -246,6 +290,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
     type=click.Choice(list(releases.RELEASES)),
     help="Install this earlier release on the machines that experiments create. Needs a git clone.",
 )
+@_target
 @_agents
 @click.option(
     "--repeat",
@@ -262,6 +307,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @coroutine
 async def run(
     context: click.Context,
+    /,
     names: Sequence[str],
     every: bool,
     machines: bool,
@@ -272,34 +318,44 @@ async def run(
     rate: float,
     slack: float,
     output: str,
+    **application: Any,
 ) -> None:
     """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
 
+    -n, --workload and --url name your own application. Only faults of nodes touch pods outside it.
+
     An experiment with the tag `machines` needs root and no running cluster: it creates and removes its own machines.
     """
-    known, settings = catalogue(), settings_of(context)
+    known, settings, choice = catalogue(), settings_of(context), _choice(context, **application)
     if (every or machines) == bool(names):
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
     found = (experiments.read(name, known) for name in names or experiments.names())
-    chosen = _patient((e for e in found if names or (machines if e.settings.machines else every)), slack)
+    chosen = [e for e in found if names or (machines if e.settings.machines else every)]
     on_machines = [e.name for e in chosen if e.settings.machines]
     if release and len(on_machines) < len(chosen):
         raise ConfigError("--release is only for experiments that create their own machines, as those of --machines")
     if on_machines and agents:
         raise ConfigError(f"{on_machines[0]} creates its own machines, so it cannot run with --agents")
+    if on_machines and choice.names_application:
+        raise ConfigError(f"{on_machines[0]} brings its own application; to test yours on machines, use: qd chaos app")
     if on_machines:
         machine_cluster.check_possible(on_machines[0])
     with ExitStack() as stack:
         local = stack.enter_context(reached(settings, agents)) if len(on_machines) < len(chosen) else None
         if every and local is not None:
             chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
+        target = await _found(choice, local)
+        if not target.is_default:
+            chosen = [retargeted(each, has_urls=bool(target.urls)) for each in chosen]
+        chosen = _patient(chosen, slack)
 
         def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
             if local is not None and not each.settings.machines:
                 return nullcontext(local)
             return temporary_machines(_machines_root(settings), each.settings.machines, release=release or "", say=say)
 
-        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, _rates(rate, slack), output))
+        rates = _rates(rate, slack)
+        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target))
     context.exit(EXIT_CODES[verdict])
 
 
@@ -310,6 +366,7 @@ async def _play(
     repeat: int,
     rates: Rates,
     output: str,
+    target: Target = DEFAULT_TARGET,
 ) -> Verdict:
     """Play each experiment in its own run. If there are several, also print a table of all runs, or their reports as a
     JSON array. ``cluster_for`` provides the cluster of an experiment, and prints its progress."""
@@ -321,8 +378,9 @@ async def _play(
         say = timed_printer(err)
         async with cluster_for(each, say) as cluster:
             found = await run_experiments(
-                cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=Display(err)
-            )
+                cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=Display(err),
+                target=DEFAULT_TARGET if each.settings.machines else target,
+            )  # fmt: skip
         reports.append(found.report)
         verdicts.append(found.verdict)
         if len(chosen) == 1 or (output == "table" and found.verdict is not Verdict.PASS):
@@ -369,19 +427,28 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
 
 @chaos.command()
 @click.argument("name", metavar="NAME|FILE", type=_EXPERIMENT)
+@_target
+@click.pass_context
 @coroutine
-async def describe(name: str) -> None:
-    """Show the steps of an experiment, and how it is judged."""
-    click.echo(describe_experiment(experiments.read(name, catalogue())))
+async def describe(context: click.Context, /, name: str, **application: Any) -> None:
+    """Show the steps of an experiment, and how it is judged. For your own application, the cluster must run."""
+    experiment, choice = experiments.read(name, catalogue()), _choice(context, **application)
+    if choice.names_application and not experiment.settings.machines:
+        target = await _found(choice, settings_of(context).local())
+        experiment = retargeted(experiment, has_urls=bool(target.urls))
+    click.echo(describe_experiment(experiment))
 
 
 @chaos.command("dry-run")
 @click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...", type=_EXPERIMENT)
+@_target
 @_agents
 @_seed
 @click.pass_context
 @coroutine
-async def dry_run_command(context: click.Context, names: Sequence[str], agents: str, seed: int | None) -> None:
+async def dry_run_command(
+    context: click.Context, /, names: Sequence[str], agents: str, seed: int | None, **application: Any
+) -> None:
     """Show what an experiment would do to this cluster now, and how it would be undone. Changes nothing."""
     known = catalogue()
     chosen = [experiments.read(name, known) for name in names]
@@ -390,16 +457,21 @@ async def dry_run_command(context: click.Context, names: Sequence[str], agents: 
     seed = _chosen(seed)
     click.echo(f"seed {seed}")
     with reached(settings_of(context), agents) as cluster:
+        target = await _found(_choice(context, **application), cluster)
         for each in chosen:
-            click.echo(await dry_run(cluster, each, seed))
+            click.echo(await dry_run(cluster, each, seed, target))
 
 
 @chaos.command()
+@_target
 @_agents
 @click.pass_context
 @coroutine
-async def heal(context: click.Context, agents: str) -> None:
-    """Undo the faults that a killed run has left, and start stopped processes. Remove the machines of such a run."""
+async def heal(context: click.Context, /, agents: str, **application: Any) -> None:
+    """Undo the faults that a killed run has left, and start stopped processes. Remove the machines of such a run.
+
+    All faults are undone, whatever their target was. -n, --workload and --url name an application to wait for.
+    """
     settings = settings_of(context)
     if not agents and (root := _machines_root(settings)).exists():
         had_machines = _remove_left_machines(root)
@@ -408,7 +480,7 @@ async def heal(context: click.Context, agents: str) -> None:
                 click.echo("nothing to undo")
             return
     with reached(settings, agents, whole=False) as cluster:
-        count = await interruptible(heal_cluster(cluster, timed_printer(err)))
+        count = await interruptible(heal_cluster(cluster, timed_printer(err), _choice(context, **application)))
     faults = "1 fault" if count == 1 else f"{count} faults"
     click.echo(f"undid {faults}; every replica serves, every pod is Ready" if count else "nothing to undo")
 
@@ -476,6 +548,7 @@ async def soak_command(
 
     Starts a cluster if none is running here. Stops at the first FAIL. Keeps only the newest runs.
     """
+    _refuse_namespace(context)
     cluster = await _started(settings_of(context), **wanted)
     chosen = experiments.read("everything-at-once", catalogue())
     verdict = await interruptible(

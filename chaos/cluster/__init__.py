@@ -1,9 +1,9 @@
 """The test cluster: access to it, observation of it, and a record of its current faults.
 
-Start with ``cluster``, whose object all faults and probes get. ``target`` names the application of a run, and
-``workloads`` observes its pods. ``selectors`` turns the targets of faults into names. ``undo`` keeps
-the list of what must be undone, which is on disk before a fault is injected. ``links`` and ``shaper`` break links, and
-``cuts`` has the links that users cut themselves.
+Start with ``cluster``, whose object all faults and probes get. ``target`` names the application of a run: ``choice``
+finds it from a user's options, ``addresses`` resolves its URLs, and ``workloads`` observes its pods. ``selectors``
+turns the targets of faults into names. ``undo`` keeps the list of what must be undone, which is on disk before a fault
+is injected. ``links`` and ``shaper`` break links, and ``cuts`` has the links that users cut themselves.
 
 ``observe`` reads the leader, the pods and the processes, and ``managers`` finds the manager processes. ``remote``
 reaches a cluster on other machines through chaos agents. ``kubelet_machine`` is a test host for Kubernetes' kubelet.

@@ -52,5 +52,9 @@ class Target:
         """Whether nobody has named a target. A user's own ``default/web`` is an ordinary target."""
         return self is DEFAULT_TARGET
 
+    def __str__(self) -> str:
+        urls = ", ".join(url.url.partition("?")[0] for url in self.urls)  # a query may contain a secret
+        return f"{', '.join(map(str, self.workloads))} {f'at {urls}' if urls else 'without a URL'}"
+
 
 DEFAULT_TARGET: Final = Target((WorkloadName("default", "Deployment", "web"),))

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
+
+from google.protobuf.message import Message
 
 from chaos.cluster.observe import ObservedPod, PodView, view
 from chaos.cluster.target import WorkloadName
@@ -17,11 +19,15 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer, NotFoundError
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
-__all__ = ["ADDED_TO", "MESSAGES", "TargetPods", "Workload", "pods_wanted", "read_workload"]
+__all__ = ["ADDED_TO", "MESSAGES", "TargetPods", "Workload", "list_messages", "pods_wanted", "read_workload"]
+
+M = TypeVar("M", bound=Message)
 
 Workload = Deployment | StatefulSet | DaemonSet
 #: The message type of each kind of workload.
@@ -34,8 +40,18 @@ _OPERATORS: Final = {"In": "{} in ({})", "NotIn": "{} notin ({})", "Exists": "{}
 
 async def read_workload(client: ApiClient, name: WorkloadName) -> Workload:
     """Read a workload. Raises ApiError."""
-    found: Workload = await client.get(MESSAGES[name.kind], name.name, namespace=name.namespace)
+    kind = MESSAGES[name.kind]
+    found: Workload = _typed(await client.get(info_of(kind).as_type, name.name, namespace=name.namespace), kind)
     return found
+
+
+async def list_messages(client: ApiClient, kind: type[M], namespace: str = "") -> list[M]:
+    """List the objects of a kind as its messages, also if the client gets them as ``Unstructured``. Raises ApiError."""
+    return [_typed(obj, kind) for obj in (await client.list(info_of(kind).as_type, namespace=namespace)).items]
+
+
+def _typed(obj: Any, kind: type[M]) -> M:
+    return obj if isinstance(obj, kind) else as_message(obj, kind)
 
 
 def pods_wanted(workload: Workload) -> int:

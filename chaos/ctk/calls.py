@@ -5,7 +5,8 @@ gRPC channels belong to the event loop on which they were created. So all calls 
 own thread, whichever of Chaos Toolkit's threads they come from.
 
 The cluster is the one in the folder that the environment variable QD_FOLDER names, or in the nearest ``.quarterdeck``.
-The pods are those whose label ``app`` has the value of QD_CHAOS_APP.
+QD_CHAOS_NAMESPACE, QD_CHAOS_WORKLOAD and QD_CHAOS_URL name the target, as the options of ``qd chaos run`` do; spaces
+separate several values. Without them, QD_CHAOS_APP may choose the pods of ``default`` by their label ``app``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from chaos.cluster.choice import NO_CHOICE, TargetChoice
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import only_one
 from chaos.experiment.file import arguments_of
 from chaos.run.observers import ReplicaObserver
@@ -51,6 +54,8 @@ class _EarlierResults:
     snapshot: Path | None = None
     observed: dict[str, Any] = field(default_factory=dict)
     saved: dict[str, Any] = field(default_factory=dict)
+    #: Each target is looked up only once, because the API may not answer during a fault.
+    targets: dict[TargetChoice, Target] = field(default_factory=lambda: {NO_CHOICE: DEFAULT_TARGET})
 
 
 @cache
@@ -101,14 +106,22 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
     if folder is None or not LocalCluster.exists(folder):
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
     local = LocalCluster.open(folder)
+    workloads, urls = (tuple(os.environ.get(name, "").split()) for name in ("QD_CHAOS_WORKLOAD", "QD_CHAOS_URL"))
+    choice = TargetChoice(os.environ.get("QD_CHAOS_NAMESPACE", ""), workloads, urls)
     app = os.environ.get("QD_CHAOS_APP", "")
+    if app and choice.names_application:
+        raise ConfigError("QD_CHAOS_APP cannot be combined with another target; use QD_CHAOS_WORKLOAD instead")
     earlier = _earlier_results(folder.resolve())
     if earlier.snapshot is not None and not earlier.snapshot.exists():  # the cluster was created anew
         earlier.snapshot = None
 
     async def do() -> Any:
+        if choice not in earlier.targets:
+            earlier.targets[choice] = await choice.on(local)
         async with (
-            TestCluster.open(local, say=lambda _: None, app=app, broken=True) as cluster,
+            TestCluster.open(
+                local, say=lambda _: None, app=app, broken=True, target=earlier.targets[choice]
+            ) as cluster,
             ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
         ):
             trial = await _trial(cluster, lookout)

@@ -13,13 +13,14 @@ from typing import Final
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, FaultError, ImpossibleError, Injection, Undo
-from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, read_workload
+from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, list_messages, read_workload
 from chaos.faults.fault import Fault, integer, known, nodes_only, number
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
 from controlplane.cli.eviction import NodeEviction, pod_label, pods_of_node
 from controlplane.cli.rollout import RolloutError, rollout_state
 from controlplane.client import ApiError, NotFoundError
+from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.local.spec import NODES_MAX
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
@@ -270,12 +271,13 @@ def _said(cluster: TestCluster, workload: WorkloadName) -> str:
 
 
 async def _patch(cluster: TestCluster, workload: WorkloadName, spec: Mapping[str, JSON]) -> None:
-    await cluster.client.patch(MESSAGES[workload.kind], workload.name, {"spec": spec}, namespace=workload.namespace)
+    kind = info_of(MESSAGES[workload.kind]).as_type
+    await cluster.client.patch(kind, workload.name, {"spec": spec}, namespace=workload.namespace)
 
 
 async def _autoscaler(cluster: TestCluster, workload: WorkloadName) -> str:
     """Return the name of the workload's autoscaler, or an empty string."""
-    for scaler in (await cluster.client.list(HorizontalPodAutoscaler, namespace=workload.namespace)).items:
+    for scaler in await list_messages(cluster.client, HorizontalPodAutoscaler, workload.namespace):
         if (scaler.spec.scaleTargetRef.kind, scaler.spec.scaleTargetRef.name) == (workload.kind, workload.name):
             return scaler.metadata.name
     return ""
@@ -349,9 +351,9 @@ async def _evict(cluster: TestCluster, eviction: NodeEviction, within_s: float) 
 async def _budgets(cluster: TestCluster, pod: Pod) -> list[str]:
     """Return ``NAMESPACE/NAME`` of each disruption budget that guards the pod."""
     namespace = pod.metadata.namespace
-    budgets = await cluster.patiently(lambda: cluster.client.list(PodDisruptionBudget, namespace=namespace))
+    budgets = await cluster.patiently(lambda: list_messages(cluster.client, PodDisruptionBudget, namespace))
     return [
         f"{namespace}/{budget.metadata.name}"
-        for budget in budgets.items
+        for budget in budgets
         if budget.spec.HasField("selector") and selector_matches_labels(budget.spec.selector, pod.metadata.labels)
     ]

@@ -6,7 +6,7 @@ trial. ``actions`` and ``probes`` are what experiments may call. ``observers`` w
 
 ``steady_state`` is checked before and after the faults, and ``manager_probes`` has the probes of controllers. ``soak``
 plays random faults for hours, and ``describe`` explains experiments without playing them. ``machines`` sets up
-the test machines of an experiment, and has their probes.
+the test machines of an experiment, and has their probes. ``retarget`` adapts an experiment to a user's application.
 
 A run writes a history, which ``chaos.judge`` reads, and a ``journal`` in the format of Chaos Toolkit.
 """

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import ImpossibleError, Injection
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
 from chaos.experiment.schedule import FaultChoice, draw
@@ -107,7 +108,7 @@ def faults_as_table(faults: Sequence[FaultHere]) -> str:
     return table(["FAULT", "AIMED AT", "POSSIBLE HERE", "DESCRIPTION"], rows)
 
 
-async def dry_run(local: LocalCluster, experiment: Experiment, seed: int) -> str:
+async def dry_run(local: LocalCluster, experiment: Experiment, seed: int, target: Target = DEFAULT_TARGET) -> str:
     """Describe what the first trial would do, with the victims that it would choose in the current state of the
     cluster.
 
@@ -116,7 +117,7 @@ async def dry_run(local: LocalCluster, experiment: Experiment, seed: int) -> str
     """
     lines = [f"{experiment.name}: {experiment.title}"]
     async with (
-        TestCluster.open(local, say=lambda _: None) as cluster,
+        TestCluster.open(local, say=lambda _: None, target=target) as cluster,
         ReplicaObserver(cluster.replicas, cluster.clock, lambda *_: None) as lookout,
     ):
         cluster.snapshot = Path("the snapshot saved before")

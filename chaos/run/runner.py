@@ -14,7 +14,7 @@ import platform
 import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
@@ -22,12 +22,15 @@ from typing import Any, Final
 
 import psutil
 
+from chaos.cluster.choice import NO_CHOICE, TargetChoice
 from chaos.cluster.cluster import WORKLOAD, TestCluster, await_to_end, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.target import DEFAULT_TARGET, Target
+from chaos.cluster.target import DEFAULT_TARGET, Target, WorkloadName
 from chaos.cluster.undo import FaultError, UndoList, only_one
+from chaos.cluster.workloads import read_workload
 from chaos.experiment.file import Experiment
 from chaos.faults.moments import AWAY_KEY
+from chaos.faults.objects import workload_in
 from chaos.history import Header, Recorder, load
 from chaos.judge.findings import Verdict
 from chaos.judge.verdict import Report, judge_history
@@ -38,6 +41,7 @@ from chaos.run.journal import journal
 from chaos.run.observers import NodeObserver, ReplicaObserver
 from chaos.run.play import TrialLog, play_trial
 from chaos.run.probes import PROBE_KEYS, workload_address
+from chaos.run.retarget import retargeted
 from chaos.run.steady_state import SteadyState
 from chaos.run.trial import Trial, undo_entry
 from chaos.workload import fetch
@@ -129,14 +133,17 @@ async def run(
         QuarterdeckError: the cluster was not in its steady state at the start.
     """
     check_runnable(local, experiments)
+    if not target.is_default:
+        experiments = [retargeted(each, has_urls=bool(target.urls)) for each in experiments]
     with only_one(local.root / "chaos"):
         runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         return await runner.run()
 
 
-async def heal_cluster(local: LocalCluster, say: Callable[[str], None]) -> int:
+async def heal_cluster(local: LocalCluster, say: Callable[[str], None], choice: TargetChoice = NO_CHOICE) -> int:
     """Undo the faults that a killed run has left, start processes that do not run, and wait for the steady state.
-    Return how many faults were undone.
+    Return how many faults were undone. Without ``choice``, the steady state is that of the default target and of the
+    workloads that the faults name, as far as they exist.
 
     Raises:
         ConfigError: a run is active, or the undo list cannot be read.
@@ -146,9 +153,22 @@ async def heal_cluster(local: LocalCluster, say: Callable[[str], None]) -> int:
         async with TestCluster.open(local, say=say, broken=True) as cluster:
             entries = cluster.undo.entries
             await put_back(cluster)
-            wanted = await cluster.patiently(cluster.count_wanted)
-            await SteadyState(cluster, wanted).wait()
-            return len(entries)
+            if choice == NO_CHOICE:
+                named = {workload_in(entry.injection.args) for entry in entries} | set(DEFAULT_TARGET.workloads)
+                target = Target(tuple([name for name in sorted(named) if await _exists(cluster, name)]))
+            else:
+                target = await cluster.patiently(lambda: choice.find(cluster.client, local))
+        async with TestCluster.open(local, say=say, target=target) as cluster:
+            await SteadyState(cluster, await cluster.patiently(cluster.count_wanted)).wait()
+        return len(entries)
+
+
+async def _exists(cluster: TestCluster, workload: WorkloadName) -> bool:
+    try:
+        await cluster.patiently(lambda: read_workload(cluster.client, workload))
+    except NotFoundError:
+        return False
+    return True
 
 
 async def put_back(cluster: TestCluster) -> None:
@@ -247,7 +267,9 @@ class _Runner:
     async def _workload(self, cluster: TestCluster) -> tuple[str, int]:
         """Check that the target exists. Return the address for the load ``http``, which only the default target has."""
         try:
-            await cluster.count_wanted()
+            if not await cluster.count_wanted():
+                names = ", ".join(map(str, self._target.workloads))
+                raise ConfigError(f"{names} wants no pods, so there is nothing to test; scale it up first")
             return await workload_address(cluster) if self._target.is_default else ("", 0)
         except NotFoundError as error:
             if not self._target.is_default:
@@ -385,7 +407,7 @@ class _Runner:
                 "tls": self._local.spec.tls,
                 **({"release": self._local.installed or "this"} if isinstance(self._local, MachineCluster) else {}),
             },
-            "target": asdict(self._target),
+            "target": str(self._target),
             "experiments": [{"name": e.name, **e.raw} for e in self._experiments],
         }
         write_private_text(self._folder / "experiment.json", json.dumps(text, indent=2, default=str) + "\n")

@@ -1,0 +1,55 @@
+"""Adapts an experiment that was written for the default target to a user's application.
+
+The load ``http`` becomes ``urls``. Its clients do not retry and always have requests in progress, so the budget
+``requests_failed`` can stay a count only if no fault ends a pod or a node abruptly.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from chaos.cluster.undo import JSON
+from chaos.experiment.file import Activity, Experiment
+from chaos.faults import REGISTRY
+
+__all__ = ["retargeted"]
+
+_GRACEFUL: Final = frozenset({"drain", "rollout", "scale"})
+#: Selectors that name no node and no pod.
+_CONTROL_PLANE: Final = re.compile(
+    r"|cluster|leader|follower|replica|majority|minority|all-replicas|manager|scheduler|controllers|r\d+|etcd-.*"
+)
+#: For how long requests may fail after one abrupt fault.
+_FAILING_S: Final = 5.0
+
+
+def retargeted(experiment: Experiment, *, has_urls: bool) -> Experiment:
+    """Return the experiment with the load ``urls`` instead of ``http``, or with neither if the target has no URLs."""
+    settings = experiment.settings
+    if "http" not in settings.workload:
+        return experiment
+    parts = ("urls" if part == "http" else part for part in settings.workload if has_urls or part != "http")
+    budgets = {name: value for name, value in settings.budgets.items() if name != "requests_failed"}
+    if has_urls and not any(name.startswith("urls_") for name in budgets):
+        budgets |= _url_budgets(experiment)
+    return replace(experiment, settings=replace(settings, workload=tuple(dict.fromkeys(parts)), budgets=budgets))
+
+
+def _url_budgets(experiment: Experiment) -> dict[str, JSON]:
+    allowed = experiment.settings.budgets.get("requests_failed", 0)
+    abrupt = sum(map(_is_abrupt, experiment.method))
+    if allowed != 0 or not (abrupt or experiment.schedule):
+        return {"urls_failed": allowed}
+    # The time from the first to the last failure would include the pauses between several faults.
+    return {"urls_downtime_s": 0.0} | (
+        {"urls_failing_s": _FAILING_S} if abrupt == 1 and not experiment.schedule else {}
+    )
+
+
+def _is_abrupt(activity: Activity) -> bool:
+    fault = REGISTRY.get(activity.func.replace("_", "-"))
+    if fault is None or fault.name in _GRACEFUL:
+        return False
+    return not _CONTROL_PLANE.fullmatch(str(activity.arguments.get("target") or fault.target))
