@@ -143,6 +143,8 @@ class RollingRestart(Fault):
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
+        if strange := [name for name in targets if name not in cluster.local.names]:
+            raise ConfigError(f"{self.name}: {', '.join(strange)}: must be a replica or a node; for pods, use rollout")
         release = str(params.get("release", ""))
         if release and cluster.local.remote:
             raise ImpossibleError(

@@ -27,6 +27,7 @@ from chaos.run.overload import load_recovers
 from chaos.run.trial import Trial
 from chaos.workload import fetch
 from chaos.workload.application import NODE_PORT
+from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import StatusError
 from controlplane.client import ApiClient, EtcdClient
 from controlplane.client.etcd_client import Acknowledged
@@ -125,6 +126,9 @@ async def _all_pods_ready(trial: Trial) -> bool:
 
 
 async def _service_answers(trial: Trial) -> bool:
+    if not (target := trial.cluster.target).is_default:
+        failed = await unanswered_urls(target.urls, trial.cluster.local)
+        return not await unanswered_urls([url for url in target.urls if url.url in failed], trial.cluster.local)
     address = await workload_address(trial.cluster)
     for _ in range(2):  # one retry, as clients of a service do
         if await fetch(*address, timeout_s=2.0) is None:
@@ -193,7 +197,8 @@ async def _bound_by_next_manager(trial: Trial) -> bool:
     took_office = await _next_office(trial.cluster.kv, int(trial.observed.get("office_at_kill", 0)))
     unbound: set[str] = set()
     if took_office:
-        then = await trial.cluster.kv.get_prefix(f"/registry/pods/{NAMESPACE}/".encode(), revision=took_office)
+        namespace = trial.cluster.target.workloads[0].namespace
+        then = await trial.cluster.kv.get_prefix(f"/registry/pods/{namespace}/".encode(), revision=took_office)
         unbound = {pod.metadata.name for pod in map(_pod_of, then.kvs) if not pod.spec.nodeName}
     bound = [pod.name for pod in trial.cluster.pods.views() if pod.name in unbound and pod.node]
     trial.observed["pods_bound_by_next_manager"] = len(bound)
@@ -288,10 +293,13 @@ async def store_leader(trial: Trial) -> tuple[str | None, int]:
 async def _pods_ready_elsewhere(trial: Trial, within_s: float = 30.0) -> bool:
     nodes = {name for name in trial.excused if name in trial.cluster.seen.nodes}
     pods = trial.cluster.pods
-    what = f"{trial.wanted} pods Ready on other nodes than {', '.join(sorted(nodes))}"
-    await trial.until(lambda: len(pods.ready(not_on=nodes)) >= trial.wanted, within_s, what)
+    daemons = {str(name) for name in trial.cluster.target.workloads if name.kind == "DaemonSet"}
+    # The pod of a DaemonSet is not replaced on another node.
+    wanted = trial.wanted - sum(1 for pod in trial.cluster.seen.pods if pod.workload in daemons and pod.node in nodes)
+    what = f"{wanted} pods Ready on other nodes than {', '.join(sorted(nodes))}"
+    await trial.until(lambda: len(pods.ready(not_on=nodes)) >= wanted, within_s, what)
     took_s = trial.since_fault_s()
-    trial.cluster.say(f"{trial.wanted} pods Ready elsewhere after {took_s:.2f} s")
+    trial.cluster.say(f"{wanted} pods Ready elsewhere after {took_s:.2f} s")
     trial.observed |= {"node": ", ".join(sorted(nodes)), "replaced_s": round(took_s, 4)}
     if trial.census is not None:
         # On a machine that is only cut off from the network, the pods still run: they were not killed.
@@ -391,7 +399,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     "nodes_ready": Probe("whether every node is Ready", _nodes_ready, {}),
     "pods_ready_now": Probe("number of Ready pods of the workload", _pods_ready_now, {}),
     "all_pods_ready": Probe("whether as many pods are Ready as at the beginning", _all_pods_ready, {}),
-    "service_answers": Probe("whether the workload's Service answers, with one retry", _service_answers, {}),
+    "service_answers": Probe("whether the target's Service or URLs answer, with one retry", _service_answers, {}),
     "write_acknowledged": Probe("whether a write is acknowledged and read back", _write_acknowledged, {}),
     "no_write_acknowledged": Probe("whether no write is acknowledged within 2 s", _no_write_acknowledged, {}),
     "states_agree": Probe("whether all replicas have the same state hash at the same revision", _states_agree, {}),

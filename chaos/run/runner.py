@@ -23,9 +23,9 @@ from typing import Any, Final
 import psutil
 
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
-from chaos.cluster.cluster import WORKLOAD, TestCluster, await_to_end, run_in_thread
+from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster, await_to_end, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
-from chaos.cluster.target import DEFAULT_TARGET, Target, WorkloadName
+from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.cluster.undo import FaultError, UndoList, only_one
 from chaos.cluster.workloads import read_workload
 from chaos.experiment.file import Experiment
@@ -290,6 +290,8 @@ class _Runner:
             spec.store_kind,
             shared_prefix=shared_prefix(f"/chaos/{run}/"),
         )
+        web = TargetUrl(f"http://{WORKLOAD}/", address, f"{NAMESPACE}/{WORKLOAD}")
+        urls = (web,) if self._target.is_default else self._target.urls
         cut_short = not_healed = ""
         with Recorder(self._folder / "history.jsonl", header, self._clock) as recorder:
             try:
@@ -309,7 +311,7 @@ class _Runner:
                             clock=self._clock, rand=rand, foreign=bool(spec.store),
                             credentials=self._local.credentials(),
                             parts={part for e in self._experiments for part in e.settings.workload},
-                            api=cluster.client, cluster=self._local,
+                            api=cluster.client, cluster=self._local, urls=urls, target=self._target,
                         )
                     )  # fmt: skip
                     if self._display is not None:

@@ -17,10 +17,12 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import POLL_S, processes_of_pods
 from chaos.experiment.file import Activity
+from chaos.judge.urls import shown_url
 from chaos.run.probes import PROBES, node_ready, within
 from chaos.run.trial import Trial
 from chaos.workload.application import move_crowded_pod
 from chaos.workload.paths import find_paths, request
+from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import QuarterdeckError, StatusError
 
 __all__ = ["ActivityResult", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
@@ -29,6 +31,10 @@ _REPLICAS_TIMEOUT_S: Final = 45.0
 _NODES_TIMEOUT_S: Final = 30.0
 _PODS_TIMEOUT_S: Final = 45.0
 _PATHS_TIMEOUT_S: Final = 60.0
+_URLS_TIMEOUT_S: Final = 45.0
+_URLS_AGAIN_S: Final = 0.2
+#: A URL must answer this often in a row, because its requests reach several pods.
+_URL_ANSWERS: Final = 3
 _MOVES_MAX: Final = 20
 _RECOUNT_S: Final = 0.5
 
@@ -64,6 +70,7 @@ class SteadyState:
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
         await self._until_pods_settled()
+        await self._until_urls_answer()
         if isinstance(local, MachineCluster):
             if cluster.target.is_default:
                 await self._until_paths_answer(local)
@@ -96,6 +103,15 @@ class SteadyState:
                 said = "; ".join(f"{name}: {why}" for name, why in failures.items()) or "no address is published"
                 raise NotSteadyError(f"after {_PATHS_TIMEOUT_S:g} s, the application is not served: {said}")
             await cluster.clock.sleep(_EVERY_S)
+
+    async def _until_urls_answer(self) -> None:
+        cluster = self.cluster
+        deadline_s = cluster.clock.monotonic() + _URLS_TIMEOUT_S
+        while failures := await unanswered_urls(cluster.target.urls, cluster.local, _ANSWER_S, times=_URL_ANSWERS):
+            if cluster.clock.monotonic() > deadline_s:
+                said = "; ".join(f"{shown_url(url)}: {why}" for url, why in failures.items())
+                raise NotSteadyError(f"after {_URLS_TIMEOUT_S:g} s, the pods are Ready, but a URL fails: {said}")
+            await cluster.clock.sleep(_URLS_AGAIN_S)
 
     async def _until_node_ready(self, name: str) -> None:
         deadline_s = self.cluster.clock.monotonic() + _NODES_TIMEOUT_S

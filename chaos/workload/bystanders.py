@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from chaos.cluster.cluster import NAMESPACE, WORKLOAD
+from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import FaultError
 from chaos.flood import dns, tenant
 from chaos.history import Op, Recorder
@@ -41,7 +41,6 @@ log = logging.getLogger(__name__)
 BYSTANDER_PARTS: Final = frozenset({"api", "dns"})
 _OWN_NAMESPACE, _ACCOUNT = "chaos-bystander", "renewer"
 _LEASES: Final = f"/apis/coordination.k8s.io/v1/namespaces/{_OWN_NAMESPACE}/leases"
-_DEPLOYMENT: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}/deployments/{WORKLOAD}"
 _RATE_PER_S: Final = 10.0
 #: Each Lease is renewed every two seconds, as in a leader election of client-go.
 _LEASE_COUNT: Final = 20
@@ -97,8 +96,18 @@ class Bystanders:
     """The clients of the parts ``api`` and ``dns``. ``timeout_s`` limits a request with all its attempts."""
 
     def __init__(
-        self, parts: Collection[str], local: LocalCluster, recorder: Recorder, clock: Clock, timeout_s: float
+        self,
+        parts: Collection[str],
+        local: LocalCluster,
+        recorder: Recorder,
+        clock: Clock,
+        timeout_s: float,
+        target: Target = DEFAULT_TARGET,
     ) -> None:
+        first = target.workloads[0]
+        self._workload = f"/apis/apps/v1/namespaces/{first.namespace}/{first.kind.lower()}s/{first.name}"
+        service = next((url.service for url in target.urls if url.service), "default/kubernetes")
+        self._service = "{1}.{0}.svc".format(*("default/web" if target.is_default else service).split("/"))
         self._parts = parts
         self._local = local
         self._recorder = recorder
@@ -116,7 +125,7 @@ class Bystanders:
         beside = []
         if "api" in self._parts:
             admin = await self._session(client_context(self._local.pki.admin) if self._local.spec.tls else None, "")
-            read = partial(self._send, admin, "GET", _DEPLOYMENT, None)
+            read = partial(self._send, admin, "GET", self._workload, None)
             requests |= {"renewal": await self._renewer(), "admin": read}
             for url in tenant.http_urls(self._local):
                 await self._connect(url)
@@ -125,7 +134,7 @@ class Bystanders:
             resolvers = []
             for node in self._local.spec.nodes:
                 udp = self._stack.enter_context(await asyncio.to_thread(dns.socket_on, self._local, node.name))
-                resolvers.append(_Resolver(udp, dns.server_of(self._local, node.name)))
+                resolvers.append(_Resolver(udp, dns.server_of(self._local, node.name), self._service))
                 self._stack.callback(resolvers[-1].close)
             requests["dns"] = lambda number: resolvers[number % len(resolvers)].resolve(number)
         return [*beside, *(self._repeat(part, request, stopping) for part, request in requests.items())]
@@ -261,7 +270,8 @@ class Bystanders:
 class _Resolver:
     """Resolves the workload's Service at one DNS server. Like any resolver, it repeats a query that gets no answer."""
 
-    def __init__(self, udp: socket.socket, server: tuple[str, int]) -> None:
+    def __init__(self, udp: socket.socket, server: tuple[str, int], name: str) -> None:
+        self._name = name
         self._udp = udp
         self._server = server
         #: The outstanding queries by their id, which is their first two bytes.
@@ -269,7 +279,7 @@ class _Resolver:
         asyncio.get_running_loop().add_reader(udp, self._read)
 
     async def resolve(self, number: int) -> str:
-        query = dns.query(number, f"{WORKLOAD}.{NAMESPACE}.svc")
+        query = dns.query(number, self._name)
         answer = self._waiting[query[:2]] = asyncio.get_running_loop().create_future()
         try:
             while not answer.done():

@@ -9,7 +9,7 @@ from typing import Final, Protocol, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import processes_by_node
-from chaos.cluster.target import TargetUrl
+from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl
 from chaos.history import Listing, Recorder, Stalled
 from chaos.judge.urls import only_requests_urls
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
@@ -86,6 +86,7 @@ class Load:
         api: ApiClient | None = None,
         cluster: LocalCluster | None = None,
         urls: Sequence[TargetUrl] = (),
+        target: Target = DEFAULT_TARGET,
     ) -> None:
         """Create the load.
 
@@ -95,6 +96,7 @@ class Load:
             api, cluster: needed by the part ``deploy``, which changes a Deployment and observes the processes of its
             pods, and by the parts ``stateful``, ``api`` and ``dns``.
             urls: the URLs of the part ``urls``.
+            target: the part ``api`` reads its workload, and ``dns`` resolves its Service.
 
         Raises:
             ConfigError: a part is unknown, or lacks its cluster or valid URLs.
@@ -152,7 +154,7 @@ class Load:
         if BYSTANDER_PARTS & self._parts:
             if cluster is None or cluster.remote:
                 raise ConfigError("the workloads api and dns need a local cluster: run this on the cluster's machine")
-            self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s)
+            self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s, target)
         self.paths: PathClients | None = None
         if PATH_PARTS & self._parts:
             if not isinstance(cluster, MachineCluster):

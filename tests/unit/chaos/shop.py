@@ -89,7 +89,9 @@ class Shop:
     async def open(self, folder: Path, *workloads: WorkloadName) -> AsyncIterator[TestCluster]:
         """Open a test cluster of fake processes with this API."""
         async with TargetPods(self.client, workloads, clock=self.clock, rand=self.rand) as pods:
-            on, _ = cluster(folder, client=self.client, pods=tuple(pods.views()))
+            on, _ = cluster(
+                folder, client=self.client, pods=tuple(pods.views()), member_ids={"r1": 1, "r2": 2, "r3": 3}
+            )
             on.pods, on.clock, on.target = pods, self.clock, Target(workloads)
             await on.count_wanted()
             yield on
