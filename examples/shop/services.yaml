@@ -1,5 +1,6 @@
 # An online shop in the shape of a real application: each part has a Deployment, and a Service by whose name the others
 # call it. What all pods have in common is written once, at the first (&pod, &container).
+# The spread constraint keeps the pods of one service and version on different nodes. It ignores drained and dead nodes.
 apiVersion: v1
 kind: List
 items:
@@ -7,12 +8,20 @@ items:
     kind: Deployment
     metadata: {name: ad}
     spec:
+      replicas: 2
       selector: {matchLabels: {app: ad}}
       template:
         metadata: {labels: {app: ad}}
         spec: &pod
           automountServiceAccountToken: false
           securityContext: {runAsNonRoot: true, runAsUser: 1000}
+          topologySpreadConstraints:
+            - topologyKey: kubernetes.io/hostname
+              maxSkew: 1
+              whenUnsatisfiable: DoNotSchedule
+              nodeTaintsPolicy: Honor
+              labelSelector: {matchExpressions: [{key: app, operator: Exists}]}
+              matchLabelKeys: [pod-template-hash]
           volumes: [{name: shop, configMap: {name: shop}}]
           containers:
             - &container
@@ -78,6 +87,7 @@ items:
     kind: Deployment
     metadata: {name: email}
     spec:
+      replicas: 2
       selector: {matchLabels: {app: email}}
       template:
         metadata: {labels: {app: email}}
@@ -124,7 +134,7 @@ items:
   - apiVersion: rbac.authorization.k8s.io/v1
     kind: Role
     metadata: {name: checkout}
-    rules: [{apiGroups: [shop.example.com], resources: [orders], verbs: [get, create]}]
+    rules: [{apiGroups: [shop.example.com], resources: [orders], verbs: [get, list, create]}]
   - apiVersion: rbac.authorization.k8s.io/v1
     kind: RoleBinding
     metadata: {name: checkout}
