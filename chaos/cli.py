@@ -29,7 +29,7 @@ from chaos.cluster.undo import only_one
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
 from chaos.experiment.slack import eased
-from chaos.history import load
+from chaos.history import History, load
 from chaos.judge.findings import Verdict, worst
 from chaos.judge.verdict import Report, judge_history
 from chaos.report import as_dict, matrix, render, render_repeats, targets_met, write_all
@@ -524,7 +524,7 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
         with judging(len(history.ops)):
             judged = judge_history(history)
             written = write_all(folder, judged, history)
-    _show(judged, output)
+    _show(judged, output, history)
     err.print("\n".join(str(path) for path in written))
     context.exit(EXIT_CODES[judged.verdict])
 
@@ -576,11 +576,11 @@ def _json(value: Any) -> str:
     return json.dumps(value, indent=2)
 
 
-def _show(judged: Report, output: str) -> None:
+def _show(judged: Report, output: str, history: History | None = None) -> None:
     if output == "json":
-        click.echo(_json(as_dict(judged)))
+        click.echo(_json(as_dict(judged, history)))
         return
-    click.echo(render(judged))
+    click.echo(render(judged, history))
     if any(trial.n > 1 for trial in judged.trials):
         click.echo()
         click.echo(render_repeats(judged.trials))

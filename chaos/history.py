@@ -42,6 +42,7 @@ __all__ = [
     "LockHold",
     "Mark",
     "NodeSeen",
+    "ObjectSeen",
     "Op",
     "Outcome",
     "PodSeen",
@@ -282,6 +283,20 @@ class PodSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class ObjectSeen:
+    """A change of an object of the application according to the API. ``chaos.judge.objects`` defines the ``facts`` of
+    each ``kind``. ``gone`` means that the object no longer exists."""
+
+    at_ns: int
+    kind: str
+    namespace: str
+    name: str
+    uid: str
+    facts: Mapping[str, Any] = field(default_factory=dict)
+    gone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class ProcessSeen:
     """The start or end of a pod's process on a node, as observed on the machine, independently of the API."""
 
@@ -346,6 +361,7 @@ class History:
     stalls: list[Stalled] = field(default_factory=list)
     #: The last line is incomplete, because the run was killed.
     torn: bool = False
+    objects: list[ObjectSeen] = field(default_factory=list)
 
     def of_kind(self, *kinds: Kind) -> list[Op]:
         """Return the operations of these kinds."""
@@ -361,7 +377,8 @@ class History:
 
 _Record = (
     Header | Op | Event | Listing | Mark | WatchResponse | LockHold | PodSeen | ProcessSeen | NodeSeen | Stamp | Stalled
-)
+    | ObjectSeen
+)  # fmt: skip
 #: Fields of each record type with their defaults. A field that has its default value is not written.
 _FIELDS: Final = {
     kind: tuple((f.name, f.default if f.default_factory is MISSING else MISSING) for f in fields(kind))
@@ -378,6 +395,7 @@ _FIELDS: Final = {
         NodeSeen,
         Stamp,
         Stalled,
+        ObjectSeen,
     )
 }
 _ALWAYS: Final = frozenset({"format_version", "revision"})
@@ -394,6 +412,7 @@ _PLACES: Final[Mapping[str, tuple[type[Any], str]]] = {
     "node": (NodeSeen, "nodes"),
     "stamp": (Stamp, "stamps"),
     "stalled": (Stalled, "stalls"),
+    "object": (ObjectSeen, "objects"),
 }
 
 
@@ -449,6 +468,10 @@ class Recorder:
     def pod(self, pod: PodSeen) -> None:
         """Record a change of a pod according to the API."""
         self._put("pod", pod)
+
+    def object(self, seen: ObjectSeen) -> None:
+        """Record a change of an object of the application."""
+        self._put("object", seen)
 
     def process(self, process: ProcessSeen) -> None:
         """Record the start or end of a pod's process."""

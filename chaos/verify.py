@@ -91,7 +91,7 @@ def _judged(path: Path, output: str, steps: int) -> tuple[Verdict, str]:
     with judging(len(found.ops)):
         if ours and any(mark.name == "begin" for mark in found.marks):
             report = judge_history(found)
-            text = json.dumps(as_dict(report), indent=2) if output == "json" else render(report)
+            text = json.dumps(as_dict(report, found), indent=2) if output == "json" else render(report, found)
             if output == "table" and any(trial.n > 1 for trial in report.trials):
                 text += f"\n\n{render_repeats(report.trials)}"
             return report.verdict, text

@@ -5,5 +5,6 @@ Start with ``verdict``. ``checks`` has the rules for a whole history, and ``budg
 stood still. ``targets`` has desired numbers, which do not influence the verdict.
 
 ``availability`` measures gaps and failures, and ``claims`` checks that faults hit at the claimed moment.
+``objects`` has the recorded state of an application, and ``replacements`` checks that its pods find a node.
 ``plain_history`` reads the histories of other systems.
 """

@@ -21,9 +21,11 @@ from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
 from chaos.judge.findings import Finding, Verdict, judge, worst
 from chaos.judge.limits import check_history, check_trials
+from chaos.judge.objects import Objects
 from chaos.judge.observed import observed_findings
 from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
 from chaos.judge.paths import path_findings, without_lost_clients
+from chaos.judge.replacements import replacement_findings
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from chaos.judge.urls import URL_PARTS, only_requests_urls, steady_urls, url_findings
 from controlplane.base.errors import ConfigError
@@ -109,7 +111,8 @@ def judge_history(history: History) -> Report:
     ]
     check_trials((trial.name, trial.window) for trial in found)
     with uncollected():
-        trials = [trial.report() for trial in found]
+        objects = Objects(history.objects)
+        trials = [trial.report(objects) for trial in found]
         return Report(history.header.run, trials, [*check_all(history), *_idle(history), _whole(history)])
 
 
@@ -176,7 +179,7 @@ class _Trial:
         self._budgets = budgets_of_old(experiment) if given is None else TrialBudgets.of(given, self._workload)
         self._once = history.header.store == "embedded"
 
-    def report(self) -> TrialReport:
+    def report(self, objects: Objects) -> TrialReport:
         ops, stalls = self._timeline.touching(self.window), self._history.stalls
         found = served(ops, self.window, stalls)
         observed = self._last["observed"].detail if "observed" in self._last else {}
@@ -204,6 +207,7 @@ class _Trial:
             raise ConfigError(f"the mark 'observed' of {self.name} is damaged: it has no {error}") from error
         findings += self._elections()
         findings += self._evictions()
+        findings += replacement_findings(objects, self._marks)
         findings += self._claimed()
         if "api" in self._workload and self._faults:
             observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}

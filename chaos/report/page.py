@@ -17,12 +17,14 @@ from importlib.resources import files
 from typing import Any, Final
 from xml.etree.ElementTree import Element
 
+from chaos.causes import explain, is_app_run
 from chaos.history import History, Mark
 from chaos.judge.availability import Window
 from chaos.judge.findings import Finding, Verdict
 from chaos.judge.targets import measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report import plots
+from chaos.report.app_page import app_parts
 from chaos.report.logs import LogExcerpt, logged
 from chaos.report.text import lost_writes, name_of, pods_restarted, repeats
 from controlplane.base.markup import document, element
@@ -60,11 +62,15 @@ def page(
     )
     verdicts = {(trial.experiment, trial.n): trial.verdict for trial in report.trials}
     faults = plots.fault_spans(history, window.begin_ns)
+    top: list[Element | None]
+    if is_app_run(history):
+        title = "the application under faults"
+        top = [*app_parts(explain(report, history))]
+    else:
+        top = [_paragraph(descriptions.get(names[0], "") if len(names) == 1 else ""), _answer(report), *_wrong(report)]
     parts: list[Element | None] = [
         element("h1", title),
-        _paragraph(descriptions.get(names[0], "") if len(names) == 1 else ""),
-        _answer(report),
-        *_wrong(report),
+        *top,
         *_acts(history, report, window, descriptions if len(names) > 1 else {}),
         *_over_time(history, window, logged(history.header, window, faults, verdicts, logs or {})),
         element("h2", "Checks of the recorded history"),

@@ -7,9 +7,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
+from chaos.causes import explain, is_app_run
+from chaos.history import History
 from chaos.judge.findings import Finding, Verdict, worst
 from chaos.judge.targets import MeasuredTarget, measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
+from chaos.report.app import app_as_dict, render_app
 from controlplane.cli.tables import table
 
 __all__ = [
@@ -47,8 +50,11 @@ _NUMBERS: Final[Sequence[tuple[str, Callable[[TrialReport], float | None]]]] = (
 )
 
 
-def render(report: Report) -> str:
-    """Return the whole report as text: a table of trials, a line for each finding, and the verdict."""
+def render(report: Report, history: History | None = None) -> str:
+    """Return the whole report as text: a table of trials, a line for each finding, and the verdict. With the history of
+    an application's run, return the screen of :func:`render_app` instead."""
+    if history is not None and is_app_run(history):
+        return render_app(report, history)
     parts = [
         table(
             [
@@ -99,11 +105,13 @@ def repeats(trials: Sequence[TrialReport]) -> tuple[list[str], list[list[str]]]:
     return ["experiment", "number", "n", "min", "median", "max"], rows
 
 
-def as_dict(report: Report) -> dict[str, Any]:
-    """Return the report as values that JSON can represent."""
+def as_dict(report: Report, history: History | None = None) -> dict[str, Any]:
+    """Return the report as values that JSON can represent. With the history of an application's run, the key ``app``
+    has its result with the causes."""
     return {
         "run": report.run,
         "verdict": report.verdict.value,
+        **({"app": app_as_dict(explain(report, history))} if history is not None and is_app_run(history) else {}),
         "acts": [
             {
                 "act": trial.experiment,

@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any, Final
 from xml.etree import ElementTree as ET
 
+from chaos.causes import AppResult, explain, is_app_run
 from chaos.history import History, load
 from chaos.judge.findings import Finding, Verdict
 from chaos.judge.verdict import Report, judge_history
+from chaos.report.app import cause_text
 from chaos.report.text import as_dict
 from controlplane.base.errors import ConfigError
 from controlplane.base.private_files import write_private_text
@@ -37,8 +39,8 @@ def write_all(folder: Path, report: Report | None = None, history: History | Non
     from chaos.report.page import page
 
     written = {
-        "report.json": json.dumps(as_dict(report), indent=2) + "\n",
-        "junit.xml": junit(report),
+        "report.json": json.dumps(as_dict(report, history), indent=2) + "\n",
+        "junit.xml": junit(report, history),
         "report.html": page(history, report, experiment=_experiment(folder), logs=_logs(folder)),
     }
     for name, text in written.items():
@@ -78,10 +80,14 @@ def _logs(folder: Path) -> Mapping[str, str]:
 _FORBIDDEN: Final = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
-def junit(report: Report) -> str:
-    """Return the report as JUnit XML."""
+def junit(report: Report, history: History | None = None) -> str:
+    """Return the report as JUnit XML. With the history of an application's run, each trial is one test case, whose
+    failure has the causes."""
     suites = ET.Element("testsuites", name="quarterdeck chaos")
-    for trial in report.trials:
+    result = explain(report, history) if history is not None and is_app_run(history) else None
+    if result is not None:
+        _app_suite(suites, result)
+    for trial in report.trials if result is None else ():
         name = trial.experiment if trial.n == 1 else f"{trial.experiment} #{trial.n}"
         suite = _suite(suites, name, trial.findings, time_s=trial.duration_s)
         for key, value in (("seed", trial.seed), ("title", trial.title)):
@@ -94,6 +100,37 @@ def junit(report: Report) -> str:
     _suite(suites, "the whole history", report.findings)
     ET.indent(suites)
     return '<?xml version="1.0" encoding="UTF-8"?>\n' + ET.tostring(suites, encoding="unicode") + "\n"
+
+
+def _app_suite(suites: ET.Element, result: AppResult) -> None:
+    verdicts = [trial.verdict for trial in result.trials]
+    suite = ET.SubElement(
+        suites,
+        "testsuite",
+        name="the application",
+        tests=str(len(verdicts) + len(result.left_out)),
+        failures=str(verdicts.count(Verdict.FAIL)),
+        errors=str(verdicts.count(Verdict.INCONCLUSIVE)),
+        skipped=str(len(result.left_out)),
+        time=f"{sum(trial.duration_s for trial in result.trials):.3f}",
+    )
+    for trial in result.trials:
+        name, time = _clean(f"{trial.fault} {trial.subject}"), f"{trial.duration_s:.3f}"
+        case = ET.SubElement(suite, "testcase", classname=_clean(trial.fault), name=name, time=time)
+        numbers = f"downtime {trial.downtime_s:.1f} s, {trial.failed} of {trial.requests} requests failed"
+        if trial.verdict is Verdict.FAIL:
+            message, kind = "; ".join(cause.title for cause in trial.causes), trial.causes[0].id
+            text = "\n\n".join([numbers, *map(cause_text, trial.causes)])
+            ET.SubElement(case, "failure", message=message, type=kind).text = _clean(text)
+        elif trial.verdict is Verdict.INCONCLUSIVE:
+            ET.SubElement(case, "error", message=_clean(trial.doubt), type="INCONCLUSIVE").text = numbers
+        else:
+            ET.SubElement(case, "system-out").text = numbers
+    for item in map(_clean, result.left_out):
+        case = ET.SubElement(suite, "testcase", classname="left out", name=item, time="0")
+        ET.SubElement(case, "skipped", message=item)
+    if result.kubernetes:
+        ET.SubElement(suite, "system-out").text = _clean("\n".join(f"On Kubernetes: {n}" for n in result.kubernetes))
 
 
 def _suite(suites: ET.Element, name: str, findings: Iterable[Finding], *, time_s: float = 0.0) -> ET.Element:

@@ -17,6 +17,7 @@ from chaos.workload.bystanders import BYSTANDER_PARTS, Bystanders
 from chaos.workload.deploy import Rollouts
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
+from chaos.workload.objects import ObjectRecorder
 from chaos.workload.pace import Pace
 from chaos.workload.paths import PATH_PARTS, PathClients
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
@@ -35,10 +36,11 @@ __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetecto
 #: All parts that a load can have, and the default parts.
 PARTS: Final = (
     "kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept", "urls",
+    "objects",
 )  # fmt: skip
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 #: The parts that work on test machines.
-MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept", "urls")
+MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept", "urls", "objects")
 
 _CATCH_UP_TIMEOUT_S = 5.0
 
@@ -97,6 +99,7 @@ class Load:
             pods, and by the parts ``stateful``, ``api`` and ``dns``.
             urls: the URLs of the part ``urls``.
             target: the part ``api`` reads its workload, and ``dns`` resolves its Service.
+            The part ``objects`` records its namespaces.
 
         Raises:
             ConfigError: a part is unknown, or lacks its cluster or valid URLs.
@@ -161,6 +164,11 @@ class Load:
                 raise ConfigError("the workloads paths and kept need test machines")
             self.paths = PathClients(self._parts, cluster, recorder, clock, rates.path_timeout_s)
         self.urls = UrlClients(urls, cluster, recorder, clock, rates.path_timeout_s) if "urls" in self._parts else None
+        self._objects: ObjectRecorder | None = None
+        if "objects" in self._parts:
+            if api is None:
+                raise ConfigError("the workload objects needs a cluster")
+            self._objects = ObjectRecorder(api, {one.namespace for one in target.workloads}, recorder, clock, rand)
 
     def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
         client = EtcdClient(
@@ -171,6 +179,8 @@ class Load:
 
     async def start(self) -> None:
         """Start all parts, and the watcher before the first write. Raises ApiError."""
+        if self._objects is not None:
+            await self._objects.start()
         if "watch" in self._parts:
             await self._watcher.begin()
             self._watching = asyncio.create_task(self._watcher.run())
@@ -242,6 +252,7 @@ class Load:
         beside = list(self._contest.tasks) if self._contest is not None else []
         beside += self._rollouts.looking if self._rollouts is not None else []
         beside += self._stateful.looking if self._stateful is not None else []
+        beside += self._objects.tasks if self._objects is not None else []
         return [*self._tasks, *beside, *([self._watching] if self._watching is not None else [])]
 
     async def __aenter__(self) -> Self:

@@ -1,0 +1,62 @@
+"""The cause of a failed trial."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+__all__ = ["POD_SPEC", "TITLES", "TrialCause", "short"]
+
+POD_SPEC: Final = "spec.template.spec"
+#: The id of each cause, which report.json and junit.xml contain, and its title.
+TITLES: Final[Mapping[str, str]] = {
+    "single-replica": "A single replica",
+    "bare-pod": "A pod without a controller",
+    "one-node": "All replicas on one node",
+    "pinned": "Pods are tied to a node",
+    "volume-on-node": "A volume stays on the lost node",
+    "recreate": "The strategy Recreate",
+    "max-unavailable": "A rollout may end all pods at once",
+    "no-readiness-probe": "A slow start without a readiness probe",
+    "early-readiness-probe": "The readiness probe passes too early",
+    "probe-kills-start": "A probe kills the container while it starts",
+    "dropped-at-sigterm": "Requests are dropped at SIGTERM",
+    "short-grace-period": "The grace period is too short",
+    "blocking-budget": "A disruption budget blocks every drain",
+    "overlapping-budgets": "Several disruption budgets select one pod",
+    "no-room": "No room for a replacement",
+    "no-surge-room": "No room for the extra pod of a rollout",
+    "empty-dir": "Data in an emptyDir",
+    "host-path": "Data in a hostPath",
+    "container-data": "Data in the container",
+    "overwritten-data": "Data is overwritten at a start",
+    "unknown": "Unknown cause",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TrialCause:
+    """Why a trial did not pass.
+
+    Attributes:
+        id: a key of :data:`TITLES`.
+        subject: ``NAMESPACE/KIND/NAME`` of the object to change. It is empty if the cause is unknown.
+        evidence: the recorded events that show the cause.
+        change: the field and the value that remove the cause. If the cause is unknown: where to look.
+    """
+
+    id: str
+    subject: str
+    evidence: str
+    change: str
+
+    @property
+    def title(self) -> str:
+        """The cause in a few words."""
+        return TITLES[self.id]
+
+
+def short(name: str) -> str:
+    """Return ``KIND/NAME`` for ``NAMESPACE/KIND/NAME``. Other names are unchanged."""
+    return name.partition("/")[2] if name.count("/") == 2 else name

@@ -1,0 +1,76 @@
+"""Explains why the user's check of the data failed after a fault."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from chaos.causes.cause import POD_SPEC, TrialCause
+from chaos.causes.scene import Scene
+from chaos.judge.objects import RecordedWorkload
+
+__all__ = ["data_causes", "lost_all_pods"]
+
+_CLAIM = "a persistentVolumeClaim, or keep the data in a database"
+
+
+def lost_all_pods(scene: Scene, workload: str) -> bool:
+    """Report whether all pods that the workload had at the fault were deleted in the trial."""
+    pods = [pod for pod in scene.objects.pods_of(workload) if pod.at(scene.fault_ns)]
+    return bool(pods) and len(_replaced(scene, workload)) == len(pods)
+
+
+def data_causes(scene: Scene, said: str, stateless: Collection[str]) -> list[TrialCause]:
+    """Return the likeliest place in which the data was lost. Return nothing if several workloads are equally likely.
+
+    Args:
+        said: the failure of the check.
+        stateless: workloads that lost all their pods in another trial, after which the check passed.
+    """
+    jobs = {
+        pod.last.workload
+        for pod in scene.objects.pods
+        if "/job/" in pod.last.workload and scene.fault_ns <= pod.first_ns <= scene.window.end_ns and pod.last.node
+        if scene.fault == "restore" or scene.objects.workload(pod.last.workload, scene.fault_ns)
+    }
+    change = "make it keep data that exists, or delete the Job after its first run"
+    ranked = [
+        [TrialCause("overwritten-data", job, f"the Job ran again, and then {said}", change) for job in sorted(jobs)]
+    ]
+    found = [
+        cause
+        for name, facts in scene.workloads().items()
+        if name not in stateless and "/job/" not in name and (cause := _cause(scene, name, facts, said))
+    ]
+    ranked += [[c for c in found if c.id in ids] for ids in (("overwritten-data",), ("empty-dir", "host-path"))]
+    likeliest = next(filter(None, ranked), found)
+    return likeliest if len(likeliest) == 1 else []
+
+
+def _cause(scene: Scene, name: str, facts: RecordedWorkload, said: str) -> TrialCause | None:
+    replaced = _replaced(scene, name)
+    restarted = [pod.name for pod, _, old, new in scene.changes(name) if new.restarts > old.restarts]
+    seen = f"{replaced[0]} was replaced, and then {said}" if replaced else ""
+    if facts.init_writers and replaced:
+        change = f"init container {facts.init_writers[0]}: write to the claim only if it is empty"
+        return TrialCause("overwritten-data", name, seen, change)
+    if facts.empty_dirs and replaced:
+        volumes = " or ".join(facts.empty_dirs)
+        return TrialCause("empty-dir", name, seen, f"volume {volumes}: replace emptyDir with {_CLAIM}")
+    nodes = {new.node for _, _, _, new in scene.changes(name) if new.node} - {p.node for p in scene.pods_before(name)}
+    if facts.host_paths and replaced and nodes:
+        return TrialCause("host-path", name, seen, f"volume {facts.host_paths[0]}: replace hostPath with {_CLAIM}")
+    if facts.claims or facts.host_paths or not (replaced or restarted):
+        return None
+    # A restart keeps all volumes, so the data was in the container even if the pod has an emptyDir.
+    seen = seen or f"{restarted[0]} restarted, and then {said}"
+    change = f"its memory and files end with it; add to {POD_SPEC}.volumes {_CLAIM}"
+    return TrialCause("container-data", name, seen, change)
+
+
+def _replaced(scene: Scene, workload: str) -> list[str]:
+    end_ns = scene.window.end_ns
+    return [
+        pod.name
+        for pod in scene.objects.pods_of(workload)
+        if pod.at(scene.fault_ns) and ((state := pod.at(end_ns)) is None or state.deleting)
+    ]

@@ -1,0 +1,160 @@
+"""Turns the report of an application's run into its result: the numbers and the causes of each trial."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from chaos.causes.cause import TrialCause
+from chaos.causes.data import data_causes, lost_all_pods
+from chaos.causes.placement import budget_causes, pending_causes
+from chaos.causes.requests import commonest_error, is_dispensable, probe_kills, request_causes
+from chaos.causes.scene import SECOND, Scene
+from chaos.causes.timers import kubernetes_notes
+from chaos.history import History, Op
+from chaos.judge.availability import Timeline
+from chaos.judge.findings import Finding, Verdict
+from chaos.judge.objects import Objects
+from chaos.judge.urls import URL_PARTS, shown_url, url_results
+from chaos.judge.verdict import Report, TrialReport
+
+__all__ = ["AppResult", "AppTrial", "explain", "is_app_run"]
+
+#: The text with which the deviation of a failed check begins.
+_CHECK: Final = "the check "
+#: A kill or an unplug loses the requests in progress, and those of the next moments, whatever the manifests say.
+_UNAVOIDABLE_NS: Final = 2 * SECOND
+
+
+@dataclass(frozen=True, slots=True)
+class AppTrial:
+    """One fault and its effect. ``downtime_s`` is that of the worst URL, and the requests are those of all URLs.
+    ``doubt`` says why the trial is INCONCLUSIVE."""
+
+    fault: str
+    subject: str
+    verdict: Verdict
+    downtime_s: float
+    requests: int
+    failed: int
+    duration_s: float
+    causes: Sequence[TrialCause] = ()
+    doubt: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class AppResult:
+    """The result of an application's run. ``problems`` are the findings about the whole history that did not pass, and
+    ``kubernetes`` the differences to Kubernetes."""
+
+    verdict: Verdict
+    trials: Sequence[AppTrial]
+    left_out: Sequence[str] = ()
+    kubernetes: Sequence[str] = ()
+    problems: Sequence[str] = ()
+
+
+def is_app_run(history: History) -> bool:
+    """Report whether ``qd chaos app`` recorded the history."""
+    return any(mark.name == "begin" and isinstance(mark.detail.get("app"), Mapping) for mark in history.marks)
+
+
+def explain(report: Report, history: History) -> AppResult:
+    """Explain each trial of a report. Raises ConfigError if the history is damaged."""
+    objects, timeline = Objects(history.objects), Timeline(op for op in history.ops if op.part in URL_PARTS)
+    played = [(trial, _scene(trial, history, timeline.touching(trial.window), objects)) for trial in report.trials]
+    scenes = [scene for _, scene in played if scene.mark("fault")]
+    dispensable = {name for scene in scenes for name in scene.workloads() if is_dispensable(scene, name)}
+    stateless = {
+        name
+        for scene in scenes
+        if not scene.mark("deviated") and scene.mark("recovered")
+        for name in scene.workloads()
+        if lost_all_pods(scene, name)
+    }
+    trials = []
+    for trial, scene in played:
+        results = url_results(timeline.touching(trial.window), trial.window).values()
+        doubts = [_said(finding) for finding in trial.findings if finding.verdict is Verdict.INCONCLUSIVE]
+        trials.append(
+            AppTrial(
+                scene.fault, scene.subject, trial.verdict,
+                downtime_s=max((result.downtime_s for result in results), default=0.0),
+                requests=sum(result.requests for result in results),
+                failed=sum(result.failed for result in results),
+                duration_s=trial.duration_s,
+                causes=_causes(trial, scene, dispensable, stateless) if trial.verdict is Verdict.FAIL else (),
+                doubt=doubts[0] if doubts and trial.verdict is Verdict.INCONCLUSIVE else "",
+            )
+        )  # fmt: skip
+    left_out = [
+        str(item) for mark in history.marks if mark.name == "left-out" for item in mark.detail.get("items") or ()
+    ]
+    problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
+    return AppResult(report.verdict, trials, left_out, kubernetes_notes(scenes), problems)
+
+
+def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Objects) -> Scene:
+    marks = [mark for mark in history.marks if (mark.act, mark.n) == (trial.experiment, trial.n)]
+    app = next(mark.detail.get("app") for mark in marks if mark.name == "begin")
+    app = app if isinstance(app, Mapping) else {}
+    since_ns = next((mark.at_ns for mark in marks if mark.name == "fault"), trial.window.end_ns)
+    failures = [
+        op
+        for op in ops
+        if op.outcome != "ok" and trial.window.holds(op.call_ns) and since_ns <= op.return_ns <= trial.window.end_ns
+    ]
+    failures.sort(key=lambda op: op.call_ns)
+    return Scene(
+        str(app.get("fault", trial.experiment)), str(app.get("subject", "")), trial.window, marks, failures, objects
+    )
+
+
+def _causes(
+    trial: TrialReport, scene: Scene, dispensable: Collection[str], stateless: Collection[str]
+) -> list[TrialCause]:
+    """Return the causes of a failed trial. There is at least one."""
+    broken = [finding for finding in trial.findings if finding.verdict is Verdict.FAIL]
+    deviations = [mark for mark in scene.marks if mark.name == "deviated"]
+    texts = [str(mark.detail.get("text", "")) for mark in deviations]
+    causes = [*budget_causes(scene), *pending_causes(scene, scene.healed_ns, is_stuck=False)]
+    if deviations and scene.fault == "rollout":
+        causes += pending_causes(scene, deviations[0].at_ns, is_stuck=True)
+    if deviations:
+        causes += probe_kills(scene)
+    unknown = []
+    if scene.failures and any("URL" in finding.rule for finding in broken):
+        found, unexplained = request_causes(scene, dispensable)
+        causes = [*found, *causes]
+        if found and scene.fault in ("kill", "unplug"):
+            unexplained = [op for op in unexplained if op.call_ns > scene.fault_ns + _UNAVOIDABLE_NS]
+        if unexplained:
+            url = shown_url(unexplained[0].key)
+            unknown.append(
+                f"{len(unexplained)} requests failed, first to {url}; mostly: {commonest_error(unexplained)}"
+            )
+    for said in (text for text in texts if text.startswith(_CHECK)):
+        found = data_causes(scene, said, stateless)
+        causes += found
+        unknown += [] if found else [said]
+    if not causes and not unknown:
+        unknown = texts[:1] or [_said(broken[0])]
+    causes += [TrialCause("unknown", "", seen, _where_to_look(scene)) for seen in unknown[:1]]
+    distinct: dict[tuple[str, str], TrialCause] = {}
+    for cause in causes:
+        distinct.setdefault((cause.id, cause.subject), cause)
+    return list(distinct.values())
+
+
+def _where_to_look(scene: Scene) -> str:
+    for name in scene.workloads():
+        for pod, _, _, new in scene.changes(name):
+            if new.waiting not in ("", "ContainerCreating", "PodInitializing") and pod.last.waiting == new.waiting:
+                return f"at the pod {pod.name}, which is in {new.waiting} (exit code {new.exit_code})"
+    callers = "the timeouts and retries of the callers of the pods that the fault hit"
+    return f"at {callers}, and at the charts and logs in report.html"
+
+
+def _said(finding: Finding) -> str:
+    return next(iter(finding.violations), "") or finding.note or f"too little data for: {finding.rule}"

@@ -1,0 +1,240 @@
+"""Explains failed requests.
+
+The failures of a trial are split into bursts. Each burst is compared with what happened to the workloads that the fault
+hit: a period without a Ready pod, the end of a container, or a container that has just become Ready.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final
+
+from chaos.causes.cause import POD_SPEC, TrialCause
+from chaos.causes.placement import lost_with_node
+from chaos.causes.scene import SECOND, PodEnd, Scene
+from chaos.history import Op
+from chaos.judge.availability import Window
+from chaos.judge.objects import RecordedWorkload
+
+__all__ = ["commonest_error", "is_dispensable", "probe_kills", "request_causes"]
+
+#: A burst ends if no request that fails is in progress for this long.
+_BURST_GAP_NS: Final = SECOND
+#: The API may show a change this much later than the requests notice it.
+_LAG_NS: Final = 7 * SECOND // 10
+#: The first failure follows the readiness of a pod that cannot answer within this time. A proxy that retries hides the
+#: pod until the old pods have ended.
+_EARLY_NS: Final = 3 * SECOND
+#: Fewer failures, or a shorter time, are no evidence against a readiness probe that exists.
+_EARLY_FAILURES_MIN, _EARLY_S_MIN = 5, 0.5
+#: A workload is dispensable if it had no Ready pod for this long, and no request failed.
+_DISPENSABLE_S: Final = 3.0
+_SIGKILL: Final = 137
+
+
+def request_causes(scene: Scene, dispensable: Collection[str]) -> tuple[list[TrialCause], list[Op]]:
+    """Return the causes of the failed requests, and the failures that no cause explains.
+
+    Args:
+        dispensable: workloads whose absence did no harm in another trial.
+    """
+    workloads = {
+        name: facts
+        for name, facts in scene.workloads().items()
+        if name == scene.subject or (name not in dispensable and scene.objects.has_service(name, scene.fault_ns))
+    }
+    causes: list[TrialCause] = []
+    unexplained: list[Op] = []
+    for burst in _bursts(scene.failures):
+        found: list[TrialCause] = []
+        for rule in (_outage_causes, _end_causes, _start_causes):
+            found = found or [cause for name, facts in workloads.items() for cause in rule(scene, name, facts, burst)]
+        causes += found
+        unexplained += [] if found else burst
+    return causes, unexplained
+
+
+def is_dispensable(scene: Scene, workload: str) -> bool:
+    """Report whether the trial shows that the URLs answer without the workload."""
+    return not scene.failures and any(outage.seconds >= _DISPENSABLE_S for outage in scene.outages(workload))
+
+
+def commonest_error(failures: Sequence[Op]) -> str:
+    """Return the most frequent error of some failed requests."""
+    return Counter(op.error for op in failures).most_common(1)[0][0]
+
+
+def _bursts(failures: Sequence[Op]) -> list[list[Op]]:
+    bursts: list[list[Op]] = []
+    until_ns = 0
+    for op in failures:
+        if not bursts or op.call_ns > until_ns + _BURST_GAP_NS:
+            bursts.append([])
+        bursts[-1].append(op)
+        until_ns = max(until_ns, op.return_ns)
+    return bursts
+
+
+def _failed(failures: Sequence[Op]) -> str:
+    return f"{len(failures)} request{'s' * (len(failures) != 1)} failed"
+
+
+# -- no Ready pod ------------------------------------------------------------------------------------------------------
+
+
+def _outage_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Sequence[Op]) -> Iterator[TrialCause]:
+    """A pod that is being deleted may still answer for a moment, so a request counts only if it began in the outage."""
+    for outage in scene.outages(name):
+        sent = Window(outage.begin_ns, outage.end_ns + _LAG_NS)
+        if not any(sent.holds(op.call_ns) for op in burst):
+            continue
+        length = f"{'more than ' * (outage.end_ns == scene.window.end_ns)}{outage.seconds:.1f} s"
+        seen = f"no pod was Ready for {length}, and {_failed(burst)}"
+        if (cause := _outage_cause(scene, name, facts, seen)) is not None:
+            yield cause
+        yield from _probe_kills(scene, name, facts)
+        # Failures that go on after the outage have a second cause.
+        later = [op for op in burst if op.call_ns > outage.end_ns + SECOND]
+        if later and (facts.unprobed or not scene.hits_node):
+            yield from _start_causes(scene, name, facts, later)
+        return
+
+
+def _outage_cause(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -> TrialCause | None:
+    pods = scene.pods_before(name)
+    if name.split("/")[1] == "pod":
+        return TrialCause("bare-pod", name, seen, "make it the template of a Deployment with spec.replicas: 2")
+    if scene.fault == "restore":
+        return None
+    if scene.fault == "rollout" and facts.strategy == "Recreate":
+        return TrialCause("recreate", name, f"all old pods ended first; {seen}", "spec.strategy.type: RollingUpdate")
+    if scene.fault == "rollout" and "/deployment/" in name:
+        change = "spec.strategy.rollingUpdate: {maxUnavailable: 0, maxSurge: 1}"
+        seen = f"maxUnavailable is {facts.max_unavailable} with {facts.replicas} wanted; {seen}"
+        return TrialCause("max-unavailable", name, seen, change) if _may_end_all(facts) else None
+    if scene.fault == "rollout" and len(pods) > 1 and _may_end_all(facts):
+        return TrialCause("max-unavailable", name, seen, "spec.updateStrategy.rollingUpdate.maxUnavailable: 1")
+    all_hit = scene.hits_node and {pod.node for pod in pods} == {scene.subject}
+    if all_hit and (cause := lost_with_node(scene, name, facts, seen)) is not None:
+        return cause
+    if len(pods) == 1 and "/daemonset/" not in name:
+        shared = ", with a volume for each replica and an application that copies its data" * bool(facts.claims)
+        return TrialCause("single-replica", name, seen, f"spec.replicas: 2{shared}")
+    return None
+
+
+def _may_end_all(facts: RecordedWorkload) -> bool:
+    """A percentage is rounded down. If both limits of a Deployment are then 0, one pod may be unavailable."""
+    number = facts.max_unavailable.removesuffix("%")
+    if not number.isdecimal():
+        return False
+    allowed = int(number) * facts.replicas // 100 if facts.max_unavailable.endswith("%") else int(number)
+    return max(allowed, 1) >= facts.replicas
+
+
+def probe_kills(scene: Scene) -> list[TrialCause]:
+    """Return the probes that killed a container which had started since the fault."""
+    return [cause for name, facts in scene.workloads().items() for cause in _probe_kills(scene, name, facts)]
+
+
+def _probe_kills(scene: Scene, name: str, facts: RecordedWorkload) -> Iterator[TrialCause]:
+    for pod, at_ns, old, new in scene.changes(name):
+        before = pod.at(scene.fault_ns)
+        started = before is None or new.restarts > before.restarts
+        was_ready = not facts.unprobed and any(s.ready for t, s in pod.states if scene.fault_ns + _LAG_NS < t <= at_ns)
+        if new.killed_by and not old.killed_by and started and not was_ready:
+            probe = f"{{tcpSocket: {{port: {facts.port or 'PORT'}}}, periodSeconds: 2, failureThreshold: 60}}"
+            yield TrialCause(
+                "probe-kills-start", name, f"the {new.killed_by} probe killed {pod.name} before it answered",
+                f"container {facts.container}: startupProbe: {probe}",
+            )  # fmt: skip
+            return
+
+
+# -- the end of a container --------------------------------------------------------------------------------------------
+
+
+def _end_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Sequence[Op]) -> Iterator[TrialCause]:
+    """Blame the ends of containers if nearly all failures were requests in progress that broke at those moments."""
+    ends = scene.ends(name)
+    broken = {op.id: end for end in ends for op in burst if _broke_at(op, end, facts)}
+    others = {
+        op.id
+        for other, its in scene.workloads().items()
+        for end in scene.ends(other)
+        for op in burst
+        if _broke_at(op, end, its)
+    }
+    if not broken or len(others) < 0.8 * len(burst) or _has_likelier_end(scene, name, burst):
+        return
+    end = next(iter(broken.values()))
+    took_s = (end.ended_ns - end.deleted_ns) / SECOND
+    seen = f"{_failed([op for op in burst if op.id in broken])} when {end.pod}"
+    if end.exit_code == _SIGKILL or facts.grace_s <= facts.pre_stop_s or (end.exit_code is None and facts.grace_s <= 1):
+        change = f"{POD_SPEC}.terminationGracePeriodSeconds: {max(30, 2 * facts.grace_s)}"
+        if facts.grace_s >= 30:
+            change += "; the program must close its connections and exit at SIGTERM"
+        yield TrialCause(
+            "short-grace-period", name, f"{seen} was killed after its grace period of {facts.grace_s} s", change
+        )
+        return
+    code = "" if end.exit_code is None else f" with code {end.exit_code}"
+    sleep_s = max(5, 2 * facts.pre_stop_s)
+    yield TrialCause(
+        "dropped-at-sigterm", name, f"{seen} exited{code}, {took_s:.1f} s after its deletion",
+        f"container {facts.container}: lifecycle.preStop.sleep.seconds: {sleep_s}, and let the program finish its "
+        "requests at SIGTERM",
+    )  # fmt: skip
+
+
+def _broke_at(op: Op, end: PodEnd, facts: RecordedWorkload) -> bool:
+    """A slow request may notice the end only when it sends again. A pod with a grace period of 0 leaves the API before
+    its process ends."""
+    after_ns = _LAG_NS + (2 * SECOND if end.exit_code is None and facts.grace_s <= 1 else 0)
+    ended = Window(max(end.deleted_ns, end.ended_ns - _LAG_NS), end.ended_ns + after_ns)
+    is_timeout = op.error.startswith("no answer")
+    return not is_timeout and op.call_ns <= end.ended_ns + after_ns - _LAG_NS and ended.holds(op.return_ns)
+
+
+def _has_likelier_end(scene: Scene, name: str, burst: Sequence[Op]) -> bool:
+    """A drain ends several pods at once. A pod that exited with 0 is not blamed if a signal ended another."""
+
+    def signalled(workload: str, facts: RecordedWorkload) -> bool:
+        return any(end.exit_code and _broke_at(op, end, facts) for end in scene.ends(workload) for op in burst)
+
+    found = {workload for workload, facts in scene.workloads().items() if signalled(workload, facts)}
+    return bool(found) and name not in found
+
+
+# -- a Ready pod that cannot answer ------------------------------------------------------------------------------------
+
+
+def _start_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Sequence[Op]) -> Iterator[TrialCause]:
+    """Blame a pod that was Ready when the failures began, or that restarted after a kill while they went on."""
+    first_ns, last_ns = min(op.return_ns for op in burst), burst[-1].call_ns
+    for pod, ready_ns in scene.starts(name):
+        later = [op for op in burst if op.return_ns >= ready_ns - _LAG_NS]
+        failing_s = (last_ns - ready_ns) / SECOND
+        begins = ready_ns - _LAG_NS <= first_ns and burst[0].call_ns <= ready_ns + _EARLY_NS
+        if not (begins or (scene.fault == "kill" and failing_s >= _EARLY_S_MIN)) or failing_s < -_LAG_NS / SECOND:
+            continue
+        seen = f"{_failed(later)} ({commonest_error(later)}) after {pod} was Ready"
+        probe = f"readinessProbe: {{httpGet: {{path: /, port: {facts.port or 'PORT'}}}, periodSeconds: 2}}"
+        killed = list(_probe_kills(scene, name, facts))
+        if facts.unprobed:
+            yield TrialCause("no-readiness-probe", name, seen, f"container {facts.unprobed}: {probe}")
+        elif len(later) >= _EARLY_FAILURES_MIN and failing_s >= _EARLY_S_MIN and not _was_outage(scene, name):
+            change = f"container {facts.container}: {probe}, with a path that fails until the program can serve"
+            yield TrialCause(
+                "early-readiness-probe", name, f"{seen} by its {facts.readiness or 'startup'} probe", change
+            )
+        else:
+            continue
+        yield from killed
+        return
+
+
+def _was_outage(scene: Scene, name: str) -> bool:
+    """After an outage of another workload, failures cannot be told from those of an early probe."""
+    return any(scene.outages(other) for other in scene.workloads() if other != name)

@@ -1,0 +1,192 @@
+"""The facts that a history has about an application's objects, and their state at any moment of the run.
+
+The load part ``objects`` records only these fields. None of them holds a Secret, an environment variable, a command or
+the output of a program. A workload is named ``NAMESPACE/KIND/NAME``, with the kind in lower case.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any, Final, Generic, TypeVar
+
+from chaos.history import ObjectSeen
+from controlplane.base.errors import ConfigError
+
+__all__ = ["Life", "Objects", "RecordedBudget", "RecordedPod", "RecordedService", "RecordedWorkload"]
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedWorkload:
+    """A Deployment, a StatefulSet, a DaemonSet, a Job, or a pod without a controller.
+
+    Attributes:
+        labels: ``KEY=VALUE`` for each label of its pods.
+        max_unavailable: as written in the manifest.
+        pinned_by: the fields of the pod spec that restrict the nodes of its pods.
+        unprobed: the first container with a port that has neither a readiness nor a startup probe.
+        readiness: the type of the readiness probe, such as ``tcpSocket``.
+        pre_stop_s: the seconds of a preStop sleep.
+        empty_dirs, claims, host_paths: the volumes of these types that a container may write.
+        own_claims: each pod has its own claims.
+        init_writers: the init containers that may write a claim.
+    """
+
+    replicas: int = 1
+    labels: Sequence[str] = ()
+    strategy: str = ""
+    max_unavailable: str = ""
+    pinned_by: Sequence[str] = ()
+    container: str = ""
+    port: int = 0
+    unprobed: str = ""
+    readiness: str = ""
+    pre_stop: bool = False
+    pre_stop_s: int = 0
+    grace_s: int = 30
+    requests: str = ""
+    empty_dirs: Sequence[str] = ()
+    claims: Sequence[str] = ()
+    host_paths: Sequence[str] = ()
+    own_claims: bool = False
+    init_writers: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedPod:
+    """The state of a pod.
+
+    Attributes:
+        unschedulable: the scheduler's message, while the pod fits on no node.
+        ended: a container of the pod has terminated, and has not been started again.
+        exit_code, reason: of the container that terminated last.
+        waiting: the reason why a container does not run, such as ``CrashLoopBackOff``.
+        killed_by: ``liveness`` or ``startup``, if such a probe has ended a container.
+    """
+
+    workload: str = ""
+    node: str = ""
+    ready: bool = False
+    deleting: bool = False
+    unschedulable: str = ""
+    restarts: int = 0
+    ended: bool = False
+    exit_code: int = 0
+    reason: str = ""
+    waiting: str = ""
+    killed_by: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedService:
+    """A Service. ``selector`` has ``KEY=VALUE`` for each label."""
+
+    selector: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedBudget:
+    """A PodDisruptionBudget. ``rule`` is its field with the value, and the numbers are those of its status."""
+
+    rule: str = ""
+    expected: int = 0
+    healthy: int = 0
+    required: int = 0
+
+
+F = TypeVar("F")
+
+
+@dataclass(slots=True)
+class Life(Generic[F]):
+    """The recorded states of one object, oldest first. ``gone_ns`` is None if the object existed until the end."""
+
+    kind: str
+    namespace: str
+    name: str
+    states: list[tuple[int, F]] = field(default_factory=list)
+    gone_ns: int | None = None
+
+    @property
+    def first_ns(self) -> int:
+        """The time at which the object was first seen."""
+        return self.states[0][0]
+
+    @property
+    def last(self) -> F:
+        """The last recorded state."""
+        return self.states[-1][1]
+
+    def at(self, at_ns: int) -> F | None:
+        """Return the state at a moment, or None if the object did not exist then."""
+        if self.gone_ns is not None and self.gone_ns <= at_ns:
+            return None
+        return next((facts for seen_ns, facts in reversed(self.states) if seen_ns <= at_ns), None)
+
+
+_FACTS: Final[Mapping[str, type[Any]]] = {
+    "Pod": RecordedPod,
+    "Service": RecordedService,
+    "PodDisruptionBudget": RecordedBudget,
+    **dict.fromkeys(("Deployment", "StatefulSet", "DaemonSet", "Job", "BarePod"), RecordedWorkload),
+}
+
+
+class Objects:
+    """The lives of all recorded objects."""
+
+    def __init__(self, records: Iterable[ObjectSeen]) -> None:
+        """Raises ConfigError if a record is damaged."""
+        lives: dict[tuple[str, str], Life[Any]] = {}
+        for seen in records:
+            key = (seen.kind, seen.uid)
+            if seen.gone and key in lives:
+                lives[key].gone_ns = seen.at_ns
+            elif not seen.gone and seen.kind in _FACTS:
+                life = lives.setdefault(key, Life(seen.kind, seen.namespace, seen.name))
+                life.states.append((seen.at_ns, _facts_of(seen)))
+                life.gone_ns = None
+        self.pods: list[Life[RecordedPod]] = [life for life in lives.values() if life.kind == "Pod"]
+        self._named: dict[str, list[Life[Any]]] = {}
+        for life in lives.values():
+            if life.kind != "Pod":
+                kind = "pod" if life.kind == "BarePod" else life.kind.lower()
+                self._named.setdefault(f"{life.namespace}/{kind}/{life.name}", []).append(life)
+
+    def _latest(self, name: str, at_ns: int) -> Any:
+        states = [state for life in self._named.get(name, ()) for state in life.states]
+        return next((facts for seen_ns, facts in reversed(states) if seen_ns <= at_ns), None)
+
+    def workload(self, name: str, at_ns: int) -> RecordedWorkload | None:
+        """Return the last facts of a workload that were recorded until a moment."""
+        found = self._latest(name, at_ns)
+        return found if isinstance(found, RecordedWorkload) else None
+
+    def budget(self, name: str, at_ns: int) -> RecordedBudget | None:
+        """Return the last facts of the budget ``NAMESPACE/NAME`` that were recorded until a moment."""
+        found: RecordedBudget | None = self._latest(name.replace("/", "/poddisruptionbudget/", 1), at_ns)
+        return found
+
+    def pods_of(self, workload: str) -> list[Life[RecordedPod]]:
+        """Return all pods that the workload has had."""
+        return [pod for pod in self.pods if pod.last.workload == workload]
+
+    def has_service(self, workload: str, at_ns: int) -> bool:
+        """Report whether a Service selects the pods of the workload."""
+        facts, prefix = self.workload(workload, at_ns), f"{workload.partition('/')[0]}/service/"
+        services = [self._latest(name, at_ns) for name in self._named if name.startswith(prefix)]
+        return facts is not None and any(s and s.selector and set(s.selector) <= set(facts.labels) for s in services)
+
+
+def _facts_of(seen: ObjectSeen) -> Any:
+    """Convert the facts of a record. Fields of later releases are ignored."""
+    kind, values = _FACTS[seen.kind], {}
+    for known in fields(kind):
+        value = values[known.name] = seen.facts.get(known.name, known.default)
+        if isinstance(known.default, tuple):
+            valid = isinstance(value, list | tuple) and all(isinstance(item, str) for item in value)
+        else:
+            valid = type(value) is type(known.default)
+        if not valid:
+            raise ConfigError(f"the record of {seen.kind} {seen.name} is damaged: {known.name} is {value!r:.60}")
+    return kind(**values)

@@ -1,0 +1,60 @@
+"""The top of the HTML page of an application's run: the verdict, the causes, the faults and the limits."""
+
+from __future__ import annotations
+
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from chaos.causes import AppResult
+from chaos.judge.findings import Verdict
+from chaos.report.app import HEADINGS, AppSummary, NumberedCause
+from controlplane.base.markup import element
+
+__all__ = ["app_parts"]
+
+_STATES: Final = {Verdict.PASS: "good", Verdict.FAIL: "bad", Verdict.INCONCLUSIVE: "unsure"}
+#: With more trials than this, the passed trials of each fault share a row.
+_ROWS_MAX: Final = 16
+
+
+def app_parts(result: AppResult) -> list[Element]:
+    """Return the elements that follow the page's heading."""
+    summary, trials = AppSummary(result), result.trials
+    downtime_s = max((trial.downtime_s for trial in trials), default=0.0)
+    failed, requests = sum(trial.failed for trial in trials), sum(trial.requests for trial in trials)
+    tiles = [
+        _tile("Verdict", result.verdict.value, f"{summary.verdict().capitalize()}.", _STATES[result.verdict]),
+        _tile("Longest downtime", f"{downtime_s:.1f} s", "Of one URL during one fault.", ""),
+        _tile("Failed requests", f"{failed:,}", f"Of {requests:,}. A kill or an unplug may fail a few.", ""),
+    ]
+    parts = [element("dl", *tiles, class_="tiles"), _faults(summary)]
+    if summary.causes:
+        parts += [element("h2", "Causes"), element("ol", *map(_cause, summary.causes), class_="causes")]
+    if notes := summary.notes():
+        parts += [element("h2", "Limits of this result"), _facts(notes)]
+    return parts
+
+
+def _tile(what: str, figure: str, why: str, state: str) -> Element:
+    lines = element("dt", what), element("dd", figure, class_="figure"), element("dd", why, class_="why")
+    return element("div", *lines, data_state=state)
+
+
+def _faults(summary: AppSummary) -> Element:
+    rows = [element("tr", *(element("th", heading) for heading in HEADINGS))]
+    for verdict, (*cells, causes) in summary.rows(int(len(summary.result.trials) > _ROWS_MAX)):
+        pill = element("span", verdict.value, class_=f"verdict {verdict.value}")
+        rows.append(element("tr", *(element("td", cell) for cell in cells), element("td", pill, f" {causes}")))
+    return element("div", element("table", *rows, class_="faults"), class_="scroll")
+
+
+def _cause(one: NumberedCause) -> Element:
+    cause = one.cause
+    subjects = f": {', '.join(one.subjects)}" if one.subjects else ""
+    facts = [("Seen", cause.evidence), ("Look" if cause.id == "unknown" else "Change", cause.change)]
+    return element("li", element("h3", f"{one.number}. {cause.title}{subjects}"), _facts(facts))
+
+
+def _facts(facts: list[tuple[str, str]]) -> Element:
+    cells = (cell for label, text in facts for cell in (element("dt", label), element("dd", text)))
+    return element("dl", *cells, class_="facts")

@@ -1,0 +1,208 @@
+"""The load part ``objects``: records each change of the application's workloads, pods, Services and budgets.
+
+It sends no load. ``chaos.judge.objects`` defines the recorded facts, from which ``chaos.causes`` explains failures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final
+
+from chaos.history import ObjectSeen, Recorder
+from chaos.judge.objects import RecordedBudget, RecordedPod, RecordedService, RecordedWorkload
+from controlplane.base.clock import Clock
+from controlplane.base.rand import Rand
+from controlplane.client import ApiClient, Informer
+from controlplane.kube import pod_amounts
+from controlplane.kube.objects import pod_is_ready
+from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
+from controlplane.pb.k8s.batch_v1_pb2 import Job
+from controlplane.pb.k8s.core_v1_pb2 import Container, Event, Pod, PodSpec, Service
+from controlplane.pb.k8s.intstr_pb2 import IntOrString
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+
+__all__ = ["ObjectRecorder", "pod_facts", "workload_facts"]
+
+_MESSAGE_MAX: Final = 500
+_PROBE_KILL: Final = re.compile(r"failed (liveness|startup) probe")
+
+
+class ObjectRecorder:
+    """Watches the objects of some namespaces, and records their facts whenever these change."""
+
+    def __init__(
+        self, api: ApiClient, namespaces: Collection[str], recorder: Recorder, clock: Clock, rand: Rand
+    ) -> None:
+        self._recorder = recorder
+        self._recorded: dict[tuple[str, str], object] = {}
+        #: Pod uid -> the probe that has ended one of its containers.
+        self._killed_by: dict[str, str] = {}
+        self._informers: list[Informer[Any]] = []
+        #: Tasks that end only when they are cancelled.
+        self.tasks: list[asyncio.Task[None]] = []
+        readers: dict[type[Any], Callable[[Any], Any]] = {
+            **dict.fromkeys((Deployment, StatefulSet, DaemonSet, Job), workload_facts),
+            Service: lambda service: RecordedService(_pairs(service.spec.selector)),
+            PodDisruptionBudget: _budget_facts,
+        }
+        for namespace in sorted(namespaces):
+            watch = partial(Informer, api, namespace=namespace, clock=clock, rand=rand, backoff_cap_s=0.2)
+            for kind, read in readers.items():
+                self._follow(watch(kind), partial(self._changed, kind.__name__, read))
+            pods: Informer[Any] = watch(Pod)
+            self._follow(pods, self._pod_changed)
+            self._follow(watch(Event, field_selector="reason=Killing"), partial(self._event_seen, pods))
+
+    def _follow(self, informer: Informer[Any], handler: Callable[[Any, Any], None]) -> None:
+        informer.on_change(handler)
+        self._informers.append(informer)
+
+    async def start(self) -> None:
+        """Start watching, and wait until the present state is recorded."""
+        self.tasks = [asyncio.create_task(informer.run()) for informer in self._informers]
+        for informer in self._informers:
+            await informer.wait_synced()
+
+    def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
+        if new is not None and _workload_of(new).split("/")[1] == "pod":
+            self._record("BarePod", new, workload_facts(new))
+        self._changed("Pod", lambda pod: pod_facts(pod, self._killed_by.get(pod.metadata.uid, "")), old, new)
+
+    def _event_seen(self, pods: Informer[Pod], _: Event | None, event: Event | None) -> None:
+        if event is None or not (probe := _PROBE_KILL.search(event.message)):
+            return
+        pod = pods.get(event.involvedObject.name, event.metadata.namespace)
+        if pod is not None and pod.metadata.uid == event.involvedObject.uid:
+            self._killed_by[pod.metadata.uid] = probe[1]
+            self._pod_changed(pod, pod)
+
+    def _changed(self, kind: str, read: Callable[[Any], Any], old: Any, new: Any) -> None:
+        if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
+            self._record(kind, old, read(old))
+            meta = old.metadata
+            del self._recorded[kind, meta.uid]
+            self._recorder.object(
+                ObjectSeen(self._recorder.now_ns(), kind, meta.namespace, meta.name, meta.uid, gone=True)
+            )
+        if new is not None:
+            self._record(kind, new, read(new))
+
+    def _record(self, kind: str, obj: Any, facts: Any) -> None:
+        meta = obj.metadata
+        if self._recorded.get((kind, meta.uid)) != facts:
+            self._recorded[kind, meta.uid] = facts
+            self._recorder.object(
+                ObjectSeen(self._recorder.now_ns(), kind, meta.namespace, meta.name, meta.uid, asdict(facts))
+            )
+
+
+def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
+    """Return the state of a pod."""
+    statuses = pod.status.containerStatuses
+    ended = [status.state.terminated for status in statuses if status.state.HasField("terminated")]
+    earlier = [status.lastState.terminated for status in statuses if status.lastState.HasField("terminated")]
+    last = max(ended or earlier, key=lambda end: (end.finishedAt.seconds, end.exitCode), default=None)
+    refusals = (c.message for c in pod.status.conditions if c.type == "PodScheduled" and c.reason == "Unschedulable")
+    waiting = (status.state.waiting.reason for status in (*pod.status.initContainerStatuses, *statuses))
+    return RecordedPod(
+        workload=_workload_of(pod),
+        node=pod.spec.nodeName,
+        ready=pod_is_ready(pod),
+        deleting=pod.metadata.HasField("deletionTimestamp"),
+        unschedulable="" if pod.spec.nodeName else next(refusals, "")[:_MESSAGE_MAX],
+        restarts=sum(status.restartCount for status in statuses),
+        ended=bool(ended),
+        exit_code=last.exitCode if last else 0,
+        reason=last.reason if last else "",
+        waiting=next(filter(None, waiting), ""),
+        killed_by=killed_by,
+    )
+
+
+def _workload_of(pod: Pod) -> str:
+    meta = pod.metadata
+    kind, name = next(((one.kind, one.name) for one in meta.ownerReferences if one.controller), ("Pod", meta.name))
+    if kind == "ReplicaSet" and "pod-template-hash" in meta.labels:
+        kind, name = "Deployment", name.rpartition("-")[0]
+    return f"{meta.namespace}/{kind.lower()}/{name}"
+
+
+def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -> RecordedWorkload:
+    """Return the properties of a workload that can explain a failure."""
+    template = workload if isinstance(workload, Pod) else workload.spec.template
+    spec = template.spec
+    strategy: Any = None
+    if isinstance(workload, Deployment):
+        strategy = workload.spec.strategy
+    elif isinstance(workload, StatefulSet | DaemonSet):
+        strategy = workload.spec.updateStrategy
+    limited = strategy is not None and strategy.rollingUpdate.HasField("maxUnavailable")
+    own = [one.metadata.name for one in workload.spec.volumeClaimTemplates] if isinstance(workload, StatefulSet) else []
+    claims = {
+        v.name: v.volumeSource.persistentVolumeClaim.claimName for v in _volumes(spec, "persistentVolumeClaim")
+    } | {name: name for name in own}
+    written = {name for container in spec.containers for name in _written(container)}
+    serving = [container for container in spec.containers if container.ports] or list(spec.containers[:1])
+    unprobed = [one for one in serving if not one.HasField("readinessProbe") and not one.HasField("startupProbe")]
+    main = (unprobed or serving or [Container()])[0]
+    requests = pod_amounts.of_pod(spec, "requests")
+    return RecordedWorkload(
+        replicas=workload.spec.replicas if isinstance(workload, Deployment | StatefulSet) else 1,
+        labels=_pairs(template.metadata.labels),
+        strategy=strategy.type if strategy is not None else "",
+        max_unavailable=_text(strategy.rollingUpdate.maxUnavailable) if limited else "",
+        pinned_by=() if isinstance(workload, Pod) else tuple(_pins(spec)),
+        container=main.name,
+        port=main.ports[0].containerPort if main.ports else 0,
+        unprobed=main.name if unprobed else "",
+        readiness=next((field.name for field, _ in main.readinessProbe.handler.ListFields()), ""),
+        pre_stop=main.lifecycle.HasField("preStop"),
+        pre_stop_s=main.lifecycle.preStop.sleep.seconds,
+        grace_s=spec.terminationGracePeriodSeconds if spec.HasField("terminationGracePeriodSeconds") else 30,
+        requests=", ".join(f"{name}: {pod_amounts.written(name, amount)}" for name, amount in sorted(requests.items())),
+        empty_dirs=tuple(volume.name for volume in _volumes(spec, "emptyDir") if volume.name in written),
+        claims=tuple(claim for name, claim in claims.items() if name in written),
+        host_paths=tuple(volume.name for volume in _volumes(spec, "hostPath") if volume.name in written),
+        own_claims=bool(own),
+        init_writers=tuple(one.name for one in spec.initContainers if claims.keys() & _written(one)),
+    )
+
+
+def _volumes(spec: PodSpec, source: Any) -> list[Any]:
+    return [volume for volume in spec.volumes if volume.volumeSource.HasField(source)]
+
+
+def _written(container: Container) -> set[str]:
+    return {mount.name for mount in container.volumeMounts if not mount.readOnly}
+
+
+def _pins(spec: PodSpec) -> Iterator[str]:
+    if spec.nodeName:
+        yield "nodeName"
+    if spec.nodeSelector.keys() - {"kubernetes.io/os", "kubernetes.io/arch"}:
+        yield "nodeSelector"
+    if spec.affinity.nodeAffinity.HasField("requiredDuringSchedulingIgnoredDuringExecution"):
+        yield "affinity.nodeAffinity"
+    if spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution:
+        yield "affinity.podAffinity"
+
+
+def _budget_facts(budget: PodDisruptionBudget) -> RecordedBudget:
+    spec, status = budget.spec, budget.status
+    if spec.HasField("minAvailable"):
+        rule = f"minAvailable: {_text(spec.minAvailable)}"
+    else:
+        rule = f"maxUnavailable: {_text(spec.maxUnavailable)}"
+    return RecordedBudget(rule, status.expectedPods, status.currentHealthy, status.desiredHealthy)
+
+
+def _text(value: IntOrString) -> str:
+    return value.strVal if value.type else str(value.intVal)
+
+
+def _pairs(labels: Any) -> tuple[str, ...]:
+    return tuple(sorted(f"{key}={value}" for key, value in labels.items()))
