@@ -91,6 +91,7 @@ def explain(report: Report, history: History) -> AppResult:
     left_out = [
         str(item) for mark in history.marks if mark.name == "left-out" for item in mark.detail.get("items") or ()
     ]
+    left_out += [str(mark.detail.get("text", "")) for mark in history.marks if mark.name == "clients-left-out"]
     problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
     return AppResult(report.verdict, trials, left_out, kubernetes_notes(scenes), problems)
 

@@ -18,6 +18,8 @@ from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer
 from controlplane.kube import pod_amounts
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job
@@ -52,7 +54,7 @@ class ObjectRecorder:
         for namespace in sorted(namespaces):
             watch = partial(Informer, api, namespace=namespace, clock=clock, rand=rand, backoff_cap_s=0.2)
             for kind, read in readers.items():
-                self._follow(watch(kind), partial(self._changed, kind.__name__, read))
+                self._follow(watch(info_of(kind).as_type), partial(self._object_changed, kind, read))
             pods: Informer[Any] = watch(Pod)
             self._follow(pods, self._pod_changed)
             self._follow(watch(Event, field_selector="reason=Killing"), partial(self._event_seen, pods))
@@ -66,6 +68,11 @@ class ObjectRecorder:
         self.tasks = [asyncio.create_task(informer.run()) for informer in self._informers]
         for informer in self._informers:
             await informer.wait_synced()
+
+    def _object_changed(self, kind: type[Any], read: Callable[[Any], Any], *versions: Any) -> None:
+        """The client delivers some kinds as ``Unstructured``."""
+        old, new = (obj if obj is None or isinstance(obj, kind) else as_message(obj, kind) for obj in versions)
+        self._changed(kind.__name__, read, old, new)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         if new is not None and _workload_of(new).split("/")[1] == "pod":
