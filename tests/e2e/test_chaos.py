@@ -14,6 +14,7 @@ import yaml
 
 from chaos.experiment.file import FOLDER
 from controlplane.local.procfs import stat_of
+from tests.e2e.chaos_support import chaos_run, undo_list
 from tests.e2e.support import PATIENCE_S, QD, SLACK, WEB, Qd, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -31,12 +32,6 @@ def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
     finally:
         found.clean_up()
     assert found.processes() == []
-
-
-def undo_list(qd: Qd) -> list[dict[str, object]]:
-    path = qd.root / "chaos" / "undo.json"
-    found: list[dict[str, object]] = json.loads(path.read_text())["entries"] if path.exists() else []
-    return found
 
 
 def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refuses_until_then(qd: Qd) -> None:
@@ -72,22 +67,6 @@ def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refu
     assert undo_list(qd) == []
     wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
     assert "nothing to undo" in qd.ok("chaos", "heal").stdout
-
-
-def chaos_run(qd: Qd, *arguments: str, code: int = 0, **environment: str) -> dict[str, Any]:
-    """Run Chaos Toolkit's own command, and return its journal. Its output must be its own log without a traceback of
-    our code."""
-    path = qd.folder / "journal.json"
-    done = subprocess.run(
-        [str(QD.with_name("chaos")), "--no-version-check", "--log-file", str(qd.folder / "chaos.log"), "run",
-         "--journal-path", str(path), *arguments],
-        cwd=qd.folder, env={**qd.environment, **environment}, capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
-    said = done.stdout + done.stderr
-    assert done.returncode == code, said
-    assert not [word for word in ("Traceback", "RuntimeError", "never awaited", "Event loop") if word in said], said
-    found: dict[str, Any] = json.loads(path.read_text())
-    return found
 
 
 def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
