@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 from google.protobuf.message import Message
 
-from chaos.workload.objects import pod_facts, workload_facts
+from chaos.history import Header, Recorder, load
+from chaos.judge.objects import Objects
+from chaos.workload.objects import ObjectRecorder, pod_facts, workload_facts
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from tests.unit.chaos.shop import SELECTOR, Shop
 
 DATABASE = """
 spec:
@@ -66,3 +72,33 @@ def test_a_pods_facts_name_its_deployment_and_its_last_exit_but_no_output() -> N
     assert (facts.workload, facts.restarts, facts.exit_code) == ("shop/deployment/my-web", 2, 137)
     assert (facts.waiting, facts.ended) == ("CrashLoopBackOff", False)
     assert "hunter2" not in repr(facts)
+
+
+@pytest.mark.timeout(30)
+async def test_the_history_has_the_objects_of_the_namespace_and_their_changes(tmp_path: Path) -> None:
+    shop, path = await Shop.create(), tmp_path / "history.jsonl"
+    await shop.put("policy/v1", "PodDisruptionBudget", "all", spec={"minAvailable": "100%", "selector": SELECTOR})
+    await shop.put("v1", "Service", "cart", spec={"selector": {"app": "web"}, "ports": [{"port": 80}]})
+    with Recorder(path, Header("run", "/", "", []), shop.clock) as recorder:
+        part = ObjectRecorder(shop.client, ["shop"], recorder, shop.clock, shop.rand)
+        await part.start()
+        began_ns = recorder.now_ns()
+        uid = (await shop.pods())["cart-1"].metadata.uid
+        killed = {"kind": "Pod", "namespace": "shop", "name": "cart-1", "uid": uid}
+        message = "Container main failed liveness probe, will be restarted"
+        await shop.put("v1", "Event", "killed", involvedObject=killed, reason="Killing", message=message)
+        await shop.client.delete(Pod, "db-0", namespace="shop")
+        await shop.client.delete(Service, "cart", namespace="shop")
+        while not all(word in path.read_text() for word in ('"gone"', '"deleting":true', "liveness")):  # noqa: ASYNC110 - polls a file
+            await asyncio.sleep(0.01)
+        for task in part.tasks:
+            task.cancel()
+        await asyncio.gather(*part.tasks, return_exceptions=True)
+    objects = Objects(load(path).objects)
+    pods = {pod.name: pod for pod in objects.pods}
+    assert "elsewhere" not in pods
+    assert pods["cart-1"].last.killed_by == "liveness"
+    assert [state.deleting for _, state in pods["db-0"].states] == [False, True]
+    assert objects.has_service("shop/statefulset/db", began_ns)
+    assert objects.workload("shop/pod/chaos-pair", began_ns) is not None
+    assert getattr(objects.budget("shop/all", began_ns), "rule", None) == "minAvailable: 100%"
