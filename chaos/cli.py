@@ -291,6 +291,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
     help="Install this earlier release on the machines that experiments create. Needs a git clone.",
 )
 @_target
+@click.option("--allow-commands", is_flag=True, help="Let experiments run their own commands and Python functions.")
 @_agents
 @click.option(
     "--repeat",
@@ -318,6 +319,7 @@ async def run(
     rate: float,
     slack: float,
     output: str,
+    allow_commands: bool = False,
     **application: Any,
 ) -> None:
     """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
@@ -329,7 +331,7 @@ async def run(
     known, settings, choice = catalogue(), settings_of(context), _choice(context, **application)
     if (every or machines) == bool(names):
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
-    found = (experiments.read(name, known) for name in names or experiments.names())
+    found = (experiments.read(name, known, allow_commands=allow_commands) for name in names or experiments.names())
     chosen = [e for e in found if names or (machines if e.settings.machines else every)]
     on_machines = [e.name for e in chosen if e.settings.machines]
     if release and len(on_machines) < len(chosen):
@@ -432,7 +434,7 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
 @coroutine
 async def describe(context: click.Context, /, name: str, **application: Any) -> None:
     """Show the steps of an experiment, and how it is judged. For your own application, the cluster must run."""
-    experiment, choice = experiments.read(name, catalogue()), _choice(context, **application)
+    experiment, choice = experiments.read(name, catalogue(), allow_commands=True), _choice(context, **application)
     if choice.names_application and not experiment.settings.machines:
         target = await _found(choice, settings_of(context).local())
         experiment = retargeted(experiment, has_urls=bool(target.urls))
@@ -451,7 +453,7 @@ async def dry_run_command(
 ) -> None:
     """Show what an experiment would do to this cluster now, and how it would be undone. Changes nothing."""
     known = catalogue()
-    chosen = [experiments.read(name, known) for name in names]
+    chosen = [experiments.read(name, known, allow_commands=True) for name in names]  # none of them is run
     if own := [each.name for each in chosen if each.settings.machines]:
         raise ConfigError(f"{own[0]} changes no running cluster, but creates its own; see: qd chaos describe {own[0]}")
     seed = _chosen(seed)

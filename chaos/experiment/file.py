@@ -9,9 +9,8 @@ the file, the path of the field (``method[2].provider.func``) and the most simil
 from __future__ import annotations
 
 import json
-import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -19,6 +18,8 @@ from typing import Any, Final
 from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.cluster.selectors import MODES, check_selector
 from chaos.cluster.undo import JSON
+from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own
+from chaos.experiment.reader import Reader, near
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
@@ -41,85 +42,6 @@ __all__ = [
     "parse_schedule",
     "read",
 ]
-
-
-# -- values of a file --------------------------------------------------------------------------------------------------
-
-
-class _Reader:
-    """Reads parts of one file. Every method raises ConfigError for an invalid value and names its place."""
-
-    def __init__(self, file: str, source: Section | None) -> None:
-        self._file = file
-        self._source = source
-
-    def refuse(self, where: str, why: str) -> Any:
-        if self._source is not None:  # it adds the line
-            steps = re.findall(r"\[(\d{1,9})\]|([^.[]+)", where)
-            raise self._source.invalid(why, *(key or int(index) for index, key in steps))
-        raise ConfigError(f"{self._file}: {f'{where}: ' if where else ''}{why}")
-
-    def mapping(self, value: Any, where: str) -> dict[str, Any]:
-        if not isinstance(value, dict):
-            self.refuse(where, f"must be a mapping, not {kind(value)}")
-        return {str(key): item for key, item in value.items()}
-
-    def items(self, value: Any, where: str) -> list[Any]:
-        if value is not None and not isinstance(value, list):
-            self.refuse(where, f"must be a list, not {kind(value)}")
-        return value or []
-
-    def text(self, value: Any, where: str) -> str:
-        if not isinstance(value, str) or not value.strip():
-            self.refuse(where, "must be a string")
-        return str(value).strip()
-
-    def number(self, value: Any, where: str, low: float = 0.0, high: float = 86_400.0) -> float:
-        if isinstance(value, bool) or not isinstance(value, int | float) or not low <= value <= high:
-            self.refuse(where, f"{value!r}: must be a number from {low:g} to {high:g}")
-        return float(value)
-
-    def whole(self, value: Any, where: str, low: int, high: int) -> int:
-        if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-            self.refuse(where, f"{value!r}: must be a whole number from {low} to {high}")
-        return int(value)
-
-    def yes_or_no(self, value: Any, where: str) -> bool:
-        if not isinstance(value, bool):
-            self.refuse(where, f"{value!r}: must be true or false")
-        return bool(value)
-
-    def bounds(self, value: Any, where: str) -> tuple[float, float]:
-        if isinstance(value, list):
-            if len(value) != 2:
-                self.refuse(where, "must be a number, or [shortest, longest]")
-            low, high = (self.number(item, where) for item in value)
-            if low > high:
-                self.refuse(where, f"[{low:g}, {high:g}]: the first number must be the smaller one")
-            return low, high
-        only = self.number(value, where)
-        return only, only
-
-    def keys(self, value: Mapping[str, Any], where: str, allowed: Iterable[str]) -> None:
-        for key in value:
-            if key not in allowed:
-                self.refuse(f"{where}.{key}" if where else key, f"unknown field{near(key, allowed)}")
-
-
-def near(name: str, among: Iterable[str]) -> str:
-    found = list(among)
-    close = nearest(name, found)
-    return f"; did you mean {close!r}?" if close else f"; there are: {', '.join(found) or 'none'}"
-
-
-def kind(value: Any) -> str:
-    names: Sequence[tuple[type, str]] = (
-        (dict, "a mapping"),
-        (list, "a list"),
-        (str, "a text"),
-        (bool, "true or false"),
-    )
-    return next((text for each, text in names if isinstance(value, each)), "nothing" if value is None else "a number")
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +80,11 @@ _MODULES: Final = ("chaos.ctk.actions", "chaos.ctk.probes")
 @dataclass(frozen=True, slots=True)
 class Activity:
     """One action or probe. ``before_s`` and ``after_s`` are pauses before and after it. ``where`` is its path in the
-    file."""
+    file.
+
+    ``call`` is a request, a command or a function of the user. ``func`` is then the type of its provider.
+    ``tolerance_call`` is a tolerance of the type ``probe``.
+    """
 
     kind: str
     name: str
@@ -170,6 +96,13 @@ class Activity:
     background: bool = False
     tolerance: JSON = None
     raw: Mapping[str, Any] = field(default_factory=dict)
+    call: Call | None = None
+    tolerance_call: Call | None = None
+
+    @property
+    def runs_commands(self) -> bool:
+        """Whether the activity runs a command or Python code of the user."""
+        return self.func == CHECK_PASSES or bool(self.tolerance_call) or not isinstance(self.call, HttpCall | None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,7 +168,7 @@ def parse(
     for key in ("title", "description", "method"):
         if key not in top:
             reader.refuse(key, "is missing")
-    reader.configure(top.get("configuration") or {})
+    reader.configure(top.get("configuration") or {}, top.get("secrets") or {})
     hypothesis = reader.mapping(top.get("steady-state-hypothesis") or {}, "steady-state-hypothesis")
     reader.keys(hypothesis, "steady-state-hypothesis", ("title", "probes", "controls"))
     method = reader.activities(top["method"], "method")
@@ -256,29 +189,14 @@ def parse(
     return found
 
 
-class _ExperimentReader(_Reader):
+class _ExperimentReader(ProviderReader):
     """Reads the parts of an experiment."""
 
     def __init__(
         self, file: str, catalogue: Catalogue, source: Section | None = None, *, allow_commands: bool = False
     ) -> None:
-        super().__init__(file, source)
-        self._allow_commands = allow_commands
+        super().__init__(file, source, allow_commands=allow_commands)
         self._catalogue = catalogue
-        self._configuration: dict[str, Any] = {}
-
-    def configure(self, value: Any) -> None:
-        """Read Chaos Toolkit's configuration: plain values, and ``{type: env, key: NAME, default: …}``."""
-        for key, item in self.mapping(value, "configuration").items():
-            if isinstance(item, dict) and item.get("type") == "env":
-                if str(item.get("key")) not in os.environ and "default" not in item:
-                    self.refuse(
-                        f"configuration.{key}",
-                        f"the environment variable {item.get('key')} is not set, and there is no default",
-                    )
-                self._configuration[key] = os.environ.get(str(item.get("key")), item.get("default"))
-            else:
-                self._configuration[key] = item
 
     def activities(self, value: Any, where: str, *, tolerance: bool = False) -> tuple[Activity, ...]:
         return tuple(
@@ -298,13 +216,9 @@ class _ExperimentReader(_Reader):
         if tolerance and "tolerance" not in raw:
             self.refuse(f"{where}.tolerance", "is missing: a probe of the steady state needs the expected answer")
         provider = self.mapping(raw.get("provider"), f"{where}.provider")
-        func = self._provider(provider, f"{where}.provider")
-        known = self._catalogue.actions if provider["module"] == _MODULES[0] else self._catalogue.probes
-        if func not in known:
-            self.refuse(f"{where}.provider.func", f"{func!r}: unknown{near(func, known)}")
-        arguments = self._arguments(provider.get("arguments") or {}, func, known[func], f"{where}.provider.arguments")
-        if func == CHECK_PASSES:
-            self._require_permission(f"{where}.provider.func", f"{func} runs a command")
+        call = None if is_own(provider) else self.call(provider, f"{where}.provider")
+        func, arguments = (provider["type"], {}) if call else self._own_function(provider, f"{where}.provider")
+        expected, tolerance_call = self.tolerance(raw.get("tolerance"), f"{where}.tolerance")
         pauses = self.mapping(raw.get("pauses") or {}, f"{where}.pauses")
         self.keys(pauses, f"{where}.pauses", ("before", "after"))
         return Activity(
@@ -316,23 +230,29 @@ class _ExperimentReader(_Reader):
             before_s=self.number(pauses.get("before", 0), f"{where}.pauses.before"),
             after_s=self.number(pauses.get("after", 0), f"{where}.pauses.after"),
             background=self.yes_or_no(raw.get("background", False), f"{where}.background"),
-            tolerance=self.tolerance(raw.get("tolerance"), f"{where}.tolerance"),
+            tolerance=expected,
             raw=raw,
+            call=call,
+            tolerance_call=tolerance_call,
         )
 
-    def _require_permission(self, where: str, what: str) -> None:
-        if not self._allow_commands:
-            self.refuse(where, f"{what} on this machine with your rights; if you trust the file, add --allow-commands")
-
-    def _provider(self, provider: dict[str, Any], where: str) -> str:
+    def _own_function(self, provider: dict[str, Any], where: str) -> tuple[str, dict[str, JSON]]:
+        """Return the name and the arguments of one of our actions or probes."""
         self.keys(provider, where, _PROVIDER)
-        if provider.get("type") != "python":
-            self.refuse(
-                f"{where}.type", f"{provider.get('type')!r}: must be python; other types work only with `chaos run`"
-            )
-        if provider.get("module") not in _MODULES:
-            self.refuse(f"{where}.module", f"{provider.get('module')!r}: must be {' or '.join(_MODULES)}")
-        return self.text(provider.get("func"), f"{where}.func")
+        if provider["module"] not in _MODULES:
+            self.refuse(f"{where}.module", f"{provider['module']!r}: must be {' or '.join(_MODULES)}")
+        func = self.text(provider.get("func"), f"{where}.func")
+        known = self._catalogue.actions if provider["module"] == _MODULES[0] else self._catalogue.probes
+        if func not in known:
+            self.refuse(f"{where}.func", f"{func!r}: unknown{near(func, known)}")
+        arguments = self._arguments(provider.get("arguments") or {}, func, known[func], f"{where}.arguments")
+        if func == CHECK_PASSES:
+            self.require_permission(f"{where}.func", f"{func} runs a command")
+            self.text(arguments.get("command"), f"{where}.arguments.command")
+            self.mapping(arguments.get("environment", {}), f"{where}.arguments.environment")
+            for name in ("within_s", "timeout_s"):
+                self.number(arguments.get(name, 0), f"{where}.arguments.{name}")
+        return func, arguments
 
     def _arguments(self, value: Any, func: str, known: Mapping[str, str], where: str) -> dict[str, JSON]:
         written = {key: self._substituted(item, f"{where}.{key}") for key, item in self.mapping(value, where).items()}
@@ -359,15 +279,6 @@ class _ExperimentReader(_Reader):
             if match[1] not in self._configuration:
                 self.refuse(where, f"{value}: not defined in configuration{near(match[1], self._configuration)}")
             return self._configuration[match[1]]
-        return value
-
-    def tolerance(self, value: Any, where: str) -> JSON:
-        if isinstance(value, dict):
-            if value.get("type") not in ("range", "regex"):
-                self.refuse(f"{where}.type", f"{value.get('type')!r}: must be range or regex, or use a plain value")
-            wanted = "range" if value["type"] == "range" else "pattern"
-            if wanted not in value:
-                self.refuse(f"{where}.{wanted}", "is missing")
         return value
 
     def schedule_of(self, method: Iterable[Activity]) -> FaultSchedule | None:
@@ -473,7 +384,7 @@ class ExperimentSettings:
     app: Mapping[str, str] = field(default_factory=dict)
 
 
-def read_settings(reader: _Reader, value: Any) -> ExperimentSettings:
+def read_settings(reader: Reader, value: Any) -> ExperimentSettings:
     """Read the settings from an experiment's ``extensions``. Return the defaults if there is no ``quarterdeck``
     extension.
 

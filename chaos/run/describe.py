@@ -86,7 +86,8 @@ def _activity(activity: Activity) -> str:
     more = f" [{', '.join(pauses)}]" if pauses else ""
     # The arguments of random faults are listed separately.
     arguments = {} if activity.func == RANDOM_FAULTS else activity.arguments
-    return f"{activity.name}: {activity.func}{_said(arguments)}{wants}{more}"
+    does = activity.call.says if activity.call else f"{activity.func}{_said(arguments)}"
+    return f"{activity.name}: {does}{wants}{more}"
 
 
 def _said(values: Mapping[str, Any]) -> str:

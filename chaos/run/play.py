@@ -19,7 +19,8 @@ from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
 from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
 from chaos.run.overload import observing_strain
-from chaos.run.probes import PROBES, states_of, within
+from chaos.run.probes import PROBES, states_of
+from chaos.run.providers import abridged, ask, described, is_tolerated
 from chaos.run.steady_state import ActivityResult, NotSteadyError, SteadyState, SteadyStateWatch
 from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
@@ -87,7 +88,7 @@ class _Play:
             return self._log
         async with (
             observing_strain(trial, TrialBudgets.of(settings.budgets)),
-            SteadyStateWatch(trial, experiment.hypothesis) as during,
+            SteadyStateWatch(trial, [probe for probe in experiment.hypothesis if not probe.runs_commands]) as during,
         ):
             await self._guarded(self._method(), "the method")
             await self._guarded(self._play_all(experiment.rollbacks, self._log.rollbacks), "rollbacks")
@@ -124,10 +125,10 @@ class _Play:
         held = True
         for activity in self._experiment.hypothesis:
             played = await self._play(activity, log, raises=False)
-            played.tolerated = played.status == "succeeded" and within(played.output, activity.tolerance)
+            played.tolerated = bool(played.tolerated)
             if not played.tolerated:
                 held = False
-                self._log.deviations.append(f"{activity.name}: {played.error or played.output!r}")
+                self._log.deviations.append(f"{activity.name}: {described(played.error or played.output)}")
         return held
 
     async def _method(self) -> None:
@@ -156,7 +157,10 @@ class _Play:
         played = ActivityResult(activity, clock.wall_ms())
         log.append(played)
         try:
-            played.output = await self._do(activity)
+            answer = await self._do(activity)
+            played.output = abridged(answer) if activity.call else answer
+            if activity.where.startswith("steady-state-hypothesis"):
+                played.tolerated = await is_tolerated(self._trial, activity, answer)
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
             if raises or isinstance(error, LoadError):
@@ -169,11 +173,11 @@ class _Play:
         return played
 
     async def _do(self, activity: Activity) -> Any:
-        if activity.func in PROBES:
-            answer = await PROBES[activity.func].ask(self._trial, **activity.arguments)
-            steady = activity.where.startswith("steady-state-hypothesis")
-            if not steady and activity.tolerance is not None and not within(answer, activity.tolerance):
-                raise DeviationError(f"{activity.name}: {answer!r}, but expected {activity.tolerance!r}")
+        if activity.call is not None or activity.func in PROBES:
+            answer = await ask(self._trial, activity)
+            judged = activity.tolerance is not None and not activity.where.startswith("steady-state-hypothesis")
+            if judged and not await is_tolerated(self._trial, activity, answer):
+                raise DeviationError(f"{activity.name}: {described(answer)}, but expected {activity.tolerance!r}")
             return answer
         if activity.func == RANDOM_FAULTS:
             schedule = self._experiment.schedule

@@ -8,16 +8,16 @@ in ``observed`` of the trial.
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.file import CHECK_PASSES
+from chaos.experiment.tolerance import within
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.app_probes import check_passes, urls_answer
@@ -450,21 +450,3 @@ PROBES: Final[Mapping[str, Probe]] = {
         {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables"},
     ),
 }  # fmt: skip
-
-
-def within(answer: Any, tolerance: JSON) -> bool:
-    """Report whether an answer is within a tolerance, by the rules of Chaos Toolkit. A tolerance is a value, a list of
-    two values as a range, a longer list as a choice, or a pattern."""
-    if isinstance(tolerance, dict):
-        if tolerance.get("type") == "range":
-            low, high = tolerance["range"]
-            return isinstance(answer, int | float) and low <= answer <= high
-        return re.search(str(tolerance["pattern"]), str(answer)) is not None
-    if isinstance(tolerance, list) and not isinstance(answer, list):
-        if len(tolerance) != 2:
-            return answer in tolerance
-        try:
-            return bool(tolerance[0] <= answer <= tolerance[1])
-        except TypeError:  # a text cannot be compared with numbers
-            return False
-    return bool(answer == tolerance)

@@ -18,7 +18,8 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import POLL_S, processes_of_pods
 from chaos.experiment.file import Activity
 from chaos.judge.urls import shown_url
-from chaos.run.probes import PROBES, node_ready, within
+from chaos.run.probes import node_ready, within
+from chaos.run.providers import abridged, ask
 from chaos.run.trial import Trial
 from chaos.workload.application import move_crowded_pod
 from chaos.workload.paths import find_paths, request
@@ -211,13 +212,14 @@ class SteadyStateWatch:
         played = ActivityResult(probe, clock.wall_ms())
         try:
             async with asyncio.timeout(_ANSWER_S):
-                played.output = await PROBES[probe.func].ask(self._trial, **probe.arguments)
+                played.output = await ask(self._trial, probe)
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
         except TimeoutError:
             played.status, played.error = "failed", f"no answer within {_ANSWER_S:g} s"
         played.end_ms = clock.wall_ms()
         played.tolerated = played.status == "succeeded" and within(played.output, probe.tolerance)
+        played.output = abridged(played.output)
         return played
 
     def summary(self) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from typing import Any, Final
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod, compare, containers_of_pods, processes_of_pods
 from chaos.cluster.selectors import TargetError, resolve
+from chaos.cluster.target import TargetUrl
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, Entry, FaultError, ImpossibleError, Injection
 from chaos.experiment.file import Catalogue
 from chaos.faults import REGISTRY, fault_named, missing
@@ -84,6 +85,8 @@ class Trial:
     term_before: int = 0
     #: Probes check only the current state and do not wait. This is true while faults are active.
     at_once: bool = False
+    #: The hosts of HTTP activities, resolved once so that a request does not depend on the API during a fault.
+    resolved: dict[tuple[str, int], TargetUrl] = field(default_factory=dict)
 
     def mark(self, name: str, **detail: Any) -> Mark | None:
         """Write a mark to the history, if there is one."""

@@ -24,7 +24,15 @@ from chaos.cluster.target import TargetUrl
 from chaos.judge.urls import shown_url
 from controlplane.base.errors import ConfigError, QuarterdeckError
 
-__all__ = ["BODY_BYTES_MAX", "Connection", "RequestError", "UnansweredError", "UrlClient", "checked_url"]
+__all__ = [
+    "BODY_BYTES_MAX",
+    "Connection",
+    "RequestError",
+    "UnansweredError",
+    "UrlClient",
+    "checked_url",
+    "failure_reason",
+]
 
 #: The client reads this much of a body. A longer answer is good, and its connection is not used again.
 BODY_BYTES_MAX: Final = 1024 * 1024
@@ -118,7 +126,7 @@ class UrlClient:
                 raise
             return (await loop.create_connection(protocol, sock=sock, ssl=tls, server_hostname=name))[1]
         except OSError as error:
-            raise RequestError(_reason(error)) from error
+            raise RequestError(failure_reason(error)) from error
 
     def begin(self, connection: Connection, *, keep: bool = False) -> None:
         """Send a request without the empty line that ends it."""
@@ -165,7 +173,7 @@ def _tls() -> ssl.SSLContext:
     return context
 
 
-def _reason(error: OSError) -> str:
+def failure_reason(error: OSError) -> str:
     """Describe an error without addresses, so that equal failures have equal texts."""
     if isinstance(error, ssl.SSLError):
         return f"the TLS handshake failed: {error.reason}"

@@ -115,10 +115,10 @@ def _schedule(raw: dict[str, Any]) -> dict[str, Any]:
             r"method\[0\].provider.func: 'kil': unknown; did you mean 'kill'",
         ),
         (
-            lambda raw: _provider(raw).update(module="os"),
-            r"method\[0\].provider.module: 'os': must be chaos.ctk.actions or",
+            lambda raw: _provider(raw).update(module="chaos.os"),
+            r"method\[0\].provider.module: 'chaos.os': must be chaos.ctk.actions or",
         ),
-        (lambda raw: _provider(raw).update(type="process"), r"method\[0\].provider.type: 'process': must be python"),
+        (lambda raw: _provider(raw).update(type="shell"), r"method\[0\].provider.type: 'shell': must be python"),
         (
             lambda raw: _provider(raw)["arguments"].update(target="leeder"),
             r"arguments.target: target 'leeder': unknown; did you mean 'leader'",
