@@ -185,7 +185,9 @@ class _Trial:
         observed = self._last["observed"].detail if "observed" in self._last else {}
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
-        if not only_requests_urls(self._workload):
+        if only_requests_urls(self._workload):  # without writes and reads, the whole trial would show as a gap
+            found = replace(found, longest_write_gap_s=0.0, longest_read_gap_s=0.0)
+        else:
             findings += self._gap_findings(found, steady=steady)
         others = _without_urls(ops)
         seen, certain = served(others, self.window), served(self._unspoiled(others), self.window)

@@ -146,7 +146,7 @@ def _scale(said: Mapping[str, str] | None) -> ScalePaths | None:
 
 def _selectable(said: Mapping[str, str]) -> tuple[str, Callable[[Any], str]]:
     text = said["jsonPath"]
-    path = _path_or_nothing(text) if "[" in text else tuple(map(_named, text.split(".")[1:]))
+    path = _path_or_nothing(text) if "[" in text else tuple(map(field_step, text.split(".")[1:]))
 
     def read(obj: Any) -> str:
         found = find(path, to_values(obj))
