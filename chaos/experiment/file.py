@@ -19,7 +19,7 @@ from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.cluster.selectors import MODES, check_selector
 from chaos.cluster.undo import JSON
 from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own
-from chaos.experiment.reader import Reader, near
+from chaos.experiment.reader import ValueReader, near
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
@@ -384,7 +384,7 @@ class ExperimentSettings:
     app: Mapping[str, str] = field(default_factory=dict)
 
 
-def read_settings(reader: Reader, value: Any) -> ExperimentSettings:
+def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     """Read the settings from an experiment's ``extensions``. Return the defaults if there is no ``quarterdeck``
     extension.
 

@@ -15,7 +15,7 @@ from string import Template
 from typing import Any, Final
 
 from chaos.cluster.undo import JSON
-from chaos.experiment.reader import Reader, near
+from chaos.experiment.reader import ValueReader, near
 from chaos.experiment.tolerance import json_path
 from chaos.judge.urls import shown_url
 from chaos.workload.url_client import checked_url
@@ -97,7 +97,7 @@ def is_own(provider: Mapping[str, Any]) -> bool:
     return provider.get("type") == "python" and str(provider.get("module")).startswith("chaos.")
 
 
-class ProviderReader(Reader):
+class ProviderReader(ValueReader):
     """Reads providers and tolerances. Without ``allow_commands``, it refuses commands and Python code."""
 
     def __init__(self, file: str, source: Section | None, *, allow_commands: bool) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.config_file import Section, nearest
 
-__all__ = ["Reader", "near"]
+__all__ = ["ValueReader", "near"]
 
 
-class Reader:
+class ValueReader:
     """Reads parts of one file. Every method raises ConfigError for an invalid value and names its place."""
 
     def __init__(self, file: str, source: Section | None) -> None:

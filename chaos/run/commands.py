@@ -16,7 +16,7 @@ from chaos.cluster.undo import DeviationError, FaultError
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import write_kubeconfig
 
-__all__ = ["OUTPUT_BYTES_MAX", "CommandResult", "CommandTimeoutError", "cluster_environment", "run_command"]
+__all__ = ["OUTPUT_BYTES_MAX", "CommandOutcome", "CommandTimeoutError", "cluster_environment", "run_command"]
 
 #: The end of each output stream that is kept.
 OUTPUT_BYTES_MAX: Final = 1024 * 1024
@@ -30,7 +30,7 @@ class CommandTimeoutError(DeviationError):
 
 
 @dataclass(frozen=True, slots=True)
-class CommandResult:
+class CommandOutcome:
     """The exit status and the output of a command. A negative status is the signal that ended it."""
 
     status: int
@@ -72,7 +72,7 @@ def cluster_environment(local: LocalCluster) -> dict[str, str]:
     return {"KUBECONFIG": str(path if path.exists() else write_kubeconfig(local, None))}
 
 
-async def run_command(words: Sequence[str], timeout_s: float, environment: Mapping[str, str]) -> CommandResult:
+async def run_command(words: Sequence[str], timeout_s: float, environment: Mapping[str, str]) -> CommandOutcome:
     """Run a command with additional environment variables. However the call ends, all processes of the command's group
     are killed.
 
@@ -96,7 +96,7 @@ async def run_command(words: Sequence[str], timeout_s: float, environment: Mappi
         finally:
             transport.close()
     stdout, stderr = (stream.decode(errors="replace") for stream in output.streams.values())
-    result = CommandResult(transport.get_returncode() or 0, stdout, stderr)
+    result = CommandOutcome(transport.get_returncode() or 0, stdout, stderr)
     if not in_time:
         raise CommandTimeoutError(result.with_output(f"the command did not end within {timeout_s:g} s"))
     return result

@@ -14,7 +14,7 @@ from chaos.cluster.undo import JSON, DeviationError
 from chaos.experiment.file import Activity
 from chaos.experiment.providers import HttpCall, ProcessCall, PythonCall
 from chaos.experiment.tolerance import within
-from chaos.run.commands import OUTPUT_BYTES_MAX, CommandResult, cluster_environment, run_command
+from chaos.run.commands import OUTPUT_BYTES_MAX, CommandOutcome, cluster_environment, run_command
 from chaos.run.http_provider import send
 from chaos.run.probes import PROBES
 from chaos.run.trial import Trial
@@ -77,7 +77,7 @@ def abridged(answer: Any) -> Any:
 def described(answer: Any) -> str:
     """Describe an answer on one line. Headers are left out, because they may have cookies."""
     if isinstance(answer, dict) and answer.keys() == {"status", "stdout", "stderr"}:
-        return CommandResult(**answer).with_output(f"exit status {answer['status']}")
+        return CommandOutcome(**answer).with_output(f"exit status {answer['status']}")
     if isinstance(answer, dict) and answer.keys() == {"status", "headers", "body"}:
         return f"status {answer['status']} with {repr(answer['body'])[:_SHOWN_CHARACTERS]}"
     return repr(answer)

@@ -26,10 +26,10 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 
 __all__ = [
     "BODY_BYTES_MAX",
-    "Connection",
+    "ClosedEarlyError",
     "RequestError",
-    "UnansweredError",
     "UrlClient",
+    "UrlConnection",
     "checked_url",
     "failure_reason",
 ]
@@ -44,7 +44,7 @@ class RequestError(QuarterdeckError):
     """A request got no good answer."""
 
 
-class UnansweredError(RequestError):
+class ClosedEarlyError(RequestError):
     """The connection ended before the first byte of the answer."""
 
 
@@ -64,7 +64,7 @@ def checked_url(text: str, schemes: tuple[str, ...] = ("http", "https", "tcp")) 
     return url
 
 
-class Connection(ResponseHandler):
+class UrlConnection(ResponseHandler):
     """A connection to a server. ``answering`` says whether a byte has arrived since the last request began."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -108,13 +108,13 @@ class UrlClient:
             "User-Agent: qd-chaos\r\nAccept: */*\r\n"
         ).encode()
 
-    async def connect(self, sock: socket.socket | None = None) -> Connection:
+    async def connect(self, sock: socket.socket | None = None) -> UrlConnection:
         """Open a connection. ``sock`` is a new non-blocking socket to use and to close. Raises RequestError."""
         loop = asyncio.get_running_loop()
         tls, name = (_tls(), self._url.raw_host) if self._url.scheme == "https" else (None, None)
 
-        def protocol() -> Connection:
-            return Connection(loop)
+        def protocol() -> UrlConnection:
+            return UrlConnection(loop)
 
         try:
             if sock is None:
@@ -128,7 +128,7 @@ class UrlClient:
         except OSError as error:
             raise RequestError(failure_reason(error)) from error
 
-    def begin(self, connection: Connection, *, keep: bool = False) -> None:
+    def begin(self, connection: UrlConnection, *, keep: bool = False) -> None:
         """Send a request without the empty line that ends it."""
         connection.answering = False
         connection.set_response_params(
@@ -139,11 +139,11 @@ class UrlClient:
         )
         connection.send(self._head + (b"" if keep else b"Connection: close\r\n"))
 
-    async def finish(self, connection: Connection) -> bool:
+    async def finish(self, connection: UrlConnection) -> bool:
         """End the request and read its answer. Return whether the connection can be used again.
 
         Raises:
-            UnansweredError: the connection ended before the answer began.
+            ClosedEarlyError: the connection ended before the answer began.
             RequestError: the answer is incomplete, or has a bad status.
         """
         connection.send(b"\r\n")
@@ -161,7 +161,7 @@ class UrlClient:
         except (ClientError, EofStream, OSError) as error:
             if connection.answering:
                 raise RequestError("the connection closed during the answer") from error
-            raise UnansweredError("the connection closed before an answer") from error
+            raise ClosedEarlyError("the connection closed before an answer") from error
         return received < BODY_BYTES_MAX and not connection.should_close
 
 

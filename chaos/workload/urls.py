@@ -23,7 +23,7 @@ from chaos.cluster.target import TargetUrl
 from chaos.history import Op, Recorder
 from chaos.judge.urls import KEPT, NEW, SLOW, shown_url
 from chaos.workload.pace import Pace
-from chaos.workload.url_client import Connection, RequestError, UnansweredError, UrlClient
+from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
@@ -61,7 +61,7 @@ class UrlUser:
         self._timeout_s = timeout_s
         self._turns = count()
         #: Number of a kept connection -> the machine of its client, and the connection while it is idle.
-        self._idle: dict[int, tuple[str, Connection]] = {}
+        self._idle: dict[int, tuple[str, UrlConnection]] = {}
 
     async def request(self, part: str = NEW, number: int = 0) -> tuple[str, str] | None:
         """Send a request. Return the machine of its client and its error, which both may be empty. Return None if the
@@ -72,7 +72,7 @@ class UrlUser:
             async with _limited(self._timeout_s, _SLOW_S if part == SLOW else 0.0):
                 if part == KEPT and (idle := self._take(place)):
                     via, connection = idle
-                    with suppress(UnansweredError):  # the retry follows
+                    with suppress(ClosedEarlyError):  # the retry follows
                         await self._exchange(part, place, via, connection)
                         return via, ""
                 via, sock = self._socket(via)
@@ -115,7 +115,7 @@ class UrlUser:
         while self._idle:
             self._idle.popitem()[1][1].drop()
 
-    async def _exchange(self, part: str, place: int, via: str, connection: Connection) -> None:
+    async def _exchange(self, part: str, place: int, via: str, connection: UrlConnection) -> None:
         """Send a request and read its answer. Then keep or close the connection."""
         reusable = False
         try:
@@ -132,7 +132,7 @@ class UrlUser:
             else:
                 connection.drop()
 
-    def _take(self, place: int) -> tuple[str, Connection] | None:
+    def _take(self, place: int) -> tuple[str, UrlConnection] | None:
         if place not in self._idle:
             return None
         via, connection = self._idle.pop(place)
