@@ -6,7 +6,8 @@ Start with ``server.app``, which connects all parts of one replica. A package im
 - Programs for people: ``cli``, ``console``, ``doctor``.
 - Processes on a machine: ``machine`` (a cluster of several machines), ``local`` (a cluster on one machine).
 - One replica: ``server``; its backups: ``recovery``.
-- Acting on objects: ``manager``, ``controllers``, ``scheduler``, ``cloud``, ``network``.
+- Acting on objects: ``manager``; ``rebalance``, ``cloud``; ``controllers``, ``scheduler``, ``network``.
+  Beside ``cloud`` is ``forecast``, which predicts the effects of a failure or a drain.
 - An external etcd as the store: ``external``. Finding problems: ``diagnosis``.
 - Kubernetes' API: ``client``, ``rest`` (HTTP), ``api`` (the meaning of requests).
 - etcd's API: ``etcd``; below it consensus (``raft``) and the state machine (``store``).

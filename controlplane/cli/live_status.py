@@ -46,7 +46,7 @@ async def follow(settings: CliSettings) -> None:
                 await clock.sleep(_PERIOD_S)
 
     local = local_cluster_at(settings, settings.resolve_endpoints())
-    async with live_view(settings, None if local is None else partial(state_of, local.root)) as live:
+    async with live_view(settings, None if local is None else partial(state_of, local.root), forecasts=False) as live:
         with live.watched():
             await run_until_first(live.run(), show())
 

@@ -21,8 +21,10 @@ __all__ = ["console_client", "live_view", "local_cluster_at"]
 
 
 @asynccontextmanager
-async def live_view(settings: CliSettings, machine: Callable[[], dict[str, Any]] | None) -> AsyncIterator[LiveSections]:
-    """Yield the live view of the cluster in the settings. For ``machine``, see :class:`LiveSections`."""
+async def live_view(
+    settings: CliSettings, machine: Callable[[], dict[str, Any]] | None, *, forecasts: bool = True
+) -> AsyncIterator[LiveSections]:
+    """Yield the live view of the cluster in the settings. For the other arguments, see :class:`LiveSections`."""
     clock, history = SystemClock(), ConsoleHistory()
 
     async def explain() -> tuple[str, str]:
@@ -38,6 +40,7 @@ async def live_view(settings: CliSettings, machine: Callable[[], dict[str, Any]]
             namespace=settings.namespace or "default",
             clock=clock,
             rand=SystemRand(),
+            forecasts=forecasts,
         )
 
 

@@ -42,6 +42,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "cordon": ("controlplane.cli.nodes", "cordon", "Mark nodes unschedulable"),
     "uncordon": ("controlplane.cli.nodes", "uncordon", "Mark nodes schedulable"),
     "drain": ("controlplane.cli.nodes", "drain", "Cordon a node and evict its pods"),
+    "forecast": ("controlplane.cli.forecast", "forecast", "Show what happens if a machine fails or is drained"),
     "rebalance": ("controlplane.cli.rebalance", "rebalance", "Spread the pods of Deployments over the nodes"),
     "images": ("controlplane.cli.images", "images", "List, pull and remove images of this machine's nodes"),
     "status": ("controlplane.cli.status", "status", "Show replicas, nodes and pods of the cluster"),

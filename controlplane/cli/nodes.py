@@ -85,6 +85,7 @@ async def uncordon(context: click.Context, nodes: Sequence[str]) -> None:
     is_flag=True,
     help="Also move persistent volumes to other nodes, through the backups, without loss.",
 )
+@click.option("--dry-run", is_flag=True, help="Only print the forecast and the pods to evict; change nothing.")
 @click.pass_context
 @coroutine
 async def drain(
@@ -96,35 +97,46 @@ async def drain(
     ignore_daemonsets: bool,
     delete_emptydir_data: bool,
     move_volumes: bool = False,
+    dry_run: bool = False,
 ) -> None:
-    """Cordon a node and evict its pods. Returns when all evicted pods are gone."""
+    """Print the forecast for a node, cordon it, and evict its pods. Returns when all evicted pods are gone."""
+    from controlplane.cli.forecast import announce_drain  # it loads the scheduler, which `qd cordon` does not need
+
     name = _node_name(node)
     grace = grace_period_s if grace_period_s is not None and grace_period_s >= 0 else None
     client = settings_of(context).client()
     try:
         if move_volumes:
             await check_movable(client, name)
-        await _mark(client, name, unschedulable=True)
+        await client.get(Node, name)  # a wrong name or an unreachable cluster needs no forecast
+        await announce_drain(settings_of(context), client, name, moves_volumes=move_volumes)
+        if not dry_run:
+            await _mark(client, name, unschedulable=True)
+        state = f"node/{name} {'is unchanged (dry run)' if dry_run else 'stays cordoned'}"
         pods = await pods_of_node(client, name)
         daemons = [pod_label(pod) for pod in pods if is_daemon(pod)]
         if daemons and not ignore_daemonsets:
             fail(
                 f"cannot evict pods of DaemonSets (use --ignore-daemonsets to leave them): {', '.join(daemons)}; "
-                f"node/{name} stays cordoned"
+                f"{state}"
             )
         pods = [pod for pod in pods if not is_daemon(pod)]
         bare = [pod_label(pod) for pod in pods if not is_replaced(pod)]
         if bare and not force:
             fail(
                 "cannot evict pods without a controller, because nothing replaces them (use --force to evict them "
-                f"anyway): {', '.join(bare)}; node/{name} stays cordoned"
+                f"anyway): {', '.join(bare)}; {state}"
             )
         local = [pod_label(pod) for pod in pods if _has_local_data(pod)]
         if local and not delete_emptydir_data:
             fail(
                 "cannot evict pods with emptyDir volumes (use --delete-emptydir-data to delete their data): "
-                f"{', '.join(local)}; node/{name} stays cordoned"
+                f"{', '.join(local)}; {state}"
             )
+        if dry_run:
+            for pod in pods:
+                click.echo(f"would evict pod {pod_label(pod)} (dry run)")
+            return
         if left := await NodeEviction(client, name, SystemClock(), err.print, grace, force).run(timeout_s):
             fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(pod_label, left))}")
         if move_volumes:

@@ -34,7 +34,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.transport.channel import Credentials
 
-__all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "gather", "render", "status"]
+__all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "ask_replicas", "gather", "local_cluster", "render", "status"]
 
 _ASK_TIMEOUT_MS = 1_500
 #: The table output shows this many problems, risks, and busy callers.
@@ -146,15 +146,9 @@ async def gather(settings: CliSettings) -> ClusterStatus:
         ConfigError: no cluster was given and there is none here.
     """
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
-    heard_of = await _ask_all(endpoints, credentials)
+    heard_of, members = await ask_replicas(endpoints, credentials)
     answers = {endpoint: found.status for endpoint, found in heard_of.items()}
-    # Also ask replicas that were not given but are known to the given ones.
-    met = {answer.name for answer in answers.values() if answer}
-    members = {m.client_endpoint: m for answer in answers.values() if answer for m in answer.members}
-    more = [e for e, member in members.items() if e and e not in answers and member.name not in met]
-    heard_of |= await _ask_all(more, credentials)
-    answers = {endpoint: found.status for endpoint, found in heard_of.items()}
-    local = _local(settings, endpoints)
+    local = local_cluster(settings, endpoints)
     if members and local is None and not settings.endpoints:
         # The saved addresses of a machine may include replicas that were removed or have moved since.
         answers = {endpoint: answer for endpoint, answer in answers.items() if answer or endpoint in members}
@@ -188,12 +182,25 @@ def _store(answer: operator_pb2.StatusResponse) -> list[StoreRow]:
     ]
 
 
+async def ask_replicas(
+    endpoints: Sequence[str], credentials: Credentials | None
+) -> tuple[dict[str, ReplicaAnswer], dict[str, operator_pb2.MemberStatus]]:
+    """Ask these replicas, and all others that they know. Return the answers and the members, both by endpoint."""
+    heard_of = await _ask_all(endpoints, credentials)
+    answers = [found.status for found in heard_of.values() if found.status]
+    met = {answer.name for answer in answers}
+    members = {m.client_endpoint: m for answer in answers for m in answer.members}
+    more = [e for e, member in members.items() if e and e not in heard_of and member.name not in met]
+    return heard_of | await _ask_all(more, credentials), members
+
+
 async def _ask_all(endpoints: Sequence[str], credentials: Credentials | None) -> dict[str, ReplicaAnswer]:
     answers = await asyncio.gather(*(_ask(endpoint, credentials) for endpoint in endpoints))
     return dict(zip(endpoints, answers, strict=True))
 
 
-def _local(settings: CliSettings, endpoints: list[str]) -> LocalCluster | None:
+def local_cluster(settings: CliSettings, endpoints: list[str]) -> LocalCluster | None:
+    """The local cluster, if these are its endpoints."""
     try:
         cluster = settings.local()
     except ConfigError:
@@ -413,7 +420,7 @@ async def status(context: click.Context, output: str, watch: bool, check: bool) 
         console = Console(highlight=False, soft_wrap=True)
         render(found, console)
         settings = settings_of(context)
-        cluster = _local(settings, settings.resolve_endpoints())
+        cluster = local_cluster(settings, settings.resolve_endpoints())
         if cluster is not None:
             _print(console, f"etcdctl: {etcdctl.line(cluster)}")
     if found.leader is None:

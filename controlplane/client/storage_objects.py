@@ -12,14 +12,8 @@ from controlplane.client.caches import Caches
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import queue_key
-from controlplane.kube.volumes import (
-    default_claim,
-    default_storage_class,
-    fits,
-    is_for,
-    is_free,
-    smallest,
-)
+from controlplane.kube.storage_tables import StorageTables
+from controlplane.kube.volumes import default_claim, default_storage_class
 from controlplane.pb.k8s.core_v1_pb2 import (
     PersistentVolume,
     PersistentVolumeClaim,
@@ -40,20 +34,13 @@ _COMPLETE: Final[dict[type[Message], Callable[[Any], None]]] = {
 }
 
 
-class StorageObjects:
+class StorageObjects(StorageTables):
     """All claims, volumes and storage classes as typed messages. Each version of an object is parsed once. Invalid
-    objects are omitted and logged.
-
-    Attributes:
-        claims: by ``namespace/name``.
-        volumes, classes: by name.
-    """
+    objects are omitted and logged."""
 
     def __init__(self, caches: Caches) -> None:
+        super().__init__()
         self._caches = caches
-        self.claims: dict[str, PersistentVolumeClaim] = {}
-        self.volumes: dict[str, PersistentVolume] = {}
-        self.classes: dict[str, StorageClass] = {}
 
     def follow(self, changed: Callable[[Any, Any], None]) -> None:
         """Update the objects from the caches from now on. Call this only once. ``changed`` is called with the old and
@@ -65,13 +52,6 @@ class StorageObjects:
         )
         for message, table in tables:
             self._caches.of(info_of(message).as_type).on_change(_keep(message, table, changed))
-
-    def available(self, claim: PersistentVolumeClaim) -> list[PersistentVolume]:
-        """The volumes that the claim can get: the one that is reserved for it, or else all free ones that match."""
-        there = [one for one in self.volumes.values() if not one.metadata.HasField("deletionTimestamp")]
-        reserved = smallest(one for one in there if is_for(one, claim))
-        wanted = [reserved] if reserved is not None else filter(is_free, there)
-        return [one for one in wanted if not fits(one, claim)]
 
 
 def _keep(

@@ -3,8 +3,8 @@
 Start with ``server``, which serves the files in ``page`` and handles the buttons. ``live`` builds the content from
 these parts:
 
-- ``replicas``, ``workload``, ``pod`` and ``problems`` are the sections of the page. ``objects`` caches the objects that
-  they show.
+- ``replicas``, ``workload``, ``pod``, ``problems`` and ``forecast`` are the sections of the page. ``objects`` caches
+  the objects that they show.
 - ``writer`` writes regularly, and ``history`` measures from these writes how well the cluster has served.
 - ``machine`` adds the processes, links and chaos runs of a local cluster.
 """

@@ -16,6 +16,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
+from controlplane.console.forecast import ForecastMonitor
 from controlplane.console.history import WINDOW_S, ConsoleHistory
 from controlplane.console.objects import ReadableObjects
 from controlplane.console.problems import WorkloadProblems, problems_view
@@ -69,6 +70,7 @@ class LiveSections:
     Args:
         machine: returns the state of the local cluster, with the keys of ``machine.state_of``. None if the cluster is
             not local.
+        forecasts: whether to compute the section ``forecast``.
 
     Attributes:
         lookers: the number of visible pages.
@@ -84,6 +86,7 @@ class LiveSections:
         namespace: str,
         clock: Clock,
         rand: Rand,
+        forecasts: bool = False,
     ) -> None:
         self._client = client
         self._clock = clock
@@ -93,6 +96,7 @@ class LiveSections:
         self._history = history
         self._machine = machine
         self._replicas = replicas
+        self._forecast = ForecastMonitor(client, lambda: replicas.latest, clock) if forecasts else None
         self._writer = SteadyWriter(client, history, clock, namespace=namespace)
         self._objects = ReadableObjects(client, KINDS, self._changed, namespace=namespace, clock=clock, rand=rand)
         #: Number of changes of objects so far.
@@ -134,6 +138,7 @@ class LiveSections:
                 self._look_at_backups(),
                 self._look_at_ingresses(),
                 self._until_nobody_looks(),
+                *([self._forecast.run()] if self._forecast else []),
             )
 
     async def _look_at_machine(self) -> None:
@@ -187,6 +192,7 @@ class LiveSections:
             "serving": self._serving(),
             "replicas": self._replicas.view,
             **({"backups": self._backups} if self._backups is not None else {}),
+            **({"forecast": self._forecast.view} if self._forecast else {}),
             "curves": self._curves_now(),
             "machine": self._processes,
         }

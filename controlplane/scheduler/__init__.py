@@ -3,7 +3,8 @@
 - ``scheduler`` follows the informers, takes pods from the ``queue``, and binds them.
 - ``plan`` chooses the nodes for a batch of pods, by asking the ``plugins``.
 - ``table`` keeps the nodes and their pods; a ``snapshot`` of it consists of ``nodesets`` and ``resources``.
-- ``volumes`` turns the claims of a pod into constraints, and requests volumes.
+- ``claim_rules`` turns the claims of a pod into constraints; ``volumes`` applies them, and requests volumes.
+- ``simulation`` applies all these rules to a copy of a cluster in which nodes and pods come and go.
 - ``preemptor`` evicts the pods that ``preemption`` chooses.
 - ``metrics`` has kube-scheduler's metrics.
 """

@@ -16,36 +16,30 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.client.caches import Caches
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.client.storage_objects import StorageObjects, read
-from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_volume
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_finished, queue_key
+from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.volumes import (
     BOUND_BY_US,
-    BY_HAND,
     LOCAL_PROVISIONER,
-    ON_DEMAND,
     SELECTED_NODE,
     assign,
-    claim_name,
     claim_reference,
     claims_of,
     class_of,
     is_bound,
     volume_allows,
 )
-from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSelectorTerm, PersistentVolume, PersistentVolumeClaim, Pod
-from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
-from controlplane.scheduler.nodesets import rows_of
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, PersistentVolumeClaim, Pod
+from controlplane.scheduler.claim_rules import FOR_ONE_POD, ClaimRules, ClaimsError, Refused
 from controlplane.scheduler.plan import Candidate, Failure, Placement
 from controlplane.scheduler.plugins.base import ClaimNeeds
-from controlplane.scheduler.plugins.node_affinity import matching
 from controlplane.scheduler.table import NodeTable
 
 __all__ = ["PodClaims"]
@@ -54,29 +48,6 @@ log = logging.getLogger("quarterdeck.scheduler")
 
 _CLAIM_ROW: Final[Any] = info_of(PersistentVolumeClaim).as_type
 _VOLUME_ROW: Final[Any] = info_of(PersistentVolume).as_type
-_FOR_ONE: Final = "ReadWriteOncePod"
-_NO_ALLOCATION: Final = (
-    "spec.resourceClaims needs an allocation of devices, which this scheduler does not make; "
-    "let kube-scheduler place the pod on the node of a kubelet"
-)
-_NO_VOLUMES: Final = "node(s) didn't find available persistent volumes to bind"
-
-Terms = list[NodeSelectorTerm]
-
-
-@dataclass(frozen=True, slots=True)
-class _Refused(Failure):
-    """No node is possible, for a reason that lies in the claims and not in the nodes."""
-
-    why: str
-
-    @property
-    def message(self) -> str:
-        return f"0/{self.node_count} nodes are available: {self.why}."
-
-
-class _RefusedError(Exception):
-    """The reason for a :class:`_Refused` failure, in the words of Kubernetes."""
 
 
 class PodClaims:
@@ -99,6 +70,7 @@ class PodClaims:
         self._nodes = caches.of(Node)
         #: Claim → uids of the pods with a node that use it.
         self._users: defaultdict[str, set[str]] = defaultdict(set)
+        self._rules = ClaimRules(self._stored, self._table, self._users)
         #: Pod uid → constraints from its claims, for pods that wait for a node.
         self._constraints: dict[str, ClaimNeeds] = {}
         self._pods = caches.of(Pod)
@@ -133,13 +105,12 @@ class PodClaims:
         refused: list[Failure] = []
         for candidate in candidates:
             try:
-                if candidate.pod.spec.resourceClaims:
-                    raise _RefusedError(_NO_ALLOCATION)
-                if claims_of(candidate.pod):
-                    self._constraints[candidate.facts.uid] = await self._of_claims(candidate.pod)
+                pod = candidate.pod
+                if pod.spec.resourceClaims or claims_of(pod):
+                    self._constraints[candidate.facts.uid] = self._rules.needs(pod, await self._uncached(pod))
                 admitted.append(self.tied(candidate))
-            except _RefusedError as error:
-                refused.append(_Refused(candidate, len(self._nodes.list()), {}, str(error)))
+            except ClaimsError as error:
+                refused.append(Refused(candidate, len(self._nodes.list()), {}, str(error)))
             except ApiError as error:
                 log.info("claims of the pod not read pod=%s reason=%s", queue_key(candidate.pod), error)
         return admitted, refused
@@ -149,89 +120,17 @@ class PodClaims:
         constraints = self._constraints.get(candidate.facts.uid)
         return candidate if constraints is None else candidate.with_claims(constraints)
 
-    async def _of_claims(self, pod: Pod) -> ClaimNeeds:
-        """What all claims of the pod require. Raises _RefusedError."""
-        found = [await self._of_claim(pod, name) for name in claims_of(pod)]
-        parts = [terms for terms, _ in found if terms is not None]
-        if rivals := self._rivals(pod):
-            parts.append([self._with_volumes_for(rivals)])
-        return ClaimNeeds(parts, next((unsupported for _, unsupported in found if unsupported), ""))
-
-    async def _of_claim(self, pod: Pod, name: str) -> tuple[Terms | None, str]:
-        """The nodes that one claim allows (None: all nodes), and the part of its volume that our agents do not support.
-        Raises _RefusedError."""
-        key = f"{pod.metadata.namespace}/{name}"
-        claim = self._stored.claims.get(key) or await self._find(_CLAIM_ROW, name, pod.metadata.namespace)
-        if claim is None:
-            raise _RefusedError(_missing(pod, name))
-        if claim.metadata.HasField("deletionTimestamp"):
-            raise _RefusedError(f'persistentvolumeclaim "{name}" is being deleted')
-        if _is_ephemeral(pod, name) and all(ref.uid != pod.metadata.uid for ref in claim.metadata.ownerReferences):
-            raise _RefusedError(f"PVC {key} was not created for pod {queue_key(pod)} (pod is not owner)")
-        if claim.status.phase == "Lost":
-            gone = claim.spec.volumeName
-            raise _RefusedError(f'persistentvolumeclaim "{name}" bound to non-existent persistentvolume "{gone}"')
-        if _FOR_ONE in claim.spec.accessModes and self._users.get(key, set()) - {pod.metadata.uid}:
-            raise _RefusedError(
-                "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
-            )
-        if is_bound(claim):
-            volume = self._stored.volumes.get(claim.spec.volumeName) or await self._find(
-                _VOLUME_ROW, claim.spec.volumeName, ""
-            )
-            if volume is None:
-                raise _RefusedError(f'persistentvolume "{claim.spec.volumeName}" not found')
-            return _of_volume(volume), unsupported_in_volume(volume)
-        storage_class = self._stored.classes.get(class_of(claim))
-        if storage_class is None or storage_class.volumeBindingMode != ON_DEMAND:
-            raise _RefusedError("pod has unbound immediate PersistentVolumeClaims")
-        volumes = self._stored.available(claim) if storage_class.provisioner == BY_HAND else []
-        unsupported = unsupported_in_claim(claim, storage_class) or min(map(unsupported_in_volume, volumes), default="")
-        if selected := claim.metadata.annotations.get(SELECTED_NODE, ""):
-            return [_named([selected])], unsupported
-        return self._unbound(storage_class, volumes), unsupported
-
-    def _unbound(self, storage_class: StorageClass, volumes: Sequence[PersistentVolume]) -> Terms | None:
-        if storage_class.provisioner == BY_HAND:
-            found = [_of_volume(volume) for volume in volumes]
-            if not found:
-                raise _RefusedError(f"{len(self._nodes.list())} {_NO_VOLUMES}")
-            return None if None in found else _any_of(term for terms in found for term in terms or ())
-        topologies = []
-        for topology in storage_class.allowedTopologies:
-            term = NodeSelectorTerm()
-            for one in topology.matchLabelExpressions:
-                term.matchExpressions.add(key=one.key, operator="In", values=one.values)
-            topologies.append(term)
-        return topologies or None
-
-    def _rivals(self, pod: Pod) -> list[PersistentVolumeClaim]:
-        """The pod's claims that compete for the same volumes: unbound claims that each need a volume created by a
-        user."""
-        if len(names := claims_of(pod)) < 2:
-            return []
-        stored = [self._stored.claims.get(f"{pod.metadata.namespace}/{name}") for name in names]
-        found = [claim for claim in stored if claim is not None and not is_bound(claim) and self._is_by_hand(claim)]
-        return found if len(found) > 1 else []
-
-    def _is_by_hand(self, claim: PersistentVolumeClaim) -> bool:
-        found = self._stored.classes.get(class_of(claim))
-        return found is not None and (found.provisioner, found.volumeBindingMode) == (BY_HAND, ON_DEMAND)
-
-    def _with_volumes_for(self, claims: Sequence[PersistentVolumeClaim]) -> NodeSelectorTerm:
-        """The nodes that have a separate volume for each of the claims. Raises _RefusedError if there is no such
-        node."""
-        snapshot = self._table.snapshot()
-        options: dict[int, list[list[PersistentVolume]]] = {}
-        for index, claim in enumerate(claims):
-            for volume in self._stored.available(claim):
-                terms = _of_volume(volume)
-                for row in rows_of(snapshot.present if terms is None else matching(snapshot, terms)):
-                    options.setdefault(row, [[] for _ in claims])[index].append(volume)
-        names = [snapshot.names[row] for row, volumes in options.items() if assign(volumes) is not None]
-        if not names:
-            raise _RefusedError(f"{snapshot.node_count} {_NO_VOLUMES}")
-        return _named(names)
+    async def _uncached(self, pod: Pod) -> StorageTables:
+        """Read the pod's claims and their volumes, as far as the caches lack them."""
+        claims, volumes, namespace = [], [], pod.metadata.namespace
+        for name in claims_of(pod):
+            claim = self._stored.claims.get(f"{namespace}/{name}") or await self._find(_CLAIM_ROW, name, namespace)
+            if claim is None:
+                break
+            claims.append(claim)
+            if is_bound(claim) and claim.spec.volumeName not in self._stored.volumes:
+                volumes.append(await self._find(_VOLUME_ROW, claim.spec.volumeName, ""))
+        return StorageTables(claims, filter(None, volumes))
 
     async def _find(self, row: Any, name: str, namespace: str) -> Any:
         """Read an object that is not in the cache. This is needed because a new leader does not wait for these
@@ -251,7 +150,7 @@ class PodClaims:
         for placement in placements:
             pod = placement.candidate.pod
             uid, alone = pod.metadata.uid, []
-            rivals = self._rivals(pod)
+            rivals = self._rules.rivals(pod)
             await self._reserve(rivals, placement.node_name)
             for name in claims_of(pod):
                 key = f"{pod.metadata.namespace}/{name}"
@@ -259,7 +158,7 @@ class PodClaims:
                 if claim is None:  # the cache does not have it yet
                     held.add(uid)
                     continue
-                if _FOR_ONE in claim.spec.accessModes:
+                if FOR_ONE_POD in claim.spec.accessModes:
                     alone.append(key)
                 if not is_bound(claim):
                     held.add(uid)
@@ -316,46 +215,3 @@ class PodClaims:
             log.info("volume or claim not written name=%s namespace=%s reason=%s", meta.name, meta.namespace, error)
             return False
         return True
-
-
-def _missing(pod: Pod, name: str) -> str:
-    if _is_ephemeral(pod, name):
-        return f'waiting for ephemeral volume controller to create the persistentvolumeclaim "{name}"'
-    return f'persistentvolumeclaim "{name}" not found'
-
-
-def _is_ephemeral(pod: Pod, name: str) -> bool:
-    """Whether the claim belongs to an ephemeral volume of the pod."""
-    return any(one.volumeSource.HasField("ephemeral") and claim_name(pod, one) == name for one in pod.spec.volumes)
-
-
-# -- node selector terms (a node must match all requirements of at least one term) ------------------------------------
-
-
-def _named(names: Iterable[str]) -> NodeSelectorTerm:
-    term = NodeSelectorTerm()
-    term.matchFields.add(key="metadata.name", operator="In", values=names)
-    return term
-
-
-def _of_volume(volume: PersistentVolume) -> Terms | None:
-    affinity = volume.spec.nodeAffinity
-    return list(affinity.required.nodeSelectorTerms) if affinity.HasField("required") else None
-
-
-def _any_of(terms: Iterable[NodeSelectorTerm]) -> Terms:
-    """Merge terms that only list values of the same label. This is effective because most volumes belong to one node
-    each."""
-    values: dict[str, dict[str, None]] = {}
-    others: dict[bytes, NodeSelectorTerm] = {}
-    for term in terms:
-        only = term.matchExpressions[0] if len(term.matchExpressions) == 1 and not term.matchFields else None
-        if only is not None and only.operator == "In":
-            values.setdefault(only.key, {}).update(dict.fromkeys(only.values))
-        else:
-            others[term.SerializeToString(deterministic=True)] = term
-    merged = []
-    for key, found in values.items():
-        merged.append(NodeSelectorTerm())
-        merged[-1].matchExpressions.add(key=key, operator="In", values=list(found))
-    return [*merged, *others.values()]

@@ -390,6 +390,38 @@ function showNodes({ nodes, machine, access }) {
   say(at("nodes-more"), more(nodes.more));
 }
 
+const FAULTS = { failure: "Failure:", drain: "Drain:", both: "Failure or drain:" };
+const SEVERITIES = { lasting: "bad", temporary: "unsure", note: "" };
+const FORECASTS_MAX = 50;
+
+/** Show a card for each machine with findings, and name the others. */
+function showForecast({ forecast }) {
+  at("forecast").hidden = !forecast;
+  if (!forecast) return;
+  const [about, rest] = at("forecast").querySelectorAll(":scope > p");
+  const remarks = [...forecast.unread.map((text) => `Incomplete: ${text}.`), ...forecast.notes.map((text) => `Note: ${text}.`)];
+  say(about, [`The forecast of ${clock(forecast.at_ms)}, for all namespaces.`, ...remarks].join(" "));
+  const troubled = forecast.nodes.filter((node) => node.rows.length);
+  sync(at("forecast").querySelector("ul"), troubled.slice(0, FORECASTS_MAX), {
+    key: (node) => node.name,
+    create: (node) => make("li", {}, make("h3", {}, node.name), make("ul", { class: "effects" }), make("p", { class: "quiet" })),
+    update: (card, node) => {
+      sync(card.querySelector("ul"), node.rows, {
+        key: (row) => `${row.fault} ${row.text}`,
+        create: (row) => make(
+          "li", { "data-state": SEVERITIES[row.severity] }, make("b", { class: "status" }, FAULTS[row.fault]), " ", row.text,
+        ),
+        update: () => {},
+      });
+      say(card.querySelector("p"), node.more ? `${more(node.more)}: qd forecast ${node.name}` : "");
+    },
+  });
+  const calm = forecast.nodes.filter((node) => !node.rows.length).map((node) => node.name);
+  const clear = `No findings${forecast.unread.length ? " in what could be read" : ""}: ${calm.join(", ")}`;
+  const hidden = more(Math.max(0, troubled.length - FORECASTS_MAX));
+  say(rest, [hidden, calm.length ? clear : ""].filter(Boolean).join(". "));
+}
+
 function showServices({ services, access }) {
   sync(at("services"), services.rows, {
     key: (service) => service.name,
@@ -412,7 +444,7 @@ function showServices({ services, access }) {
 
 const SECTIONS = [
   showServing, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas, showCallers, showOthers,
-  showBackups, showNodes, showServices, ({ events }) => showEvents(at("events"), events),
+  showBackups, showNodes, showForecast, showServices, ({ events }) => showEvents(at("events"), events),
 ];
 
 function draw() {

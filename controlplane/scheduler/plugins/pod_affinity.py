@@ -36,6 +36,8 @@ class _Term:
     selects_namespace: Predicate
     matches: Predicate
     topology_key: str
+    #: The ``matchLabels`` of the selector. They exclude most pods faster than ``matches``.
+    needed: frozenset[tuple[str, str]]
 
     @staticmethod
     def of(term: PodAffinityTerm, own_namespace: str) -> _Term:
@@ -48,6 +50,7 @@ class _Term:
             # A missing selector matches no pod; an empty one matches every pod.
             compile_selector(term.labelSelector) if term.HasField("labelSelector") else matches_nothing,
             term.topologyKey,
+            frozenset(term.labelSelector.matchLabels.items()),
         )
 
     def covers(self, namespace: str, labels: Labels, namespaces: Mapping[str, Labels]) -> bool:
@@ -57,7 +60,7 @@ class _Term:
 
     def covers_group(self, group: Group, namespaces: Mapping[str, Labels]) -> bool:
         """Like :meth:`covers`, but for a group of pods."""
-        return self._covers_namespace(group.namespace, namespaces) and self.matches(group.label_map)
+        return self.needed <= group.labels and self.covers(group.namespace, group.label_map, namespaces)
 
     def _covers_namespace(self, name: str, namespaces: Mapping[str, Labels]) -> bool:
         return name in self.namespaces or self.selects_namespace(namespaces.get(name, {}))
@@ -116,9 +119,10 @@ class InterPodAffinity(Plugin[_Affinities]):
     def applies(self) -> bool:
         snapshot = self.snapshot
         if self._foreign_seen < len(snapshot.anti_terms):
+            namespace, labels = self.key.namespace, self.key.labels
             for anti in islice(snapshot.anti_terms, self._foreign_seen, None):
                 term = _foreign_term(anti)
-                if term.covers(self.key.namespace, self._labels, snapshot.namespaces):
+                if term.needed <= labels and term.covers(namespace, self._labels, snapshot.namespaces):
                     self._foreign.append((anti, term))
             self._foreign_seen = len(snapshot.anti_terms)
         return bool(self._near or self._apart or self._preferred or self._foreign)

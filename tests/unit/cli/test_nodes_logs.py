@@ -55,7 +55,8 @@ def test_drain_evicts_what_a_controller_replaces_and_leaves_other_nodes_alone(ri
     result = rig.run("drain", "node-1", "--ignore-daemonsets", "--delete-emptydir-data", "--timeout=60s")
     assert result.exit_code == 0
     assert result.stdout.endswith("node/node-1 drained\n")
-    assert result.stderr == "evicting pod default/a\nevicting pod default/b\n"
+    assert result.stderr.startswith("forecast: ")
+    assert result.stderr.endswith("\nevicting pod default/a\nevicting pod default/b\n")
     assert rig.ok("get", "pods", "-o", "name") == "pod/c\npod/d\n"
 
 

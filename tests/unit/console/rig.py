@@ -118,6 +118,7 @@ class Rig:
             namespace="default",
             clock=clock,
             rand=rand,
+            forecasts=True,
         )
         self.server = ConsoleServer(self.live, machine, clock=clock, rand=rand, client=self.api)
 

@@ -35,6 +35,9 @@ def _look(rig: Rig, machine: FakeMachine, folder: Path) -> None:
         assert window.run("return document.querySelector('#leader .figure').textContent") == "r2"
         assert "leads to web-1" in window.run("return document.querySelector('#services').innerText")
 
+        forecast = window.until("return document.querySelector('#forecast .effects')?.innerText")
+        assert "nothing replaces pods default/db-1 and 2 more" in forecast
+
         # Only processes on this machine have a button.
         buttons = "return [...document.querySelectorAll('#nodes button.breaker')].map((b) => !b.hidden)"
         assert window.run(buttons) == [True, False]

@@ -131,7 +131,8 @@ async def test_the_stream_begins_with_everything_and_goes_on_with_what_changed(
     async with web.get(rig.at("live"), headers=rig.headers) as answer:
         seen = json.loads(await answer.content.readline())
         assert set(seen) == {
-            "now_ms", "access", "problems", "nodes", "services", "events", "serving", "replicas", "curves", "machine",
+            "now_ms", "access", "forecast", "problems", "nodes", "services", "events", "serving", "replicas",
+            "curves", "machine",
         }  # fmt: skip
         assert seen["replicas"]["leader"] == "r2"
 

@@ -1,0 +1,145 @@
+"""``qd forecast`` shows what happens if a machine or a zone fails, or is drained. It only reads."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from typing import Final
+
+import click
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.text import printable
+from controlplane.cli.common import EXIT_REFUSED, Client, CliSettings, coroutine, err, settings_of
+from controlplane.cli.status import ask_replicas, local_cluster
+from controlplane.forecast.majority import VotingReplicas
+from controlplane.forecast.objects import read_objects
+from controlplane.forecast.predict import predict
+from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
+
+__all__ = ["announce_drain", "forecast", "lines", "read_forecast"]
+
+log = logging.getLogger("quarterdeck.forecast")
+
+#: The overview shows this many machines and zones, and this many findings for each.
+_PLACES_MAX, _EFFECTS_MAX = 12, 8
+#: A drain waits this long for its forecast.
+_BEFORE_DRAIN_S: Final = 10.0
+_FAULTS: Final = {"failure": "fails", "drain": "drained", "both": "either"}
+_MARKS: Final = {Severity.LASTING: "!", Severity.TEMPORARY: "~", Severity.NOTE: " "}
+
+
+@click.command()
+@click.argument("names", nargs=-1, metavar="[NODE|ZONE]...")
+@click.option("--output", "-o", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+@click.option("--lasting", is_flag=True, help="Leave out what the cluster repairs by itself.")
+@click.option("--check", is_flag=True, help="Exit with 1 if a fault would do harm, or the forecast is incomplete.")
+@click.pass_context
+@coroutine
+async def forecast(context: click.Context, names: Sequence[str], output: str, lasting: bool, check: bool) -> None:
+    """Show what happens if a machine or a zone fails, or is drained. This changes nothing.
+
+    The forecast names Services without endpoints, pods that fit nowhere, stranded volumes, budgets that block a drain,
+    and a lost majority. It covers all namespaces. Name machines or zones to see all of their findings.
+    """
+    settings = settings_of(context)
+    client = settings.client()
+    try:
+        found = await read_forecast(settings, client, names)
+    finally:
+        await client.close()
+    if lasting:
+        places = (replace(one, failure=_lasting(one.failure), drain=_lasting(one.drain)) for one in found.places)
+        found = replace(found, places=tuple(places))
+    if output == "json":
+        click.echo(json.dumps(asdict(found), indent=2))
+    else:
+        click.echo("\n".join(map(printable, lines(found, is_overview=not names))))
+    harms = (one.severity is not Severity.NOTE for place in found.places for one in (*place.failure, *place.drain))
+    if check and (found.unread or any(harms)):
+        context.exit(EXIT_REFUSED)
+
+
+def _lasting(effects: Sequence[Effect]) -> tuple[Effect, ...]:
+    return tuple(one for one in effects if one.severity is Severity.LASTING)
+
+
+async def read_forecast(
+    settings: CliSettings, client: Client, names: Sequence[str], *, moves_volumes: bool = False
+) -> Forecast:
+    """Read the cluster, and compute the forecast. Raises ApiError, and ConfigError for an unknown name."""
+    control_plane = await _control_plane(settings)
+    objects = await read_objects(client, has_majority=not control_plane.loss())
+    return predict(objects, control_plane, SystemClock().wall_ms(), names, moves_volumes=moves_volumes)
+
+
+async def _control_plane(settings: CliSettings) -> VotingReplicas:
+    if settings.connect is not None:  # such a client offers only the resource API
+        return VotingReplicas.of([])
+    endpoints = settings.resolve_endpoints()
+    answers, _ = await ask_replicas(endpoints, settings.credentials())
+    local = local_cluster(settings, endpoints)
+    # In a local cluster, replica i shares zone i with some nodes.
+    zones = {one.name: f"zone-{number}" for number, one in enumerate(local.spec.replicas if local else (), 1)}
+    return VotingReplicas.of(list(answers.values()), zones)
+
+
+async def announce_drain(settings: CliSettings, client: Client, node: str, *, moves_volumes: bool) -> None:
+    """Print the forecast for the drain of a node to standard error, or the reason why there is none."""
+    try:
+        async with asyncio.timeout(_BEFORE_DRAIN_S):
+            found = await read_forecast(settings, client, [f"node/{node}"], moves_volumes=moves_volumes)
+    except TimeoutError:
+        err.print(f"no forecast: the cluster could not be read within {_BEFORE_DRAIN_S:g} s")
+    except Exception as error:  # not even a bug of the forecast may stop a drain
+        log.debug("event=forecast_failed", exc_info=True)
+        err.print(f"no forecast: {str(error) or type(error).__name__}")
+    else:
+        effects = [one.message for one in found.places[0].drain]
+        for text in (*(effects or [f"{_all_clear(found)} for the drain of {node}"]), *found.unread):
+            err.print(f"forecast: {printable(text)}")
+
+
+def lines(found: Forecast, *, is_overview: bool) -> Iterator[str]:
+    """Format a forecast. An overview has limits, and shows the machines with lasting findings first."""
+    nodes = {one.name: one.merged() for one in found.places if one.kind == "node"}
+    troubled = [one for one in found.places if one.failure or one.drain]
+    twins = [one for one in troubled if one.kind == "zone" and len(one.nodes) == 1]
+    twins = [one for one in twins if nodes.get(one.nodes[0]) == one.merged()]
+    shown = [one for one in troubled if one not in twins]
+    hidden: list[PlaceForecast] = []
+    if is_overview:
+        shown.sort(key=lambda one: not _lasting((*one.failure, *one.drain)))
+        shown, hidden = shown[:_PLACES_MAX], shown[_PLACES_MAX:]
+    for place in shown:
+        yield _title(place)
+        effects = place.merged()
+        for fault, effect in effects[: _EFFECTS_MAX if is_overview else None]:
+            yield f"  {_FAULTS[fault]:<7} {_MARKS[effect.severity]} {effect.message}"
+        if is_overview and len(effects) > _EFFECTS_MAX:
+            yield f"  and {len(effects) - _EFFECTS_MAX} more: qd forecast {place.name}"
+    if twins:
+        yield f"Zones like their only node: {some([f'{one.name} ({one.nodes[0]})' for one in twins], _PLACES_MAX)}"
+    if hidden:
+        yield f"Further findings for {some([one.name for one in hidden], _PLACES_MAX)}; name them, or use -o json"
+    if calm := [one.name for one in found.places if not (one.failure or one.drain)]:
+        yield f"{_all_clear(found).capitalize()}: {some(calm, _PLACES_MAX)}"
+    if not found.places:
+        yield "The cluster has no nodes"
+    yield from (f"incomplete: {text}" for text in found.unread)
+    yield from (f"note: {text}" for text in found.notes)
+    if shown:
+        yield "(! lasts until the machine returns or you act; ~ the cluster repairs it)"
+
+
+def _title(place: PlaceForecast) -> str:
+    if place.kind == "zone":
+        return f"{place.name} (zone of {some(list(dict.fromkeys((*place.nodes, *place.replicas))))})"
+    return f"{place.name} (replica)" if place.kind == "replica" else place.name
+
+
+def _all_clear(found: Forecast) -> str:
+    return "no findings in what could be read" if found.unread else "no findings"

@@ -1,0 +1,191 @@
+"""Relate the objects of a cluster to each other. A forecast does this once for all faults."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any
+
+from controlplane.controllers.ownership import controller_of
+from controlplane.controllers.workloads import disruption_decide
+from controlplane.forecast.objects import ClusterObjects
+from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.objects import MIRROR_ANNOTATION, node_relays, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.storage_tables import StorageTables
+from controlplane.kube.volumes import claim_name, default_claim, default_storage_class
+from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
+    MutatingWebhookConfiguration,
+    ValidatingWebhookConfiguration,
+)
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+from controlplane.scheduler.preemption import DisruptionBudgets
+from controlplane.scheduler.simulation import Simulation
+from controlplane.scheduler.snapshot import Group
+
+__all__ = ["ClusterIndex", "belongs_to_node", "owner_uid"]
+
+
+def belongs_to_node(pod: Pod) -> bool:
+    """Whether the pod is static or belongs to a DaemonSet. A drain leaves it alone, and it never moves."""
+    owner = controller_of(pod.metadata)
+    return MIRROR_ANNOTATION in pod.metadata.annotations or (owner is not None and owner.kind == "DaemonSet")
+
+
+def owner_uid(pod: Pod) -> str:
+    """The uid of the pod's controller, or an empty string."""
+    owner = controller_of(pod.metadata)
+    return "" if owner is None else owner.uid
+
+
+class ClusterIndex:
+    """The objects by name and by relation. Pods are identified by uid, and other objects by ``namespace/name``.
+
+    Attributes:
+        pods: the pods that have a node, and are neither finished nor terminating.
+        ready: those of them that are ready on a node that serves.
+        endpoints: the pods that receive the traffic of each Service.
+        webhooks: by Service, the admission webhooks that refuse requests while that Service has no endpoint.
+        budgets: copies with a current status.
+    """
+
+    def __init__(self, objects: ClusterObjects, now_ms: int) -> None:
+        self.objects, self.now_ms = objects, now_ms
+        self.nodes = {one.metadata.name: one for one in objects.parse(Node)}
+        listed = objects.parse(Pod)
+        self.pods = {
+            one.metadata.uid: one
+            for one in listed
+            if one.spec.nodeName and not pod_is_finished(one) and not one.metadata.HasField("deletionTimestamp")
+        }
+        relaying = {name for name, node in self.nodes.items() if node_relays(node)}
+        self._reachable = {uid for uid, pod in self.pods.items() if pod.spec.nodeName in relaying}
+        self.ready = {uid for uid in self._reachable if pod_is_ready(self.pods[uid])}
+        self.on_node: defaultdict[str, list[str]] = defaultdict(list)
+        for uid, pod in self.pods.items():
+            self.on_node[pod.spec.nodeName].append(uid)
+        self._named = {queue_key(pod): uid for uid, pod in self.pods.items()}
+        self._replacements: dict[str, Pod] = {}
+        sets: list[Any] = [*objects.parse(ReplicaSet), *objects.parse(StatefulSet)]
+        self._sets = {one.metadata.uid: one for one in sets}
+        namespaces = objects.parse(Namespace)
+        self._namespaces = {one.metadata.name: one.metadata.labels for one in namespaces}
+        self.storage = _storage(objects)
+        self._knows_storage = {PersistentVolumeClaim, PersistentVolume} <= objects.lists.keys()
+        self.services = {queue_key(one): one for one in objects.parse(Service)}
+        self.endpoints: dict[str, list[str]] = {}
+        self.services_of: defaultdict[str, list[str]] = defaultdict(list)
+        self._find_endpoints()
+        self.webhooks = _webhooks(objects)
+        self.budgets: dict[str, PodDisruptionBudget] = {}
+        self.budgets_of: defaultdict[str, list[str]] = defaultdict(list)
+        self._count_budgets(listed)
+        self.simulation = Simulation(
+            self.nodes.values(), self.pods.values(), namespaces=namespaces, storage=self.storage,
+            budgets=self.budgets.values(),
+        )  # fmt: skip
+
+    def _find_endpoints(self) -> None:
+        labelled: defaultdict[tuple[str, str, str], set[str]] = defaultdict(set)
+        for uid in self._reachable:
+            meta = self.pods[uid].metadata
+            for label in meta.labels.items():
+                labelled[meta.namespace, *label].add(uid)
+        for key, service in self.services.items():
+            if service.spec.selector and service.spec.type != "ExternalName":
+                selected = [labelled[service.metadata.namespace, *label] for label in service.spec.selector.items()]
+                serving = self._reachable if service.spec.publishNotReadyAddresses else self.ready
+                self.endpoints[key] = sorted(set.intersection(*selected, serving))
+                for uid in self.endpoints[key]:
+                    self.services_of[uid].append(key)
+
+    def _count_budgets(self, pods: Iterable[Pod]) -> None:
+        selectors, selected = DisruptionBudgets(), defaultdict(list)
+        for given in self.objects.parse(PodDisruptionBudget):
+            budget = self.budgets[_key(given)] = PodDisruptionBudget()
+            budget.CopyFrom(given)
+            selectors.put(budget)
+        for pod in pods if self.budgets else ():
+            meta = pod.metadata
+            for budget in selectors.of(Group(meta.namespace, frozenset(meta.labels.items()), "")):
+                self.budgets_of[meta.uid].append(_key(budget))
+                selected[_key(budget)].append(pod)
+        for key, budget in self.budgets.items():
+            if not self.budget_failure(key):
+                disruption_decide.count(budget, selected[key], budget.status.expectedPods, self.now_ms // 1000)
+
+    def budget_failure(self, key: str) -> str:
+        """Why the controller cannot compute a budget, or an empty string."""
+        conditions = self.budgets[key].status.conditions
+        return next((one.message or one.reason for one in conditions if one.reason == "SyncFailed"), "")
+
+    def replacement(self, uid: str) -> Pod:
+        """The pending pod that a controller creates in place of a pod. It has the same name and uid."""
+        if uid not in self._replacements:
+            pod = self.pods[uid]
+            new = self._replacements[uid] = Pod(metadata=pod.metadata, spec=pod.spec)
+            new.spec.ClearField("nodeName")
+            new.metadata.ClearField("annotations")
+            # An ephemeral volume is created again. Unknown claims would look like missing ones.
+            kept = [one for one in pod.spec.volumes if not one.volumeSource.HasField("ephemeral")]
+            new.spec.ClearField("volumes")
+            new.spec.volumes.extend(one for one in kept if self._knows_storage or not claim_name(pod, one))
+        return self._replacements[uid]
+
+    def is_pinned(self, uid: str) -> bool:
+        """Whether the template of the pod names its node."""
+        owner = self._sets.get(owner_uid(self.pods[uid]))
+        return owner is not None and bool(owner.spec.template.spec.nodeName)
+
+    def predecessors(self, uid: str) -> list[tuple[str, str]]:
+        """The names and uids of the pods that must be ready before a StatefulSet creates this pod again. The uid is
+        empty if that pod does not run."""
+        meta = self.pods[uid].metadata
+        owner, (stem, _, ordinal) = self._sets.get(owner_uid(self.pods[uid])), meta.name.rpartition("-")
+        if (
+            not isinstance(owner, StatefulSet)
+            or owner.spec.podManagementPolicy == "Parallel"
+            or not ordinal.isdecimal()
+        ):
+            return []
+        names = [f"{stem}-{number}" for number in range(owner.spec.ordinals.start, int(ordinal))]
+        return [(name, self._named.get(f"{meta.namespace}/{name}", "")) for name in names]
+
+    def intercepts(self, webhook: Any, uid: str) -> bool:
+        """Whether the API calls a webhook to create this pod again. ``matchConditions`` count as true."""
+        meta = self.pods[uid].metadata
+        return (
+            any(
+                {"CREATE", "*"} & {*one.operations}
+                and {"", "*"} & {*one.rule.apiGroups}
+                and {"pods", "*", "*/*", "pods/*"} & {*one.rule.resources}
+                and one.rule.scope != "Cluster"
+                for one in webhook.rules
+            )
+            and selector_matches_labels(webhook.namespaceSelector, self._namespaces.get(meta.namespace, {}))
+            and selector_matches_labels(webhook.objectSelector, meta.labels)
+        )
+
+
+def _key(budget: PodDisruptionBudget) -> str:
+    return f"{budget.metadata.namespace}/{budget.metadata.name}"
+
+
+def _storage(objects: ClusterObjects) -> StorageTables:
+    claims, classes = objects.parse(PersistentVolumeClaim), objects.parse(StorageClass)
+    for claim in claims:
+        default_claim(claim)
+    for storage_class in classes:
+        default_storage_class(storage_class)
+    return StorageTables(claims, objects.parse(PersistentVolume), classes)
+
+
+def _webhooks(objects: ClusterObjects) -> dict[str, list[Any]]:
+    found = defaultdict(list)
+    kinds: tuple[type[Any], ...] = (MutatingWebhookConfiguration, ValidatingWebhookConfiguration)
+    for webhook in (hook for kind in kinds for one in objects.parse(kind) for hook in one.Webhooks):
+        if webhook.rules and webhook.failurePolicy != "Ignore" and (service := webhook.clientConfig.service).name:
+            found[f"{service.namespace}/{service.name}"].append(webhook)
+    return dict(found)

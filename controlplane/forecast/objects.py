@@ -1,0 +1,109 @@
+"""Read the objects that a forecast needs, with one list for each kind."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar
+
+from controlplane.client import ApiClient, ApiError, UnavailableError
+from controlplane.client.backup_objects import list_backups, read_status
+from controlplane.kube.backups import BackupPlan, VolumeBackup
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import queue_key
+from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
+    MutatingWebhookConfiguration,
+    ValidatingWebhookConfiguration,
+)
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+
+__all__ = ["ClusterObjects", "read_objects"]
+
+T = TypeVar("T")
+
+_PAGE: Final = 500
+_VOLUMES: Final = "volumes are not fully considered"
+_WEBHOOKS: Final = "webhooks that block may be missing"
+#: The kinds without which a forecast is still useful, and what it then lacks.
+_OPTIONAL: Final[Mapping[type[Any], str]] = {
+    Namespace: "selectors of namespaces may be misjudged",
+    Service: "Services without endpoints are missing",
+    ReplicaSet: "templates with a nodeName are not noticed",
+    StatefulSet: "templates with a nodeName and the order of pods are not noticed",
+    PodDisruptionBudget: "budgets that block are missing",
+    PersistentVolumeClaim: _VOLUMES,
+    PersistentVolume: _VOLUMES,
+    StorageClass: _VOLUMES,
+    MutatingWebhookConfiguration: _WEBHOOKS,
+    ValidatingWebhookConfiguration: _WEBHOOKS,
+}
+
+
+@dataclass(slots=True)
+class ClusterObjects:
+    """The objects of a cluster.
+
+    Attributes:
+        lists: the objects as the API sent them, by message class. A kind that could not be read is absent.
+        backups: None if they could not be read.
+        unread: a sentence for each kind or object that could not be read.
+    """
+
+    lists: dict[type[Any], Sequence[Any]] = field(default_factory=dict)
+    backup_plan: BackupPlan = field(default_factory=lambda: BackupPlan(enabled=False))
+    backups: Sequence[VolumeBackup] | None = ()
+    unread: list[str] = field(default_factory=list)
+
+    def parse(self, kind: type[T]) -> list[T]:
+        """The objects of a kind as typed messages. Invalid objects are added to ``unread``."""
+        message: Any = kind
+        parsed = []
+        for one in self.lists.get(kind, ()):
+            try:
+                parsed.append(one if isinstance(one, message) else as_message(one, message))
+            except ValueError as error:
+                self.unread.append(f"{kind.__name__} {queue_key(one)} is invalid, and is left out: {error}")
+        return parsed
+
+
+async def read_objects(client: ApiClient, *, has_majority: bool = True) -> ClusterObjects:
+    """Read all namespaces. Without a majority, read the last state of one replica.
+
+    Raises:
+        ApiError: no replica answers, or nodes or pods cannot be listed.
+    """
+    found = ClusterObjects()
+
+    async def read(kind: type[Any]) -> None:
+        items: list[Any] = []
+        row, token = info_of(kind).as_type, ""
+        while True:
+            page = await client.list(row, limit=_PAGE, continue_token=token, serializable=not has_majority)
+            items += page.items
+            if not (token := page.continue_token):
+                found.lists[kind] = items
+                return
+
+    async def read_backups() -> None:
+        found.backups = None
+        if has_majority:  # these reads would wait for it
+            status = await read_status(client)
+            found.backup_plan = status.plan if status else found.backup_plan
+            found.backups = await list_backups(client, status.plan.place_id) if status else ()
+
+    await read(Node)
+    await read(Pod)
+    subjects = [(info_of(kind).resource.partition(".")[0], lack) for kind, lack in _OPTIONAL.items()]
+    subjects.append(("backups", "their age is unknown"))
+    errors = await asyncio.gather(*map(read, _OPTIONAL), read_backups(), return_exceptions=True)
+    for (subject, lack), error in zip(subjects, errors, strict=True):
+        if isinstance(error, ApiError) and not isinstance(error, UnavailableError):
+            found.unread.append(f"cannot read {subject}, so {lack}: {error.message}")
+        elif error is not None:
+            raise error
+    return found

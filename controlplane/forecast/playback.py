@@ -1,0 +1,231 @@
+"""Play one failure or drain on the scheduler's simulation, by the rules of the controllers. All functions are pure.
+
+A replacement has the uid of the pod that it replaces. It becomes ready if that pod was ready.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from controlplane.api.rules.policy import is_free, may_go_unready
+from controlplane.controllers.nodes import nodelifecycle_decide as lifecycle
+from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
+from controlplane.forecast.volumes import TiedVolume
+from controlplane.kube.backups import FAILOVER_S
+from controlplane.kube.node_selection import selects_node
+from controlplane.kube.objects import node_is_silent
+from controlplane.kube.tolerations import UNREACHABLE, patient_toleration_s
+from controlplane.kube.volume_groups import claim_keys
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+
+__all__ = ["Playback", "stops_evictions"]
+
+_UNREACHABLE: Final = (UNREACHABLE, "", "NoExecute")
+
+
+def stops_evictions(index: ClusterIndex, lost: Collection[str]) -> bool:
+    """Whether so many nodes would be silent that the node lifecycle controller replaces no pod."""
+    counted = {
+        name: node
+        for name, node in index.nodes.items()
+        if not (node_is_silent(node) and any((t.key, t.value, t.effect) == _UNREACHABLE for t in node.spec.taints))
+    }
+    down = sum(name in lost or node_is_silent(node) for name, node in counted.items())
+    return down > lifecycle.LifecycleConfig().down_fraction * len(counted)
+
+
+class Playback:
+    """One fault on the ``lost`` nodes. Call :meth:`fail` or :meth:`drain` once, inside a trial of the simulation.
+
+    Attributes:
+        down: the pods that do not run.
+        moved: the new node of each replaced pod.
+        gaps: the Services that have lost all endpoints, and the seconds until a replacement was created. Infinity
+            means that they have no endpoint at the end.
+        unplaced: the scheduler's message for each replacement that fits nowhere.
+        stuck: why each other pod in ``down`` does not come back. Pods that belong to their node have no entry.
+        late: the seconds after which pods were replaced, if that was not at once.
+        preempted: for each victim, the pod that took its place.
+        refused: the pods that a drain can never evict, by budget.
+        slowed: the budgets for which a drain had to wait.
+        ambiguous: the pods that cannot be evicted because they have several budgets.
+        pinned: the pods that return to a drained node.
+    """
+
+    def __init__(self, index: ClusterIndex, lost: Sequence[str]) -> None:
+        self.index, self.lost = index, lost
+        self.down: set[str] = set()
+        self.moved: dict[str, str] = {}
+        self.gaps: dict[str, float] = {}
+        self.unplaced: dict[str, str] = {}
+        self.stuck: dict[str, str] = {}
+        self.late: dict[str, float] = {}
+        self.preempted: dict[str, str] = {}
+        self.refused: defaultdict[str, list[str]] = defaultdict(list)
+        self.slowed: set[str] = set()
+        self.ambiguous: list[str] = []
+        self.pinned: list[str] = []
+        self._displaced = [uid for name in lost for uid in index.on_node[name]]
+        #: The deleted pods that a controller wants to replace.
+        self._wanted: dict[str, None] = {}
+        #: How many ready pods each budget has lost.
+        self._missing: Counter[str] = Counter()
+        self._now_s = 0.0
+
+    # -- the two faults ----------------------------------------------------------------------------------------------
+
+    def fail(self, failing_over: Sequence[TiedVolume], *, replaces: bool) -> None:
+        """Let the nodes fall silent for good. ``replaces`` is False if the control plane does nothing about it."""
+        index, simulation = self.index, self.index.simulation
+        for name in self.lost:
+            dead = lifecycle.marked(index.nodes[name], lifecycle.NodeHealth.DEAD, reason="", evict=True, wall_ms=0)
+            simulation.set_node(dead or index.nodes[name])
+        self._stop(self._displaced)
+        claims = {one.claim for one in failing_over}
+        due: defaultdict[float, list[str]] = defaultdict(list)
+        for uid in self._displaced:
+            pod = index.pods[uid]
+            if claims and claims.intersection(claim_keys(pod)):
+                due[FAILOVER_S].append(uid)
+            elif not replaces or belongs_to_node(pod):
+                continue
+            elif lifecycle.waits_for_its_node(pod):
+                self.stuck[uid] = "a StatefulSet waits until the node returns or is marked out-of-service"
+            elif (stays_s := self._stays_s(pod)) == math.inf:
+                self.stuck[uid] = "a toleration has no time limit for an unreachable node"
+            else:
+                due[stays_s].append(uid)
+        for one in failing_over:
+            simulation.replace_volume(one.moved())
+        for self._now_s, uids in sorted(due.items()):
+            for uid in uids:
+                # A fail-over also creates a pod without a controller again.
+                self._delete(uid, is_recreated=bool(claims.intersection(claim_keys(index.pods[uid]))))
+            self._replace()
+
+    def drain(self, moving: Sequence[TiedVolume] = ()) -> None:
+        """Cordon the nodes, and evict their pods as fast as the budgets allow."""
+        index = self.index
+        for name in self.lost:
+            cordoned = Node()
+            cordoned.CopyFrom(index.nodes[name])
+            cordoned.spec.unschedulable = True
+            index.simulation.set_node(cordoned)
+        for one in moving:
+            index.simulation.replace_volume(one.moved())
+        left = [uid for uid in self._displaced if not belongs_to_node(index.pods[uid])]
+        self.pinned = [uid for uid in left if index.is_pinned(uid)]
+        self.ambiguous = [uid for uid in left if len(index.budgets_of[uid]) > 1 and not is_free(index.pods[uid])]
+        left = [uid for uid in left if uid not in self.ambiguous and uid not in self.pinned]
+        while left:
+            waiting = [uid for uid in left if not self._evict(uid)]
+            if len(waiting) == len(left):
+                break
+            self._replace()
+            self.slowed.update(index.budgets_of[uid][0] for uid in waiting)
+            left = waiting
+        for uid in left:
+            self.refused[index.budgets_of[uid][0]].append(uid)
+        self.slowed -= self.refused.keys()
+
+    def healthy(self, budget: str) -> int:
+        """The number of ready pods of a budget now."""
+        return self.index.budgets[budget].status.currentHealthy - self._missing[budget]
+
+    def _stays_s(self, pod: Pod) -> float:
+        nodes, own = self.index.nodes, pod.spec.nodeName
+        if not lifecycle.has_agent(nodes[own], None, None, 0.0):
+            return lifecycle.LEASE_GRACE_S + patient_toleration_s(pod.spec.tolerations, _UNREACHABLE)
+        others = (node for name, node in nodes.items() if name != own)
+        return lifecycle.stays_s(pod, lambda one: any(selects_node(one.spec, node) for node in others))
+
+    def _evict(self, uid: str) -> bool:
+        """Evict a pod if its budget allows that now."""
+        index = self.index
+        if index.budgets_of[uid] and not is_free(index.pods[uid]):
+            key = index.budgets_of[uid][0]
+            budget = PodDisruptionBudget(spec=index.budgets[key].spec, status=index.budgets[key].status)
+            status = budget.status
+            status.currentHealthy = self.healthy(key)
+            is_counted = status.expectedPods > 0 and not index.budget_failure(key)
+            has_spare = is_counted and status.currentHealthy > status.desiredHealthy
+            if not has_spare and (uid in index.ready or not may_go_unready(budget)):
+                return False
+        self._stop([uid])
+        self._delete(uid)
+        return True
+
+    # -- the reactions of the cluster --------------------------------------------------------------------------------
+
+    def _stop(self, uids: Iterable[str]) -> None:
+        index, services = self.index, set[str]()
+        for uid in uids:
+            self.down.add(uid)
+            self.moved.pop(uid, None)
+            self._missing.update(index.budgets_of[uid] if uid in index.ready else ())
+            services.update(index.services_of[uid])
+        self.gaps.update({key: math.inf for key in services if self.down.issuperset(index.endpoints[key])})
+
+    def _start(self, uid: str, node: str) -> None:
+        index = self.index
+        del self._wanted[uid]
+        self.down.remove(uid)
+        self.moved[uid] = node
+        if self._now_s:
+            self.late[uid] = self._now_s
+        self._missing.subtract(index.budgets_of[uid] if uid in index.ready else ())
+        self.gaps.update({key: self._now_s for key in index.services_of[uid] if self.gaps.get(key) == math.inf})
+
+    def _delete(self, uid: str, *, is_recreated: bool = False) -> None:
+        pod = self.index.pods[uid]
+        self.index.simulation.remove_pod(uid)
+        if self.index.is_pinned(uid):
+            self.stuck[uid] = "the template names the node in nodeName"
+        elif not (owner_uid(pod) or is_recreated):
+            self.stuck[uid] = "there is no controller, so the pod is deleted for good"
+        elif not belongs_to_node(pod):
+            self._wanted[uid] = None
+
+    def _replace(self) -> None:
+        """Create and place replacements, also for preempted pods, until nothing changes."""
+        index = self.index
+        while self._wanted:
+            obstacles = {uid: self._obstacle(uid) for uid in self._wanted}
+            outcome = index.simulation.place(index.replacement(uid) for uid, why in obstacles.items() if not why)
+            for uid, why in obstacles.items():
+                self.stuck.pop(uid, None)
+                self.unplaced.pop(uid, None)
+                if why:
+                    self.stuck[uid] = why
+            self.unplaced |= outcome.failures
+            for uid, node in outcome.nodes.items():
+                if index.simulation.is_down(node):
+                    del self._wanted[uid]
+                    self.stuck[uid] = f"tolerations let the scheduler choose {node}, which is down"
+                else:
+                    self.pinned += [uid] if node in self.lost else []
+                    self._start(uid, node)
+            for uid, victims in outcome.victims.items():
+                for victim in (one.metadata.uid for one in victims):
+                    self.preempted[victim] = uid
+                    if victim not in self.down:
+                        self._stop([victim])
+                        self._delete(victim)
+            if not outcome.victims and not (outcome.nodes and any(obstacles.values())):
+                return
+
+    def _obstacle(self, uid: str) -> str:
+        """Why the replacement of a pod cannot be created now, or an empty string."""
+        index = self.index
+        for service, webhooks in index.webhooks.items():
+            for webhook in webhooks if self.gaps.get(service) == math.inf else ():
+                if index.intercepts(webhook, uid):
+                    return f"the webhook {webhook.name} has no endpoint, and so refuses new pods"
+        for name, other in index.predecessors(uid):
+            if other not in index.ready or other in self.down:
+                return f"the StatefulSet waits for {name}"
+        return ""

@@ -1,0 +1,169 @@
+"""Compute the forecast for machines and zones. All functions are pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from controlplane.base.errors import ConfigError
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.diagnosis.workload import natural
+from controlplane.forecast import explain
+from controlplane.forecast.index import ClusterIndex, belongs_to_node
+from controlplane.forecast.majority import VotingReplicas
+from controlplane.forecast.objects import ClusterObjects
+from controlplane.forecast.playback import Playback, stops_evictions
+from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
+from controlplane.forecast.volumes import TiedVolumes
+from controlplane.kube.backups import FAILOVER_S, is_local
+from controlplane.kube.objects import node_is_silent
+from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER
+
+__all__ = ["predict"]
+
+_ZONE: Final = "topology.kubernetes.io/zone"
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    name: str
+    kind: str
+    nodes: list[str] = field(default_factory=list)
+    replicas: list[str] = field(default_factory=list)
+
+
+def predict(
+    objects: ClusterObjects,
+    control_plane: VotingReplicas,
+    now_ms: int,
+    names: Sequence[str] = (),
+    *,
+    with_zones: bool = True,
+    moves_volumes: bool = False,
+) -> Forecast:
+    """Play the failure and the drain of each machine and zone.
+
+    Args:
+        names: the places to examine, each as ``NAME`` or ``KIND/NAME``. The default is all.
+        moves_volumes: whether a drain moves the volumes of agents.
+
+    Raises:
+        ConfigError: a name is unknown.
+    """
+    index = ClusterIndex(objects, now_ms)
+    volumes, places = TiedVolumes(index), _places(index, control_plane)
+    places = [one for one in places if with_zones or one.kind != "zone"]
+    found = [
+        PlaceForecast(
+            one.name, one.kind, tuple(one.nodes), tuple(one.replicas),
+            tuple(_failure(index, volumes, control_plane, one)),
+            tuple(_drain(index, volumes, control_plane, one, moves_volumes=moves_volumes)),
+        )
+        for one in _chosen(places, names)
+    ]  # fmt: skip
+    unread = dict.fromkeys(filter(None, (control_plane.unread, *objects.unread)))
+    return Forecast(tuple(found), tuple(unread), tuple(_notes(index, control_plane, places)))
+
+
+def _places(index: ClusterIndex, control_plane: VotingReplicas) -> list[_Place]:
+    voters = control_plane.voters
+    machines = [_Place(n, "node", [n], [n] if n in voters else []) for n in sorted(index.nodes, key=natural)]
+    machines += [_Place(name, "replica", [], [name]) for name in voters if name not in index.nodes]
+    zones: defaultdict[str, list[_Place]] = defaultdict(list)
+    for one in machines:
+        labels = index.nodes[one.name].metadata.labels if one.nodes else {}
+        if zone := labels.get(_ZONE) or control_plane.zones.get(one.name):
+            zones[zone].append(one)
+    return machines + [
+        _Place(
+            name,
+            "zone",
+            [n for one in zones[name] for n in one.nodes],
+            [n for one in zones[name] for n in one.replicas],
+        )
+        for name in sorted(zones, key=natural)
+    ]
+
+
+def _chosen(places: Sequence[_Place], names: Sequence[str]) -> Sequence[_Place]:
+    for name in names:
+        if not any(name in (one.name, f"{one.kind}/{one.name}") for one in places):
+            known = some([one.name for one in places], 12) or "none"
+            raise ConfigError(f"{name} is no node, voting replica or zone of this cluster; it has {known}")
+    return [one for one in places if not names or one.name in names or f"{one.kind}/{one.name}" in names]
+
+
+def _failure(
+    index: ClusterIndex, volumes: TiedVolumes, control_plane: VotingReplicas, place: _Place
+) -> Iterator[Effect]:
+    loss = control_plane.loss(place.replicas)
+    is_braked = stops_evictions(index, place.nodes)
+    if loss:
+        text = f"{loss}: the API stops, and no pod is rescheduled"
+        yield Effect("majority", Severity.LASTING, tuple(place.replicas), text)
+    elif is_braked and any(not belongs_to_node(index.pods[uid]) for name in place.nodes for uid in index.on_node[name]):
+        text = f"more than {100 * LifecycleConfig().down_fraction:.0f} % of the nodes are silent, so no pod is replaced"
+        yield Effect("no-evictions", Severity.LASTING, tuple(place.nodes), text)
+    stranded = list(volumes.stranded(place.nodes))
+    played = Playback(index, place.nodes)
+    with index.simulation.trial():
+        played.fail([one for one in stranded if not (loss or one.no_failover)], replaces=not (loss or is_braked))
+    yield from explain.of_services(played, is_drain=False)
+    for one in stranded:
+        if why := one.no_failover or (loss and "fail-over is on, but needs the control plane"):
+            yield Effect(
+                "volume", Severity.LASTING, (one.claim,), f"volume {one.claim} is stranded: {one.backup}; {why}"
+            )
+        else:
+            text = f"volume {one.claim} fails over after {FAILOVER_S:g} s: {one.backup}, and later writes are lost"
+            yield Effect("volume", Severity.TEMPORARY, (one.claim,), text)
+    yield from explain.of_pods(played)
+
+
+def _drain(
+    index: ClusterIndex, volumes: TiedVolumes, control_plane: VotingReplicas, place: _Place, *, moves_volumes: bool
+) -> Iterator[Effect]:
+    if not place.nodes:
+        return
+    if loss := control_plane.loss():
+        yield Effect("majority", Severity.LASTING, (), f"{loss}: the API stops, and no pod is rescheduled")
+        return
+    if loss := control_plane.loss(place.replicas):
+        text = f"do not stop {some(place.replicas)} after the drain, or {loss}"
+        yield Effect("majority", Severity.NOTE, tuple(place.replicas), text)
+    if silent := [name for name in place.nodes if node_is_silent(index.nodes[name]) and index.on_node[name]]:
+        text = f"the drain does not end while {some(silent)} is down, because no agent confirms the end of the pods"
+        yield Effect("node-down", Severity.LASTING, tuple(silent), text)
+    stranded = list(volumes.stranded(place.nodes))
+    moving = [one for one in stranded if moves_volumes and is_local(one.volume)]
+    played = Playback(index, place.nodes)
+    with index.simulation.trial():
+        played.drain(moving)
+    yield from explain.of_budgets(played)
+    yield from explain.of_services(played, is_drain=True)
+    for one in stranded:
+        if one not in moving:
+            hint = "; use --move-volumes" if is_local(one.volume) else ""
+            yield Effect(
+                "volume", Severity.LASTING, (one.claim,), f"volume {one.claim} stays behind: {one.backup}{hint}"
+            )
+    yield from explain.of_pods(played)
+
+
+def _notes(index: ClusterIndex, control_plane: VotingReplicas, places: Sequence[_Place]) -> Iterator[str]:
+    if loss := control_plane.loss():
+        yield f"{loss}, so the objects may be outdated"
+    if store := control_plane.store:
+        spare = max(0, sum(store) - len(store) // 2 - 1)
+        yield (
+            "the machines and zones of etcd's members are unknown, so the loss of etcd's majority is not forecast; "
+            f"{sum(store)} of {len(store)} members are reachable, and {spare} more may fail"
+        )
+    zones = [one for one in places if one.kind == "zone"]
+    zoned = {name for one in zones for name in one.replicas}
+    if zones and (unzoned := [name for name in control_plane.voters if name not in zoned]):
+        yield f"the zone of {some(unzoned)} is unknown, so the failure of a zone may cost more replicas than shown"
+    if others := sorted({pod.spec.schedulerName for pod in index.pods.values()} - {"", DEFAULT_SCHEDULER}):
+        yield f"pods of the scheduler {some(others)} are placed by the rules of the default scheduler"

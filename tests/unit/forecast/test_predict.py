@@ -1,0 +1,218 @@
+"""The findings for a failure and for a drain."""
+
+from __future__ import annotations
+
+import pytest
+
+from controlplane.base.errors import ConfigError
+from controlplane.controllers.backups.failover import ARMED
+from controlplane.diagnosis.replicas import ReplicaAnswer
+from controlplane.forecast.majority import VotingReplicas
+from controlplane.forecast.predict import predict
+from controlplane.kube.backups import FAILOVER, BackupPlan, VolumeBackup
+from controlplane.pb.k8s.admissionregistration_v1_pb2 import ValidatingWebhookConfiguration
+from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.scheduler.simulation import Simulation
+from tests.unit.forecast.support import NOW_MS, Sketch
+
+BRIEF = "Service shop/web has no endpoint until a replacement is Ready"
+LASTING = "Service shop/web has no endpoint until the machine returns"
+
+
+def test_spread_pods_and_daemons_have_no_findings() -> None:
+    s = Sketch()
+    s.app("web", [0, 1])
+    s.app("logs", [0, 1, 2], "DaemonSet")
+    assert s.failure() == s.drain() == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "failure", "drain"),
+    [
+        ("ReplicaSet", BRIEF, [BRIEF]),
+        ("Job", "Service shop/web has no endpoint for 300 s, and then until a replacement is Ready", [BRIEF]),
+        ("StatefulSet", LASTING, [BRIEF]),
+        ("DaemonSet", LASTING, []),
+        ("", *[text := "Service shop/web has no endpoint until its pod is created again", [text]]),
+    ],
+)
+def test_the_controller_decides_how_long_a_service_has_no_endpoint(kind: str, failure: str, drain: list[str]) -> None:
+    s = Sketch()
+    s.app("web", [0], kind)
+    assert (s.failure()[0], s.drain()[:1]) == (failure, drain)
+
+
+def test_a_pod_that_is_not_ready_is_no_endpoint() -> None:
+    s = Sketch()
+    s.app("web", [0, 1])
+    s.lists[Pod][1].status.conditions[0].status = "False"
+    assert (s.failure(), s.failure("n1")) == ([BRIEF], [])
+
+
+def test_a_local_traffic_policy_needs_an_endpoint_on_the_same_node() -> None:
+    s = Sketch()
+    service = s.app("web", [0, 1, 2])
+    service.spec.internalTrafficPolicy = "Local"
+    assert s.failure() == []
+    assert s.drain() == ["Service shop/web has no endpoint for clients on n0 (internalTrafficPolicy: Local)"]
+    service.spec.externalTrafficPolicy = "Local"
+    assert "only on n1, n2, no longer on n0" in s.failure()[0]
+
+
+@pytest.mark.parametrize(("resource", "first"), [("pods", LASTING), ("secrets", BRIEF)])
+def test_a_webhook_can_block_its_own_replacement(resource: str, first: str) -> None:
+    s = Sketch()
+    s.app("web", [0])
+    rule = {"operations": ["CREATE"], "rule": {"apiGroups": [""], "resources": [resource]}}
+    hook = {"name": "check", "rules": [rule], "clientConfig": {"service": {"namespace": "shop", "name": "web"}}}
+    stored = s.add(ValidatingWebhookConfiguration(Webhooks=[hook]))
+    assert (s.failure()[0], s.place().failure[1].kind) == (first, "webhook")
+    stored.Webhooks[0].failurePolicy = "Ignore"
+    assert s.failure() == [BRIEF]
+
+
+def test_displaced_pods_share_the_room_by_priority() -> None:
+    s = Sketch(2)
+    s.app("batch", [0], cpu="2")
+    s.app("web", [0, 1], cpu="2", spec="priority: 5")
+    assert s.drain()[1:] == [
+        "no node fits pod shop/batch-0: 0/2 nodes are available: 1 Insufficient cpu, 1 node(s) were unschedulable."
+    ]
+
+
+def test_a_preempted_pod_is_displaced_too() -> None:
+    s = Sketch(2)
+    s.app("batch", [1], cpu="3")
+    s.app("web", [0], cpu="2", spec="priority: 5")
+    assert [(one.kind, *one.objects) for one in s.place().failure] == [
+        ("no-endpoint", "shop/batch"), ("no-endpoint", "shop/web"), ("no-room", "shop/batch-0"),
+        ("preempted", "shop/batch-0"),
+    ]  # fmt: skip
+    s.lists[Pod][1].spec.preemptionPolicy = "Never"
+    assert s.failure()[0] == LASTING
+
+
+@pytest.mark.parametrize("nodes", [4, 25])
+def test_a_preemption_takes_the_pod_of_lowest_priority(nodes: int) -> None:
+    s = Sketch(nodes)
+    s.app("web", [0], cpu="2", spec="priority: 5")
+    s.app("middle", [*range(1, nodes), *range(1, nodes - 1)], cpu="2", spec="priority: 3")
+    s.app("batch", [nodes - 1], cpu="2")
+    assert s.failure()[-1] == "the scheduler preempts pod shop/batch-0 for pod shop/web-0"
+
+
+def test_a_volume_is_stranded_unless_it_fails_over() -> None:
+    s = Sketch()
+    claim, volume = s.database(0)
+    assert s.failure()[1] == "volume shop/db is stranded: no backup; fail-over is off"
+    assert [one.kind for one in s.place().drain] == ["no-endpoint", "volume", "no-room"]
+    assert s.drain(moves_volumes=True) == ["Service shop/db has no endpoint until a replacement is Ready"]
+    claim.metadata.annotations[FAILOVER], volume.metadata.annotations[ARMED] = "true", "1"
+    s.objects.backup_plan = BackupPlan()
+    s.objects.backups = [VolumeBackup("db", "shop/db", handle="db", time_ms=NOW_MS - 600_000)]
+    assert s.failure()[:2] == [
+        "Service shop/db has no endpoint for 60 s, and then until a replacement is Ready",
+        "volume shop/db fails over after 60 s: newest backup 10 min old, and later writes are lost",
+    ]
+    assert s.failure("n0", VotingReplicas(["n0"]))[2].endswith("fail-over is on, but needs the control plane")
+    s.objects.backup_plan = BackupPlan(every_s=60)
+    assert s.failure()[1].endswith("fail-over is on, but the backup is overdue")
+
+
+@pytest.mark.parametrize(
+    ("least", "spec", "kinds"),
+    [
+        (0, "", ["no-endpoint"]),
+        (1, "", ["budget-slows"]),
+        (2, "", ["budget-blocks"]),
+        (1, "nodeSelector: {host: n0}", ["budget-blocks", "no-room"]),
+    ],
+)
+def test_a_budget_blocks_if_no_replacement_can_satisfy_it(least: int, spec: str, kinds: list[str]) -> None:
+    s = Sketch()
+    s.app("web", [0, 0], spec=spec)
+    s.budget("web", least)
+    assert [one.kind for one in s.place().drain] == kinds
+
+
+def test_a_pod_with_two_budgets_cannot_be_evicted() -> None:
+    s = Sketch()
+    s.app("web", [0, 1])
+    s.budget("web", 0)
+    s.budget("web", 0, "all")
+    assert [(one.kind, *one.objects) for one in s.place().drain] == [("several-budgets", "shop/web-0")]
+
+
+def test_a_template_with_a_node_name_never_leaves_the_node() -> None:
+    s = Sketch()
+    s.app("web", [0])
+    s.add(ReplicaSet(metadata={"uid": "web"}, spec={"template": {"spec": {"nodeName": "n0"}}}))
+    assert (s.failure()[0], [one.kind for one in s.place().drain]) == (LASTING, ["returns"])
+
+
+def test_an_ordered_stateful_set_waits_for_its_lower_pods() -> None:
+    s = Sketch()
+    s.app("db", [1, 0], "StatefulSet")
+    s.add(StatefulSet(metadata={"uid": "db"}))
+    assert s.drain() == []
+    s.lists[Pod][0].status.conditions[0].status = "False"
+    assert s.drain()[1] == "nothing replaces pod shop/db-1: the StatefulSet waits for db-0"
+
+
+def test_no_pod_is_replaced_if_most_nodes_are_silent() -> None:
+    s = Sketch()
+    s.app("web", [0])
+    s.lists[Node][1].status.conditions[0].status = "Unknown"
+    assert [one.kind for one in s.place().failure] == ["no-evictions", "no-endpoint"]
+    s.lists[Node][1].spec.taints.add(key="node.kubernetes.io/unreachable", effect="NoExecute")
+    assert s.failure() == [BRIEF]
+
+
+def test_the_majority_counts_voters_and_replicas_that_are_already_down() -> None:
+    s = Sketch()
+    s.app("web", [0])
+    members = [{"name": "n0"}, {"name": "n1"}, {"name": "witness"}, {"name": "n2", "learner": True}]
+
+    def answering(*names: str) -> VotingReplicas:
+        return VotingReplicas.of([ReplicaAnswer(name, StatusResponse(name=name, members=members)) for name in names])
+
+    assert s.failure("n0", answering("n0", "n1", "witness")) == [BRIEF]
+    degraded = answering("n0", "witness", "n2")
+    lost = "the majority is lost, with 1 of 3 voters left (n1 already down): the API stops, and no pod is rescheduled"
+    assert [s.failure(name, degraded) for name in ("n0", "n1", "n2", "witness")] == [[lost, LASTING], [], [], [lost]]
+    assert s.place("n0", degraded).drain[0].message.startswith("do not stop n0 after the drain")
+
+
+def test_a_zone_takes_its_replicas_with_it() -> None:
+    s = Sketch(6)
+    s.app("web", [0, 3])
+    assert (s.failure("n0"), s.failure("zone/z0")) == ([], [BRIEF])
+    local = VotingReplicas(["r1", "r2", "r3"], zones={"r1": "z0", "r2": "z0"})
+    assert s.failure("z0", local)[1] == LASTING
+    assert predict(s.objects, local, NOW_MS).notes[0].startswith("the zone of r3 is unknown")
+    with pytest.raises(ConfigError, match="z9 is no node"):
+        s.place("z9")
+
+
+def test_with_etcd_one_replica_is_enough_and_the_rest_is_unknown() -> None:
+    s, external = Sketch(), VotingReplicas(["n0", "n1"], store=[True, True, False])
+    assert s.failure("n0", external) == []
+    assert predict(s.objects, external, NOW_MS).notes[0].endswith("2 of 3 members are reachable, and 0 more may fail")
+    assert s.failure("n0", VotingReplicas(["n0"], store=[True]))[0].startswith("no replica is left")
+
+
+def test_a_trial_of_the_simulation_with_a_new_node_leaves_nothing_behind() -> None:
+    s = Sketch(2)
+    s.app("web", [0, 0], cpu="3")
+    (old, new), (running, pending) = s.lists[Node], s.lists[Pod]
+    pending.spec.ClearField("nodeName")
+    simulation = Simulation([old], [running])
+    for _ in range(2):
+        assert simulation.place([pending]).failures == {"web-1": "0/1 nodes are available: 1 Insufficient cpu."}
+        with simulation.trial():
+            simulation.remove_node("n0")
+            simulation.remove_pod("web-0")
+            simulation.set_node(new)
+            assert simulation.place([pending]).nodes == {"web-1": "n1"}
