@@ -14,7 +14,7 @@ from tests.e2e.support import SLACK, WEB, Qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
-PORT_BASE = 28_700
+PORT_BASE = 28_850
 
 
 @pytest.fixture(scope="module")

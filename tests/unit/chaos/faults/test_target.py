@@ -19,8 +19,9 @@ from chaos.cluster.workloads import list_messages, read_workload
 from chaos.faults import REGISTRY, objects, process
 from chaos.run import steady_state
 from chaos.run.trial import undo_entry
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import Code, ConfigError, QuarterdeckError
 from controlplane.base.rand import SeededRand
+from controlplane.client import UnavailableError
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from tests.unit.chaos.shop import CART, DB, LABELS, OWN, Shop
 
@@ -156,10 +157,22 @@ async def test_a_rollout_that_does_not_finish_is_a_deviation(tmp_path: Path) -> 
             await inject(on, "rollout", within_s=0)
 
 
-async def test_a_drain_evicts_the_pods_of_all_applications_that_a_controller_replaces(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_drain_evicts_only_the_nodes_replaceable_pods_although_answers_get_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     shop = await Shop.create()
     await shop.put("v1", "Node", "node-1", "")
     await shop.pod("daemon", ("DaemonSet", "logs"))
+    rand, evict = SeededRand(seed), shop.client.evict
+
+    async def unreliable(name: str, **arguments: Any) -> Any:
+        pod = await evict(name, **arguments) if rand.random() < 0.7 else None
+        if pod is None or rand.random() < 0.5:
+            raise UnavailableError(Code.UNAVAILABLE, "the leader has died")
+        return pod
+
+    monkeypatch.setattr(shop.client, "evict", unreliable)
     async with shop.open(tmp_path, CART) as on:
         await inject(on, "drain", "node-1")
     assert set(await shop.pods()) == {"cart-2", "db-0", "job", "elsewhere", "chaos-pair", "daemon"}

@@ -9,11 +9,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
-from chaos.cluster.undo import FaultError, Injection, Undo
+from chaos.cluster.selectors import TargetError
+from chaos.cluster.target import Target
+from chaos.cluster.undo import BlockedError, FaultError, Injection, Undo
 from chaos.experiment import file as experiment
 from chaos.experiment.file import Activity, Experiment, ExperimentSettings
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
@@ -448,3 +451,25 @@ async def test_what_was_seen_of_a_claimed_coincidence_is_a_mark(
     marks = {mark.name: mark.detail for mark in rig.marks()}
     assert marks["proved"] == {"what": "unsynced-tail", "seen": "9 bytes"}
     assert marks["observed"]["bytes_lost"] == 9
+
+
+async def test_a_random_fault_spares_the_last_node_of_the_default_target_only(tmp_path: Path) -> None:
+    rig = Rig(tmp_path)
+    with pytest.raises(TargetError, match="no pod would be left to serve"):
+        await rig.trial.inject("node-death", {"target": "all-nodes"}, is_random=True)
+    rig.cluster.target = Target(rig.cluster.target.workloads)
+    await rig.trial.inject("node-death", {"target": "all-nodes"}, is_random=True)
+    rig.recorder.close()
+    assert rig.local.calls == [f"kill node node-{n}" for n in (1, 2, 3)]
+
+
+async def test_a_blocked_drain_is_marked_and_the_trial_recovers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocked = BlockedError("node-1", ["shop/db-0"], ["shop/db"], 5)
+    monkeypatch.setattr(type(REGISTRY["drain"]), "inject", AsyncMock(side_effect=blocked))
+    rig = Rig(tmp_path)
+    rig.cluster.client = AsyncMock()
+    assert (await rig.play(act("drain", target="node-1"))).recovered
+    assert rig.names() == ["begin", "fault", "blocked", "deviated", "healed", "recovered", "observed"]
+    assert rig.marks()[2].detail == {"node": "node-1", "pods": ["shop/db-0"], "budgets": ["shop/db"]}
