@@ -11,7 +11,7 @@ uses only the client and the processes of a local cluster; it does not depend on
 
 Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``faults`` has what it can inject into the
 ``cluster``, and ``flood`` the load generators. ``agent`` injects faults on other machines, and ``ctk`` offers them to
-Chaos Toolkit. ``causes`` explains why an application did not pass a trial.
+Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains why an application did not pass a trial.
 
 ``console`` is the command ``qd console``, and ``releases`` unpacks earlier releases for rolling upgrades. The tools
 ``relay``, ``clocks`` and ``damage`` are in ``controlplane.local``, whose map gives the reasons.

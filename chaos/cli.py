@@ -20,6 +20,8 @@ import click
 
 from chaos import releases
 from chaos.agent.cli import agent
+from chaos.app import cluster as app_cluster
+from chaos.app.cli import app
 from chaos.cluster import machine_cluster
 from chaos.cluster.choice import TargetChoice
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD
@@ -475,8 +477,9 @@ async def heal(context: click.Context, /, agents: str, **application: Any) -> No
     All faults are undone, whatever their target was. -n, --workload and --url name an application to wait for.
     """
     settings = settings_of(context)
-    if not agents and (root := _machines_root(settings)).exists():
-        had_machines = _remove_left_machines(root)
+    root = _machines_root(settings)
+    if not agents and (root.exists() or _app_root(settings).exists()):
+        had_machines = _remove_left_machines(root) | _remove_left_app(_app_root(settings))
         if not LocalCluster.exists(root.parent):
             if not had_machines:
                 click.echo("nothing to undo")
@@ -485,6 +488,14 @@ async def heal(context: click.Context, /, agents: str, **application: Any) -> No
         count = await interruptible(heal_cluster(cluster, timed_printer(err), _choice(context, **application)))
     faults = "1 fault" if count == 1 else f"{count} faults"
     click.echo(f"undid {faults}; every replica serves, every pod is Ready" if count else "nothing to undo")
+
+
+def _remove_left_app(root: Path) -> bool:
+    """Remove the cluster of a killed ``qd chaos app``, and say so. Return whether there was one."""
+    if existed := app_cluster.is_left(root):
+        with app_cluster.own_folder(root, click.echo):
+            pass  # the folder is emptied on entry
+    return existed
 
 
 def _remove_left_machines(root: Path) -> bool:
@@ -560,6 +571,7 @@ async def soak_command(
 
 
 chaos.add_command(agent)
+chaos.add_command(app)
 chaos.add_command(verify)
 
 
@@ -646,7 +658,8 @@ def newest_run(settings: CliSettings, agents: str) -> Path:
         roots = [_remote_root(settings, parse_endpoints(agents))]
     else:
         here = settings.folder or Path(FOLDER)
-        roots = [settings.folder or find_folder() or here, _machines_root(settings), *(here / _REMOTE).glob("*")]
+        roots = [settings.folder or find_folder() or here, _machines_root(settings), _app_root(settings)]
+        roots += (here / _REMOTE).glob("*")
     found = [history.parent for root in roots for history in (root / "chaos").glob("*/history.jsonl")]
     if not found:
         raise ConfigError("no run has been recorded here; start one with: qd chaos run leader-kill")
@@ -656,6 +669,11 @@ def newest_run(settings: CliSettings, agents: str) -> Path:
 def _machines_root(settings: CliSettings) -> Path:
     """Return the folder of the test machines and of the runs on them."""
     return (settings.folder or find_folder() or Path(FOLDER)) / machine_cluster.FOLDER
+
+
+def _app_root(settings: CliSettings) -> Path:
+    """Return the folder of the temporary cluster of ``qd chaos app``, and of its runs."""
+    return _machines_root(settings).with_name(app_cluster.FOLDER).resolve()
 
 
 def _remote_root(settings: CliSettings, agents: Sequence[str]) -> Path:

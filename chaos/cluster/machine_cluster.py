@@ -38,7 +38,7 @@ __all__ = ["CLIENT", "FOLDER", "MACHINES_MAX", "MachineCluster", "check_possible
 FOLDER: Final = "machines"
 MACHINES_MAX: Final = 9
 #: The name of the container in whose network the clients of the Service connect. Each machine has one.
-CLIENT: Final = "client"
+CLIENT: Final = "chaos-client"
 #: The size of each machine's disk. It is in memory, and takes only as much as it holds.
 _DISK_MIB: Final = 1024
 #: The networks of ``controlplane.local.hosts`` from which the cluster takes a free one.
@@ -95,8 +95,8 @@ class MachineCluster(LocalCluster):
         #: The machines that a fault has taken away, and that have not been in the steady state since.
         self.away: set[str] = set()
 
-    def build(self) -> None:
-        """Create the machines. Nothing runs on them yet.
+    def build(self, *, disks_in_memory: bool = True) -> None:
+        """Create the machines. Nothing runs on them yet. Without ``disks_in_memory``, they share the host's disk.
 
         Raises:
             ConfigError: the release is not available.
@@ -108,7 +108,8 @@ class MachineCluster(LocalCluster):
         machines.hosts.ensure()
         for name in self.names:
             machines.stop_forwarding(name)
-            machines.add_disk(name, _DISK_MIB)
+            if disks_in_memory:
+                machines.add_disk(name, _DISK_MIB)
             if self.installed:
                 machines.install(name, releases.source_of(self.installed, machines.folder / "release"))
 

@@ -10,6 +10,7 @@ It returns with its disk, a new network stack and a new boot id. Writes that wer
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -30,20 +31,26 @@ from controlplane.local.hosts import OUTSIDE, Hosts
 from controlplane.local.procfs import boot_id
 from node.runtime import procs
 
-__all__ = ["PATIENCE_S", "Machines", "machines_on"]
+__all__ = ["PATIENCE_S", "Machines", "machines_on", "own_environment", "qd_program"]
 
 #: A generous limit, because the host may be busy. Whatever takes this long is stuck.
 PATIENCE_S: Final = 120.0
 #: The limit for commands that wait for other processes themselves.
 _COMMAND_S: Final = 300.0
 _POLL_S: Final = 0.02
+_CHOOSES_CLUSTER: Final = re.compile(r"(QD|QUARTERDECK)_(ENDPOINTS|FOLDER|CACERT|CERT|KEY)")
 _WITH_BOOT_ID: Final = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
 
 
-def _program() -> Path:
+def qd_program() -> Path:
     """Return the path of ``qd``."""
     beside = Path(sys.executable).with_name("qd")
     return beside if beside.exists() else Path(shutil.which("qd") or sys.argv[0]).absolute()
+
+
+def own_environment() -> dict[str, str]:
+    """Return the environment without the variables that would lead ``qd`` to the user's own cluster."""
+    return {name: value for name, value in os.environ.items() if not _CHOOSES_CLUSTER.fullmatch(name)}
 
 
 class Machines:
@@ -98,7 +105,7 @@ class Machines:
         """Start ``qd WORDS`` on a machine, and leave it running."""
         self._boot[name] = partial(self.type, name, "server")
         place = ("--name", name, "--data-dir", str(self.folder / name))
-        self._start(name, [*self._enter(name), str(_program()), *words, *place])
+        self._start(name, [*self._enter(name), str(qd_program()), *words, *place])
 
     def type_line(self, name: str, line: str) -> None:
         """Start a line of a manual on a machine, and leave it running. See :meth:`as_own_host`."""
@@ -112,7 +119,7 @@ class Machines:
         for folder in (lib, media):
             folder.mkdir(exist_ok=True)
         setup = 'mount --bind "$1" /var/lib && mount --bind "$2" /media && hostname "$3" && PATH="$4:$PATH"'
-        words = [str(lib), str(media), name, str(_program().parent)]
+        words = [str(lib), str(media), name, str(qd_program().parent)]
         return ["unshare", "--uts", "--mount", "sh", "-c", f"{setup} && exec {line}", "sh", *words]
 
     def _start(self, name: str, command: list[str]) -> None:
@@ -142,14 +149,14 @@ class Machines:
         for name in names[1:]:
             self.join(name, names[0])
 
-    def found(self, name: str) -> None:
-        """Found a cluster with the defaults, and wait until other machines can join."""
-        self.type(name, "server")
+    def found(self, name: str, *options: str) -> None:
+        """Found a cluster, and wait until other machines can join."""
+        self.type(name, "server", *options)
         self.join_commands(name)
 
-    def join(self, name: str, founder: str) -> None:
+    def join(self, name: str, founder: str, *options: str) -> None:
         """Join a machine with the command that the founder has printed, and wait until its replica votes."""
-        self.type(name, *self.join_commands(founder)[0])
+        self.type(name, *self.join_commands(founder)[0], *options)
         self.wait_said(name, "the replica votes")
 
     def wait_ended(self, name: str) -> tuple[int, str]:
@@ -190,13 +197,13 @@ class Machines:
     def _environment(self, name: str) -> Mapping[str, str]:
         release = self._installed.get(name)
         if release is None:
-            return os.environ
+            return own_environment()
         # The first process of each release stores its bytecode, so that later ones need not compile it again.
-        return {**os.environ, "PYTHONPATH": str(release), "PYTHONDONTWRITEBYTECODE": ""}
+        return {**own_environment(), "PYTHONPATH": str(release), "PYTHONDONTWRITEBYTECODE": ""}
 
     def command(self, name: str) -> list[str]:
         """Return the ``qd`` command of a machine."""
-        return [str(_program()), "--folder", str(self.folder / name)]
+        return [str(qd_program()), "--folder", str(self.folder / name)]
 
     def qd(self, name: str, *words: str) -> str:
         """Run ``qd WORDS`` on a machine, and return its output. The command must succeed."""

@@ -4,7 +4,7 @@ Start with ``fault``, which has their base class.
 
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
 - Test machines: ``machines``, ``machine_pods``.
-- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``.
+- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``.
 """
 
@@ -27,6 +27,7 @@ from chaos.faults import (
     managers,
     members,
     moments,
+    namespaces,
     network,
     objects,
     poison,
@@ -57,11 +58,14 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         floods,
         machines,
         machine_pods,
+        namespaces,
     )
     for fault in module.FAULTS
 }
 #: The faults that work on test machines besides their own. They need only the API, or the processes of pods.
-_ALSO_ON_MACHINES: Final = frozenset({"compact", "drain", "kill", "move-leader", "rollout", "scale", "snapshot-cut"})
+_ALSO_ON_MACHINES: Final = frozenset(
+    {"compact", "drain", "kill", "move-leader", "restore-namespace", "rollout", "scale", "snapshot-cut"}
+)
 #: Faults that chaos agents can inject. The value is the agent's act that the fault needs besides killing, starting and
 #: API calls; empty if it needs no other act.
 _BY_AGENTS: Final[Mapping[str, str]] = {

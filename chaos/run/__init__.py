@@ -4,7 +4,8 @@ Start with ``runner``, which plays a whole run. ``play`` plays one trial step by
 trial. ``actions`` and ``probes`` are what experiments may call. ``observers`` watches the cluster during a run, and
 ``overload`` during a flood. ``display`` shows a run in the terminal, and ``progress`` shows it to another process.
 
-``steady_state`` is checked before and after the faults, and ``manager_probes`` has the probes of controllers. ``soak``
+``steady_state`` is checked before and after the faults, and ``manager_probes`` has the probes of controllers.
+``replacements`` has the probe for the pods of a lost node. ``soak``
 plays random faults for hours, and ``describe`` explains experiments without playing them. ``machines`` sets up
 the test machines of an experiment, and has their probes. ``retarget`` adapts an experiment to a user's application.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -15,7 +16,7 @@ from chaos.run.trial import Trial
 from chaos.workload.application import application
 from chaos.workload.paths import PathClients
 
-__all__ = ["connections_ended", "connections_kept", "one_address_holder", "temporary_machines"]
+__all__ = ["connections_ended", "connections_kept", "one_address_holder", "start_machines", "temporary_machines"]
 
 #: The address counts as settled when the same single machine has had it for this time.
 _SETTLED_S: Final = 3.0
@@ -37,22 +38,39 @@ async def temporary_machines(
             say("removed the machines that a killed run had left")
         cluster = MachineCluster(root, count, release)
         try:
-            machines, (first, *others) = cluster.machines, cluster.names
             say(f"setting up {count} machines{f' with release {release}' if release else ''}")
             await run_in_thread(cluster.build)
-            say(f"{first}: qd server")
-            await run_in_thread(machines.found, first)
-            for name in others:
-                say(f"{name}: qd join")
-                await run_in_thread(machines.join, name, first)
-            say(f"{first}: qd api-address {cluster.address}")
-            await run_in_thread(machines.qd, first, "api-address", cluster.address)
+            await start_machines(cluster, say)
             say("starting the application")
             await run_in_thread(cluster.apply, application(count))
             yield cluster
         finally:
             say("removing the machines")
             await run_in_thread(cluster.remove)
+
+
+async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *options: str) -> None:
+    """Form a cluster of the machines, with its address. ``options`` are for ``qd server`` and ``qd join``. Only one
+    machine can join at a time, but the address is set meanwhile. Raises FaultError."""
+    machines, (first, *others) = cluster.machines, cluster.names
+
+    async def join_all() -> None:
+        for name in others:
+            say(f"{name}: qd join")
+            await run_in_thread(machines.join, name, first, *options)
+
+    say(f"{first}: qd server")
+    await run_in_thread(machines.found, first, *options)
+    joining = asyncio.create_task(join_all())
+    try:
+        if cluster.installed:  # an earlier release is set up in the order of its manual
+            await joining
+        say(f"{first}: qd api-address {cluster.address}")
+        await run_in_thread(machines.qd, first, "api-address", cluster.address)
+        await joining
+    finally:
+        joining.cancel()
+        await asyncio.gather(joining, return_exceptions=True)
 
 
 def _clients(trial: Trial) -> PathClients:

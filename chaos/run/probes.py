@@ -24,6 +24,7 @@ from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
+from chaos.run.replacements import pods_replaced
 from chaos.run.trial import Trial
 from chaos.workload import fetch
 from chaos.workload.application import NODE_PORT
@@ -443,6 +444,10 @@ PROBES: Final[Mapping[str, Probe]] = {
     "connections_ended": Probe("wait until kept connections to lost machines have ended", connections_ended, _WITHIN),
     "one_address_holder": Probe(
         "wait until exactly one machine has the address; measures address_settled_s", one_address_holder, _WITHIN
+    ),
+    "pods_replaced": Probe(
+        "wait until the replacements of the victims' pods are Ready or fit on no node", pods_replaced,
+        {**_WITHIN, "at_least_s": "shortest time from the fault until the probe returns"},
     ),
     "urls_answer": Probe("wait until every URL of the target answers", urls_answer, _WITHIN),
     CHECK_PASSES: Probe(

@@ -12,7 +12,7 @@ import json
 import os
 import platform
 import subprocess
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -55,12 +55,15 @@ from controlplane.client.etcd_client import Acknowledged, prefix_end
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["RunResult", "check_runnable", "heal_cluster", "put_back", "run", "undo_left"]
+__all__ = ["Conductor", "RunResult", "check_runnable", "heal_cluster", "put_back", "run", "undo_left"]
 
 #: Limits for the log of each process that is copied for the report: enough for the first of many trials, and as much as
 #: the report reads.
 _LOG_LINES: Final = 50_000
 _LOG_BYTES: Final = 4_000_000
+
+#: Plays the trials of a run with its last argument. It returns why the run ended early, or an empty string.
+Conductor = Callable[[TestCluster, SteadyState, Recorder, Callable[[Experiment], Awaitable[TrialLog]]], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +128,11 @@ async def run(
     display: Display | None = None,
     clock: Clock | None = None,
     target: Target = DEFAULT_TARGET,
+    conductor: Conductor | None = None,
 ) -> RunResult:
     """Play the experiments in order, ``repeat`` times, under one load, on a cluster that runs the target.
+
+    A ``conductor`` chooses and plays the trials instead. Its cluster is temporary, so faults that are left stay.
 
     Raises:
         ConfigError: :func:`check_runnable` refuses, the workload does not exist, or another run is active.
@@ -137,6 +143,7 @@ async def run(
         experiments = [retargeted(each, has_urls=bool(target.urls)) for each in experiments]
     with only_one(local.root / "chaos"):
         runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
+        runner.conductor = conductor
         return await runner.run()
 
 
@@ -223,6 +230,8 @@ async def _start_dead(cluster: TestCluster, *, but: Collection[str] = ()) -> Non
 
 
 class _Runner:
+    conductor: Conductor | None = None
+
     def __init__(
         self,
         local: LocalCluster,
@@ -334,7 +343,7 @@ class _Runner:
         have ended. Return a description of what is still wrong, or an empty string. The recorded history is judged in
         any case."""
         left = ", ".join(entry.injection.says for entry in cluster.undo.entries)
-        if isinstance(self._local, MachineCluster):  # the faults and the keys go with the machines
+        if isinstance(self._local, MachineCluster) or self.conductor:  # the faults and the keys go with the cluster
             return left and f"not undone: {left}"
         if left:
             self._say(f"undoing: {left}")
@@ -358,6 +367,23 @@ class _Runner:
         self, cluster: TestCluster, steady_state: SteadyState, lookout: ReplicaObserver, load_: Load, recorder: Recorder
     ) -> str:
         """Play all trials. Return the reason why they ended early, or an empty string."""
+
+        async def play(experiment: Experiment, n: int = 1) -> TrialLog:
+            self._current = (experiment.name, n)
+            trial = Trial(
+                cluster=cluster, lookout=lookout, experiment=experiment.name, n=n, wanted=cluster.seen.wanted,
+                rand=trial_rand(self._seed, experiment.name, n), by=self._folder.name,
+                allow_quorum_loss=experiment.settings.allow_quorum_loss, recorder=recorder, load=load_,
+            )  # fmt: skip
+            try:
+                log = await play_trial(trial, experiment, steady_state, self._seed)
+            finally:
+                self._current = ("run", 1)
+            self._trials.append((experiment, log))
+            return log
+
+        if self.conductor is not None:
+            return await self.conductor(cluster, steady_state, recorder, play)
         for n in range(1, self._repeat + 1):
             for experiment in self._experiments:
                 if self._trials and self._target.is_default and isinstance(self._local, MachineCluster):
@@ -367,20 +393,11 @@ class _Runner:
                         await cluster.patiently(cluster.count_wanted)
                     except StatusError as error:
                         return f"{experiment.name}: the workloads cannot be read: {error.message}"
-                self._current = (experiment.name, n)
                 self._say(f"experiment: {experiment.name}" + (f", {n} of {self._repeat}" if self._repeat > 1 else ""))
-                trial = Trial(
-                    cluster=cluster, lookout=lookout, experiment=experiment.name, n=n, wanted=cluster.seen.wanted,
-                    rand=trial_rand(self._seed, experiment.name, n), by=self._folder.name,
-                    allow_quorum_loss=experiment.settings.allow_quorum_loss, recorder=recorder, load=load_,
-                )  # fmt: skip
                 try:
-                    log = await play_trial(trial, experiment, steady_state, self._seed)
+                    log = await play(experiment, n)
                 except LoadError as error:
                     return f"{experiment.name}: {error}"
-                finally:
-                    self._current = ("run", 1)
-                self._trials.append((experiment, log))
                 if not log.recovered:
                     return f"{experiment.name}: the steady state did not return: {'; '.join(log.deviations)}"
         return ""

@@ -56,7 +56,8 @@ def manifest(kind: str, name: str, spec: dict[str, Any], namespace: str = NAMESP
 
 def container(*command: str, cpu: str = "10m", **fields: Any) -> dict[str, Any]:
     """Return a container that runs a program of the host."""
-    return {"name": "main", "image": "host", "command": command, "resources": {"requests": {"cpu": cpu}}, **fields}
+    requests = {"requests": {"cpu": cpu}}
+    return {"name": "main", "image": "host", "command": [*command], "resources": requests, **fields}
 
 
 def replicated(name: str, replicas: int, pod: dict[str, Any]) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from controlplane.cli.common import api_error_text
 from controlplane.client import ApiError
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError
 
-__all__ = ["LIMIT_NOTE", "Manifests", "read_manifests", "refusal_text"]
+__all__ = ["LIMIT_NOTE", "Manifests", "parse_manifests", "read_manifests", "refusal_text"]
 
 #: Maximum size of a file. An export of a large cluster can reach this size, with many documents.
 _FILE_BYTES_MAX = 64 * MIB
@@ -60,14 +60,24 @@ def read_manifests(paths: Sequence[str | Path], *, recursive: bool = False) -> M
         except TextError as error:
             faults.append(str(error))
             continue
-        for line, part in _parts(text):
-            try:
-                found += [(name, manifest) for manifest in load_manifests(part)]
-            except DocumentError as error:
-                where = f", counted from line {line}" if line > 1 else ""
-                faults.append(f"{name}{where}: {error}")
+        read = parse_manifests(name, text)
+        found += read.found
+        faults += read.faults
     if not found:
         raise ConfigError("\n".join(faults) or f"no manifest was found in {', '.join(map(str, paths))}")
+    return Manifests(tuple(found), tuple(faults))
+
+
+def parse_manifests(name: str, text: str) -> Manifests:
+    """Read the manifests in a text. ``name`` says where the text comes from."""
+    found: list[tuple[str, dict[str, Any]]] = []
+    faults: list[str] = []
+    for line, part in _parts(text):
+        try:
+            found += [(name, manifest) for manifest in load_manifests(part)]
+        except DocumentError as error:
+            where = f", counted from line {line}" if line > 1 else ""
+            faults.append(f"{name}{where}: {error}")
     return Manifests(tuple(found), tuple(faults))
 
 

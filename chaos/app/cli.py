@@ -1,0 +1,179 @@
+"""The command ``qd chaos app``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import shlex
+import signal
+import time
+from collections.abc import Coroutine, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from chaos.app.cluster import ClusterSize
+from chaos.app.manifests import read_application
+from chaos.app.obstacles import NotWorkingError
+from chaos.app.session import AppRequest, run_session
+from chaos.cluster.machine_cluster import MACHINES_MAX
+from chaos.history import load
+from chaos.judge.findings import Verdict
+from chaos.report import render_app
+from chaos.run.display import timed_printer
+from chaos.run.runner import RunResult
+from chaos.verify import EXIT_CODES
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.rand import SystemRand
+from controlplane.cli.common import CommandError, coroutine, err, find_folder, settings_of
+from controlplane.cli.options import Seconds, namespace_option, output_option
+from controlplane.kube.quantity import QuantityError, to_milli
+from controlplane.local.cluster import FOLDER
+
+__all__ = ["app"]
+
+_SEED_MAX: Final = 2**31 - 1
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+#: Fewer machines would lose their majority with one plug.
+_NODES_MIN: Final = 3
+
+
+def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) -> str:
+    try:
+        if to_milli(value) > 0:
+            return value
+    except QuantityError as error:
+        raise click.BadParameter(str(error)) from error
+    raise click.BadParameter(f"{value} is not more than 0")
+
+
+@click.command()
+@click.argument("paths", nargs=-1, required=True, metavar="MANIFESTS...", type=click.Path(allow_dash=True))
+@click.option("--url", "urls", multiple=True, help="Judge this URL of an Ingress or a Service; repeatable.")
+@click.option("--check", default="", metavar="COMMAND", help="Run this before the faults and after each one.")
+@namespace_option
+@click.option(
+    "--only", multiple=True, metavar="FAULT[:SUBJECT]",
+    help="Play only these trials: kill, drain, unplug, rollout or restore; repeatable.",
+)  # fmt: skip
+@click.option("--budget", "budget_s", type=Seconds(), help="Time limit of the whole run, such as 90s or 5m.")
+@click.option(
+    "--wait", "wait_s", type=Seconds(), default="2m", show_default=True, help="Time in which the pods must be Ready."
+)
+@click.option(
+    "--nodes", default=ClusterSize().count, show_default=True, type=click.IntRange(_NODES_MIN, MACHINES_MAX),
+    help="Number of nodes.",
+)  # fmt: skip
+@click.option("--node-cpu", default=ClusterSize().cpu, show_default=True, callback=_quantity, help="CPUs of each node.")
+@click.option(
+    "--node-memory", default=ClusterSize().memory, show_default=True, callback=_quantity, help="Memory of each node."
+)
+@click.option(
+    "--images", type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Folder of image archives. Default: .quarterdeck/images.",
+)  # fmt: skip
+@click.option("--no-machines", is_flag=True, help="Use a local cluster, as without root.")
+@click.option("--seed", type=click.IntRange(0, _SEED_MAX), help="Repeat the choices of an earlier run.")
+@click.option(
+    "--slack", default=1.0, show_default=True, type=click.FloatRange(min=1, max=100),
+    help="Multiply budgets and client timeouts by this number, for a busy machine.",
+)  # fmt: skip
+@output_option
+@click.pass_context
+@coroutine
+async def app(
+    context: click.Context,
+    paths: Sequence[str],
+    urls: Sequence[str],
+    check: str,
+    namespace: str,
+    only: Sequence[str],
+    budget_s: float | None,
+    wait_s: float,
+    nodes: int,
+    node_cpu: str,
+    node_memory: str,
+    images: Path | None,
+    no_machines: bool,
+    seed: int | None,
+    slack: float,
+    output: str,
+) -> None:
+    """Find out whether your application survives faults, on a temporary cluster.
+
+    MANIFESTS are files, folders, kustomizations, or - for standard input. Under steady requests, the command kills a
+    pod of each workload, drains and unplugs each node, rolls out each workload, and restores each namespace from a
+    backup. Without --url, it requests the Ingresses and Services. Run it as root to get test machines.
+    """
+    deadline_s, say = time.monotonic() + (math.inf if budget_s is None else budget_s), timed_printer(err)
+    _refuse_missing_program(check)
+    seed = SystemRand().randint(0, _SEED_MAX) if seed is None else seed
+    request = AppRequest(
+        read_application(paths, namespace), _folder(context), seed,
+        urls=list(dict.fromkeys(urls)), check=check, only=only, nodes=ClusterSize(nodes, node_cpu, node_memory),
+        images=images, wait_s=wait_s, deadline_s=deadline_s, slack=slack, may_use_machines=not no_machines,
+    )  # fmt: skip
+    try:
+        found = await _until_interrupted(run_session(request, say))
+    except ConfigError:
+        raise
+    except QuarterdeckError as error:
+        what = (
+            "the application does not work without faults" if isinstance(error, NotWorkingError) else "the run failed"
+        )
+        if output == "json":
+            click.echo(json.dumps({"verdict": Verdict.INCONCLUSIVE.value, "error": f"{what}: {error}"}, indent=2))
+        raise CommandError(f"No verdict, because {what}:\n{error}", EXIT_CODES[Verdict.INCONCLUSIVE]) from error
+
+    click.echo((found.folder / "report.json").read_text().rstrip() if output == "json" else _rendered(found))
+    err.print(f"report   {found.folder / 'report.html'}  (seed {found.seed})")
+    err.print(f"junit    {found.folder / 'junit.xml'}")
+    err.print(f"history  {found.folder / 'history.jsonl'}")
+    context.exit(EXIT_CODES[found.verdict])
+
+
+async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResult:
+    """Run the session until it ends, or until a signal cancels it. Further signals do not interrupt the removal of the
+    cluster. Raises KeyboardInterrupt."""
+    loop, task = asyncio.get_running_loop(), asyncio.create_task(session)
+    received: list[int] = []
+
+    def interrupt(signum: int) -> None:
+        if not received:
+            task.cancel()
+        received.append(signum)
+        err.print("stopping after the cluster is removed")
+
+    for signum in _SIGNALS:
+        loop.add_signal_handler(signum, interrupt, signum)
+    try:
+        return await task
+    except (asyncio.CancelledError, QuarterdeckError):
+        if received:  # Ctrl-C also reaches the commands that set up the machines, which then fail
+            raise KeyboardInterrupt from None
+        raise
+    finally:
+        for signum in _SIGNALS:
+            loop.remove_signal_handler(signum)
+
+
+def _rendered(found: RunResult) -> str:
+    return render_app(found.report, load(found.folder / "history.jsonl"))
+
+
+def _folder(context: click.Context) -> Path:
+    return (settings_of(context).folder or find_folder() or Path(FOLDER)).resolve()
+
+
+def _refuse_missing_program(check: str) -> None:
+    """Raise ConfigError if the command begins with the path of a file that cannot be run."""
+    try:
+        program = next(iter(shlex.split(check)), "")
+    except ValueError as error:
+        raise ConfigError(f"--check {check}: {error}") from error
+    if "/" in program and not set(program) & set("$=~(`;&|<>") and not os.access(program, os.X_OK):
+        advice = f"make it executable with: chmod +x {program}" if os.path.exists(program) else "there is no such file"
+        raise ConfigError(f"--check {program}: {advice}")

@@ -1,0 +1,160 @@
+"""Leads the runner through the trials of an application, and keeps each trial independent of the earlier ones."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from chaos.app.placement import Placement, move_address_from, placement_of, restore_placement
+from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, experiment_of, left_out
+from chaos.cluster.cluster import TestCluster
+from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload
+from chaos.experiment.file import Experiment
+from chaos.faults.objects import workload_in
+from chaos.history import Recorder
+from chaos.run.app_probes import run_check
+from chaos.run.play import TrialLog
+from chaos.run.steady_state import SteadyState
+from controlplane.base.errors import QuarterdeckError
+from controlplane.kube.labels import selector_matches_labels
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+
+__all__ = ["AppConductor", "check_without_fault"]
+
+_CHECK_S: Final = 60.0
+#: The time for which budgets may refuse a drain: if waiting cannot help, and if pods must leave one after the other.
+_BLOCKED_S: Final = 2.0
+_IN_TURN_S: Final = 60.0
+_ROLLOUT_S: Final = 15.0
+#: Nodes avoid a machine that was dead for six seconds after its return. The steady periods cover two of them.
+_DISTRUSTED_S: Final = 4.0
+_NO_TIME: Final = "--budget was used up"
+
+
+async def check_without_fault(given: Conditions) -> str:
+    """Run the user's check with ``QD_FAULT=none``. Return its failure, or an empty string."""
+    variables = {**(given.environment or {}), "QD_FAULT": "none", "QD_SUBJECT": ""}
+    return await run_check(given.check, variables, given.slack * _CHECK_S) if given.check else ""
+
+
+@dataclass(slots=True)
+class AppConductor:
+    """The conductor of one run. ``deadline_s`` is the end of the trials on the monotonic clock, and ``notes`` has the
+    sentences about what is left out."""
+
+    steps: Sequence[PlannedTrial]
+    given: Conditions
+    notes: list[str]
+    deadline_s: float = math.inf
+    _is_check_doubted: bool = False
+    _calm_at_s: float = 0.0
+
+    async def __call__(
+        self,
+        cluster: TestCluster,
+        steady_state: SteadyState,
+        recorder: Recorder,
+        play: Callable[[Experiment], Awaitable[TrialLog]],
+    ) -> str:
+        """Play the trials. Return why some were not played, or an empty string."""
+        clock, first = cluster.clock, placement_of(cluster.pods.views())
+        schedule, why = Schedule(self._ordered(first)), _NO_TIME
+        unchecked: list[PlannedTrial] = []
+        try:
+            async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
+                while (step := schedule.next(self.deadline_s - clock.monotonic())) is not None:
+                    began_s = clock.monotonic()
+                    given = await self._prepare(cluster, steady_state, step, first)
+                    unchecked += [step] if given.check != self.given.check else []
+                    cluster.say(f"{len(self.steps) - len(schedule.pending) + 1} of {len(self.steps)}: {step}")
+                    log = await play(experiment_of(step, given))
+                    schedule.played(step, clock.monotonic() - began_s)
+                    self._is_check_doubted |= bool(log.deviations)
+                    self._calm_at_s = clock.monotonic() + _DISTRUSTED_S * (step.fault == "unplug" and given.on_machines)
+                    if not log.recovered and not (schedule.pending and await _recover(cluster, steady_state, step)):
+                        why = f"the application did not recover from {step.fault}:{step.subject}"
+                        break
+        except TimeoutError:
+            cluster.say(_NO_TIME)
+        except QuarterdeckError as error:
+            why = f"the next trial could not be prepared ({error})"
+        notes = [left_out(schedule.pending, why)] if schedule.pending else []
+        if unchecked:
+            names = ", ".join(f"{step.fault}:{step.subject}" for step in unchecked)
+            notes.append(f"Judged without --check, because it already failed before the fault: {names}.")
+        recorder.mark("run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes))
+        return why if schedule.pending else "--check failed between the trials" if unchecked else ""
+
+    def _ordered(self, first: Placement) -> list[PlannedTrial]:
+        """With a limited time, begin the faults of nodes with the node that has the most pods."""
+        if self.deadline_s == math.inf:
+            return list(self.steps)
+
+        def pods_on(node: str) -> int:
+            return sum(count for (_, place), count in first.items() if place == node)
+
+        return sorted(self.steps, key=lambda step: (FAULTS.index(step.fault), -pods_on(step.subject)))
+
+    async def _prepare(
+        self, cluster: TestCluster, steady_state: SteadyState, step: PlannedTrial, first: Placement
+    ) -> Conditions:
+        """Undo what earlier trials have changed, and return the conditions of this one."""
+        given = self.given
+        if step.fault in NODE_FAULTS and await restore_placement(cluster, steady_state, first):
+            self._is_check_doubted = True
+        if step.fault == "drain":
+            await move_address_from(cluster, steady_state, step.subject)
+        await cluster.clock.sleep(max(0.0, self._calm_at_s - cluster.clock.monotonic()))
+        if self._is_check_doubted:
+            self._is_check_doubted = bool(await check_without_fault(given))
+        if self._is_check_doubted:
+            given = replace(given, check="")
+        if step.fault == "drain":
+            return replace(given, within_s=await cluster.patiently(lambda: _drain_limit_s(cluster, step.subject)))
+        if step.fault == "rollout":
+            return replace(given, within_s=await cluster.patiently(lambda: _rollout_limit_s(cluster, step, given)))
+        return given
+
+
+async def _drain_limit_s(cluster: TestCluster, node: str) -> float:
+    """Return how long budgets may refuse. A budget that allows no disruption while all pods are Ready never will."""
+    pods = (await cluster.client.list(Pod, field_selector=f"spec.nodeName={node}")).items
+    guarded = [
+        (count, budget.status.disruptionsAllowed)
+        for budget in await list_messages(cluster.client, PodDisruptionBudget)
+        if (count := sum(_guards(budget, pod) for pod in pods))
+    ]
+    is_in_turn = all(allowed for _, allowed in guarded) and any(count > allowed for count, allowed in guarded)
+    return _IN_TURN_S if is_in_turn else _BLOCKED_S
+
+
+def _guards(budget: PodDisruptionBudget, pod: Pod) -> bool:
+    is_near = budget.metadata.namespace == pod.metadata.namespace and budget.spec.HasField("selector")
+    return is_near and selector_matches_labels(budget.spec.selector, pod.metadata.labels)
+
+
+async def _rollout_limit_s(cluster: TestCluster, step: PlannedTrial, given: Conditions) -> float:
+    """Return the time in which all pods can be replaced one after the other."""
+    workload = await read_workload(cluster.client, workload_in({"workload": step.subject}))
+    grace_s, pods = workload.spec.template.spec.terminationGracePeriodSeconds, pods_wanted(workload)
+    waits = (workload.spec.strategy.type == "Recreate") if isinstance(workload, Deployment) else pods
+    return _ROLLOUT_S + pods * (given.start_s + workload.spec.minReadySeconds) + waits * grace_s
+
+
+async def _recover(cluster: TestCluster, steady_state: SteadyState, step: PlannedTrial) -> bool:
+    """Take back a rollout that hangs. Return whether the steady state is back."""
+    if step.fault != "rollout":
+        return False
+    name = workload_in({"workload": step.subject})
+    cluster.say(f"undoing the rollout of {name}")
+    patch = {"spec": {"template": {"metadata": {"annotations": {"quarterdeck.dev/restarted-at": None}}}}}
+    await cluster.patiently(
+        lambda: cluster.client.patch(MESSAGES[name.kind], name.name, patch, namespace=name.namespace)
+    )
+    await steady_state.wait()
+    return True

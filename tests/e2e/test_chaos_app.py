@@ -1,0 +1,76 @@
+"""``qd chaos app`` judges an application on a temporary cluster, and leaves only its reports."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.support import QD, Qd
+
+pytestmark = pytest.mark.timeout(900)
+
+NOTES = Path(__file__).with_name("notes.yaml")
+SHOP = Path(__file__).parents[2] / "examples" / "shop"
+#: Writes a note before the faults, and expects it after each.
+CHECK = '{ [ "$QD_FAULT" != none ] || curl -fsS -d kept "$QD_URL"; } && [ "$(curl -fsS http://db/)" = kept ]'
+
+
+@pytest.fixture
+def qd(tmp_path: Path) -> Iterator[Qd]:
+    made = Qd(tmp_path)
+    yield made
+    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if str(tmp_path) in line]
+    files = [path.name for path in made.root.glob("app/*") if path.name not in ("chaos", "lock")]
+    if left := [*made.processes(), *mounts, *files]:
+        made.run("chaos", "heal")
+    assert left == []
+
+
+@pytest.mark.hosts
+@pytest.mark.needs("restic", "restic")
+@pytest.mark.needs("curl", "curl")
+def test_the_data_of_a_volume_is_back_after_the_restore_of_its_namespace(qd: Qd) -> None:
+    done = qd.ok("chaos", "app", str(NOTES), "--only", "restore", "--check", CHECK, "--slack", "5", timeout_s=600)
+    assert "1 of 1: restore the namespace default" in done.stderr
+    assert "verdict: PASS" in done.stdout
+    assert list(qd.root.glob("app/chaos/*/junit.xml"))
+
+
+@pytest.mark.hosts
+def test_ctrl_c_while_machines_join_removes_them(qd: Qd) -> None:
+    code, said = qd.interrupted("chaos", "app", str(NOTES), when=lambda said: "m2: qd join" in said)
+    assert code == 130, said
+
+
+@pytest.mark.long
+@pytest.mark.hosts
+@pytest.mark.parametrize("options", [(), ("--no-machines",)])
+def test_heal_removes_the_cluster_of_a_killed_run(qd: Qd, options: tuple[str, ...]) -> None:
+    command = [str(QD), "chaos", "app", str(NOTES), *options]
+    with subprocess.Popen(command, env=qd.environment, stderr=subprocess.PIPE, text=True) as process:
+        assert process.stderr is not None
+        assert any("1 of" in line for line in process.stderr)
+        process.kill()
+    assert "removed the cluster" in qd.ok("chaos", "heal").stdout
+
+
+@pytest.mark.long
+def test_a_crash_loop_gives_its_log_and_no_verdict(qd: Qd) -> None:
+    broken = qd.folder / "broken.yaml"
+    broken.write_text(NOTES.read_text().replace("import http.server, os", "import no_such_module, os"))
+    done = qd.run("chaos", "app", str(broken), "--no-machines", timeout_s=300)
+    assert (done.returncode, done.stdout) == (4, "")
+    assert "No module named 'no_such_module'" in done.stderr
+
+
+@pytest.mark.long
+@pytest.mark.hosts
+@pytest.mark.needs("kubectl", "kubernetes-client")
+def test_a_run_that_left_out_trials_for_time_does_not_pass(qd: Qd) -> None:
+    done = qd.run("chaos", "app", str(SHOP / "small"), "--budget", "70s", "-o", "json", timeout_s=300)
+    assert (done.returncode, json.loads(done.stdout)["verdict"]) == (4, "INCONCLUSIVE")
+    assert "--budget was used up" in done.stdout

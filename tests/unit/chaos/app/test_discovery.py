@@ -1,0 +1,66 @@
+"""The URLs of an application, and the Services behind them."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.app.discovery import UrlRoute, guess_routes, route_of
+from controlplane.base.errors import ConfigError
+from tests.unit.chaos.app.shop import app, ingress, service, workload
+
+HTTP = {"port": 80, "targetPort": "http"}
+SHOP = app(
+    workload("web", probe="/healthz"), service("web", HTTP, {"port": 9090}, {"port": 53, "protocol": "UDP"}),
+    workload("cart", probe="/cart/ready"), service("cart", {"port": 80, "targetPort": 8080}),
+    service("orphan", HTTP), ingress("shop.example", web="/", cart="/cart"),
+)  # fmt: skip
+
+
+def test_ingresses_come_first_and_services_get_their_probe_or_a_connection() -> None:
+    assert [(route.url, route.fallback) for route in guess_routes(SHOP)] == [
+        ("http://shop.example/", "http://shop.example/healthz"),
+        ("http://shop.example/cart", "http://shop.example/cart/ready"),
+        ("http://web:80/healthz", "tcp://web:80"),
+        ("tcp://web:9090", ""),
+        ("http://cart:80/cart/ready", "tcp://cart:80"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("path", "name"), [("/cart", "cart"), ("/cart/1?x=y", "cart"), ("/cartoon", "web"), ("", "web")]
+)
+def test_the_longest_matching_ingress_path_wins(path: str, name: str) -> None:
+    url = f"http://shop.example{path}"
+    assert route_of(SHOP, url) == UrlRoute(url, f"shop/{name}", 80, "shop/shop")
+
+
+@pytest.mark.parametrize("host", ["web", "web.shop", "web.shop.svc", "web.shop.svc.cluster.local"])
+def test_a_service_is_found_by_each_of_its_dns_names(host: str) -> None:
+    assert route_of(SHOP, f"tcp://{host}:9090") == UrlRoute(f"tcp://{host}:9090", "shop/web", 9090)
+
+
+def test_a_wildcard_stands_for_one_label() -> None:
+    found = app(workload("web"), ingress("*.example", web="/"))
+    assert route_of(found, guess_routes(found)[0].url).ingress == "shop/shop"
+    with pytest.raises(ConfigError):
+        route_of(found, "http://a.b.example/")
+
+
+def test_services_of_the_same_name_are_told_apart_by_their_namespace() -> None:
+    found = app(*(one for n in "ab" for one in (workload("web", namespace=n), service("web", HTTP, namespace=n))))
+    assert [route.url for route in guess_routes(found)] == ["tcp://web.a:80", "tcp://web.b:80"]
+    with pytest.raises(ConfigError, match="several namespaces"):
+        route_of(found, "http://web/")
+
+
+@pytest.mark.parametrize(
+    ("url", "said"),
+    [
+        ("http://other.example/", "their URLs are: http://shop.example/,"),
+        ("http://web:81/", "has no TCP port 81; it has: 80, 9090"),
+        ("shop.example", "must start with http://"),
+    ],
+)
+def test_a_url_outside_the_application_is_refused(url: str, said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        route_of(SHOP, url)

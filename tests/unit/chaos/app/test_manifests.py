@@ -1,0 +1,70 @@
+"""Reading and adapting the manifests of an application."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from chaos.app.manifests import Manifest, read_application
+from controlplane.base.errors import ConfigError
+from tests.unit.chaos.app.shop import app, ingress, service, workload
+
+ORDER: Manifest = {"apiVersion": "shop.example.com/v1", "kind": "Order", "metadata": {"name": "first"}}
+DEFINITION: Manifest = {
+    "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    "metadata": {"name": "orders.shop.example.com"}, "spec": {"group": "shop.example.com", "names": {"kind": "Order"}},
+}  # fmt: skip
+
+
+def test_definitions_and_configuration_precede_workloads_and_custom_resources() -> None:
+    found = app(ORDER, workload("web"), service("web", {"port": 80}), DEFINITION)
+    assert [one["kind"] for _, one in found.objects] == ["CustomResourceDefinition", "Service", "Deployment", "Order"]
+
+
+def test_a_custom_resource_without_a_definition_is_left_out_with_a_note() -> None:
+    found = app(ORDER, workload("web"))
+    assert len(found.objects) == 1
+    assert "Order first was not applied" in found.notes[0]
+
+
+def test_objects_without_a_namespace_get_the_default_one(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text(json.dumps(workload("a", namespace="")))
+    (tmp_path / "b.json").write_text(json.dumps(workload("b", "StatefulSet")))
+    names = read_application([str(tmp_path)], "mine").workloads
+    assert list(map(str, names)) == ["mine/deployment/a", "shop/statefulset/b"]
+
+
+def test_foreign_storage_and_ingress_classes_are_replaced() -> None:
+    claims = [{"metadata": {"name": "data"}, "spec": {"storageClassName": "gp3"}}]
+    entrance = ingress("shop.example", db="/")
+    entrance["metadata"]["annotations"] = {"kubernetes.io/ingress.class": "nginx"}
+    found = app(workload("db", "StatefulSet", volumeClaimTemplates=claims), entrance)
+    assert found.of_kind("StatefulSet")[0]["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "local"
+    assert found.of_kind("Ingress")[0]["spec"]["ingressClassName"] == "quarterdeck"
+    assert ["gp3" in found.notes[0], "nginx" in found.notes[1]] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("one", "said"),
+    [
+        (workload("web", replica=3), 'shop.yaml: Deployment "web": spec.replica'),
+        (workload("web", replicas="many"), "spec.replicas"),
+        (workload("web") | {"kind": "Deploymnet"}, "has no such kind"),
+        ({"kind": "Service"}, "needs apiVersion, kind and metadata.name"),
+        (workload("web", replicas=0), "no Deployment, StatefulSet or DaemonSet with pods"),
+    ],
+)
+def test_invalid_input_is_refused_without_a_cluster(one: Manifest, said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        app(one)
+
+
+def test_a_kustomization_without_a_program_says_what_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "kustomization.yaml").write_text("resources: []")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ConfigError, match="neither kubectl nor kustomize is installed"):
+        read_application([str(tmp_path)], "default")
