@@ -75,7 +75,7 @@ def call(service, method, **arguments):
 
 def ask(connection, method, path, body=None, headers=None):
     """Status and answer of a server that may be away for a while."""
-    give_up = time.monotonic() + 20
+    give_up, pause = time.monotonic() + 20, 0.05
     while True:
         try:
             connection.timeout = 0.5  # a dead machine refuses nothing, so try another pod soon
@@ -89,7 +89,8 @@ def ask(connection, method, path, body=None, headers=None):
         except (OSError, http.client.HTTPException):
             if time.monotonic() > give_up:
                 raise
-            time.sleep(0.1)
+            time.sleep(pause)
+            pause = min(2 * pause, 1)
         finally:
             connection.close()
 
@@ -116,7 +117,7 @@ class Cart(Service):
     """The customer's browser keeps the cart, so no pod takes it along. What comes back from there may be anything."""
 
     def content(self, kept):
-        products = call("product-catalog", "products")
+        products = call("product-catalog", "products") if kept else {}
         content = {name: int(number) for name, number in urllib.parse.parse_qsl(kept) if name in products}
         for name, number in content.items():
             if not 0 <= number <= 99:
@@ -126,6 +127,8 @@ class Cart(Service):
 
 class Recommendation(Service):
     def beside(self, content):
+        if not content:
+            return ["compass", "mug"]  # the best sellers
         others = call("product-catalog", "products").keys() - content.keys()
         return random.sample(sorted(others), min(2, len(others)))
 
@@ -212,6 +215,8 @@ def orders_in(folder, name, order):
 class Frontend(Service):
     """The page. A visitor's cookies hold the cart, the name of the order that it will be, and the currency."""
 
+    visitors = threading.Semaphore(30)  # more waiting requests would overload the services when these return
+
     def do_GET(self):
         if self.path == "/":
             self.do_POST()  # of an empty form
@@ -221,6 +226,9 @@ class Frontend(Service):
             super().do_GET()
 
     def do_POST(self):
+        if not self.visitors.acquire(blocking=False):
+            self.answer(503, "Please try again: the shop is busy\n")
+            return
         try:
             form = dict(urllib.parse.parse_qsl(self.body()))
             sent = {name: cookie.value for name, cookie in http.cookies.SimpleCookie(self.headers["Cookie"]).items()}
@@ -242,6 +250,8 @@ class Frontend(Service):
             self.answer(400, f"Sorry: {error}\n")
         except (OSError, http.client.HTTPException) as error:
             self.answer(503, f"Please try again: {error}\n")
+        finally:
+            self.visitors.release()
 
     def page(self, cart, currency, said):
         products = call("product-catalog", "products")
@@ -300,6 +310,10 @@ class LoadGenerator(Service):
 class Server(http.server.ThreadingHTTPServer):
     daemon_threads = False  # it ends when it has answered what it took
     request_queue_size = 100
+
+    def handle_error(self, request, client_address):
+        if not isinstance(sys.exc_info()[1], ConnectionError):  # a client that left needs no traceback
+            super().handle_error(request, client_address)
 
 
 if __name__ == "__main__":
