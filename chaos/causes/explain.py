@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from chaos.causes.cause import TrialCause
+from chaos.causes.cause import TrialCause, short
 from chaos.causes.data import data_causes, lost_all_pods
 from chaos.causes.placement import budget_causes, pending_causes
 from chaos.causes.requests import commonest_error, is_dispensable, probe_kills, request_causes
@@ -65,14 +65,7 @@ def explain(report: Report, history: History) -> AppResult:
     objects, timeline = Objects(history.objects), Timeline(op for op in history.ops if op.part in URL_PARTS)
     played = [(trial, _scene(trial, history, timeline.touching(trial.window), objects)) for trial in report.trials]
     scenes = [scene for _, scene in played if scene.mark("fault")]
-    dispensable = {name for scene in scenes for name in scene.workloads() if is_dispensable(scene, name)}
-    stateless = {
-        name
-        for scene in scenes
-        if not scene.mark("deviated") and scene.mark("recovered")
-        for name in scene.workloads()
-        if lost_all_pods(scene, name)
-    }
+    cleared = _cleared(scenes)
     trials = []
     for trial, scene in played:
         results = url_results(timeline.touching(trial.window), trial.window).values()
@@ -84,7 +77,7 @@ def explain(report: Report, history: History) -> AppResult:
                 requests=sum(result.requests for result in results),
                 failed=sum(result.failed for result in results),
                 duration_s=trial.duration_s,
-                causes=_causes(trial, scene, dispensable, stateless) if trial.verdict is Verdict.FAIL else (),
+                causes=_causes(trial, scene, cleared) if trial.verdict is Verdict.FAIL else (),
                 doubt=doubts[0] if doubts and trial.verdict is Verdict.INCONCLUSIVE else "",
             )
         )  # fmt: skip
@@ -94,6 +87,30 @@ def explain(report: Report, history: History) -> AppResult:
     left_out += [str(mark.detail.get("text", "")) for mark in history.marks if mark.name == "clients-left-out"]
     problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
     return AppResult(report.verdict, trials, left_out, kubernetes_notes(scenes), problems)
+
+
+@dataclass(frozen=True, slots=True)
+class _Cleared:
+    """The workloads for which some trial rules out a kind of cause.
+
+    Attributes:
+        dispensable: no request failed while the workload had no Ready pod.
+        graceful: no request failed when its pods ended.
+        stateless: the check passed after it had lost all its pods.
+    """
+
+    dispensable: Collection[str]
+    graceful: Collection[str]
+    stateless: Collection[str]
+
+
+def _cleared(scenes: Sequence[Scene]) -> _Cleared:
+    hit = [(scene, name) for scene in scenes if scene.mark("recovered") for name in scene.workloads()]
+    return _Cleared(
+        {name for scene, name in hit if is_dispensable(scene, name)},
+        {name for scene, name in hit if not scene.failures and scene.ends(name)},
+        {name for scene, name in hit if not scene.mark("deviated") and lost_all_pods(scene, name)},
+    )
 
 
 def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Objects) -> Scene:
@@ -112,9 +129,7 @@ def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Obj
     )
 
 
-def _causes(
-    trial: TrialReport, scene: Scene, dispensable: Collection[str], stateless: Collection[str]
-) -> list[TrialCause]:
+def _causes(trial: TrialReport, scene: Scene, cleared: _Cleared) -> list[TrialCause]:
     """Return the causes of a failed trial. There is at least one."""
     broken = [finding for finding in trial.findings if finding.verdict is Verdict.FAIL]
     deviations = [mark for mark in scene.marks if mark.name == "deviated"]
@@ -126,7 +141,7 @@ def _causes(
         causes += probe_kills(scene)
     unknown = []
     if scene.failures and any("URL" in finding.rule for finding in broken):
-        found, unexplained = request_causes(scene, dispensable)
+        found, unexplained = request_causes(scene, cleared.dispensable, cleared.graceful)
         causes = [*found, *causes]
         if found and scene.fault in ("kill", "unplug"):
             unexplained = [op for op in unexplained if op.call_ns > scene.fault_ns + _UNAVOIDABLE_NS]
@@ -136,7 +151,7 @@ def _causes(
                 f"{len(unexplained)} requests failed, first to {url}; mostly: {commonest_error(unexplained)}"
             )
     for said in (text for text in texts if text.startswith(_CHECK)):
-        found = data_causes(scene, said, stateless)
+        found = data_causes(scene, said, cleared.stateless)
         causes += found
         unknown += [] if found else [said]
     if not causes and not unknown:
@@ -153,6 +168,10 @@ def _where_to_look(scene: Scene) -> str:
         for pod, _, _, new in scene.changes(name):
             if new.waiting not in ("", "ContainerCreating", "PodInitializing") and pod.last.waiting == new.waiting:
                 return f"at the pod {pod.name}, which is in {new.waiting} (exit code {new.exit_code})"
+    for name in sorted({pod.last.workload for pod in scene.objects.pods} - {scene.subject}):
+        for _, _, old, new in scene.changes(name):
+            if old.ready and not (new.ready or new.deleting or new.ended or new.node == scene.subject):
+                return f"at {short(new.workload)}, whose pods lost their readiness by themselves, as under overload"
     callers = "the timeouts and retries of the callers of the pods that the fault hit"
     return f"at {callers}, and at the charts and logs in report.html"
 

@@ -7,7 +7,7 @@ hit: a period without a Ready pod, the end of a container, or a container that h
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence, Sized
 from typing import Final
 
 from chaos.causes.cause import POD_SPEC, TrialCause
@@ -30,29 +30,40 @@ _EARLY_NS: Final = 3 * SECOND
 _EARLY_FAILURES_MIN, _EARLY_S_MIN = 5, 0.5
 #: A workload is dispensable if it had no Ready pod for this long, and no request failed.
 _DISPENSABLE_S: Final = 3.0
+#: The ends of containers explain a burst if this share of its requests broke at them.
+_AT_ENDS_MIN: Final = 0.8
 _SIGKILL: Final = 137
 
 
-def request_causes(scene: Scene, dispensable: Collection[str]) -> tuple[list[TrialCause], list[Op]]:
+def request_causes(
+    scene: Scene, dispensable: Collection[str], graceful: Collection[str]
+) -> tuple[list[TrialCause], list[Op]]:
     """Return the causes of the failed requests, and the failures that no cause explains.
 
     Args:
         dispensable: workloads whose absence did no harm in another trial.
+        graceful: workloads whose pods ended without a failed request in another trial.
     """
-    workloads = {
-        name: facts
+    workloads = [
+        (name, facts)
         for name, facts in scene.workloads().items()
-        if name == scene.subject or (name not in dispensable and scene.objects.has_service(name, scene.fault_ns))
-    }
+        if _may_serve(scene, name) and (name == scene.subject or name not in dispensable)
+    ]
     causes: list[TrialCause] = []
     unexplained: list[Op] = []
     for burst in _bursts(scene.failures):
-        found: list[TrialCause] = []
-        for rule in (_outage_causes, _end_causes, _start_causes):
-            found = found or [cause for name, facts in workloads.items() for cause in rule(scene, name, facts, burst)]
+        found = (
+            [cause for name, facts in workloads for cause in _outage_causes(scene, name, facts, burst)]
+            or list(_end_causes(scene, burst, graceful))
+            or [cause for name, facts in workloads for cause in _start_causes(scene, name, facts, burst)]
+        )
         causes += found
         unexplained += [] if found else burst
     return causes, unexplained
+
+
+def _may_serve(scene: Scene, workload: str) -> bool:
+    return workload == scene.subject or scene.objects.has_service(workload, scene.fault_ns)
 
 
 def is_dispensable(scene: Scene, workload: str) -> bool:
@@ -76,7 +87,7 @@ def _bursts(failures: Sequence[Op]) -> list[list[Op]]:
     return bursts
 
 
-def _failed(failures: Sequence[Op]) -> str:
+def _failed(failures: Sized) -> str:
     return f"{len(failures)} request{'s' * (len(failures) != 1)} failed"
 
 
@@ -155,56 +166,54 @@ def _probe_kills(scene: Scene, name: str, facts: RecordedWorkload) -> Iterator[T
 # -- the end of a container --------------------------------------------------------------------------------------------
 
 
-def _end_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Sequence[Op]) -> Iterator[TrialCause]:
-    """Blame the ends of containers if nearly all failures were requests in progress that broke at those moments."""
-    ends = scene.ends(name)
-    broken = {op.id: end for end in ends for op in burst if _broke_at(op, end, facts)}
-    others = {
-        op.id
-        for other, its in scene.workloads().items()
-        for end in scene.ends(other)
-        for op in burst
-        if _broke_at(op, end, its)
-    }
-    if not broken or len(others) < 0.8 * len(burst) or _has_likelier_end(scene, name, burst):
-        return
-    end = next(iter(broken.values()))
+def _end_causes(scene: Scene, burst: Sequence[Op], graceful: Collection[str]) -> Iterator[TrialCause]:
+    """Blame the ends of containers if nearly all failures were requests in progress that broke at those moments. A
+    drain ends several pods at once, so each request counts for the end that was nearest to its failure."""
+    workloads = {name: facts for name, facts in scene.workloads().items() if _may_serve(scene, name)}
+    ends = [(name, end) for name in workloads for end in scene.ends(name)]
+    broken: dict[str, list[PodEnd]] = {}
+    for op in burst:
+        near = [
+            (name in graceful, not _is_requested(op, name), abs(end.ended_ns - op.return_ns), name, n)
+            for n, (name, end) in enumerate(ends)
+            if _broke_at(op, end, workloads[name])
+        ]
+        if near:
+            name, end = ends[min(near)[-1]]
+            broken.setdefault(name, []).append(end)
+    if sum(map(len, broken.values())) >= _AT_ENDS_MIN * len(burst):
+        yield from (_end_cause(name, workloads[name], own) for name, own in broken.items())
+
+
+def _is_requested(op: Op, workload: str) -> bool:
+    """Report whether the URL's host has the name of the workload, as its Service usually has."""
+    return op.key.partition("://")[2].partition("/")[0].partition(":")[0].partition(".")[0] == workload.split("/")[2]
+
+
+def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> TrialCause:
+    """``ends`` has one entry for each failed request. Nodes often remove a pod without reporting its exit code, so the
+    time of the end also shows a SIGKILL."""
+    end = ends[0]
     took_s = (end.ended_ns - end.deleted_ns) / SECOND
-    seen = f"{_failed([op for op in burst if op.id in broken])} when {end.pod}"
-    if end.exit_code == _SIGKILL or facts.grace_s <= facts.pre_stop_s or (end.exit_code is None and facts.grace_s <= 1):
+    seen = f"{_failed(ends)} when {end.pod if len(set(ends)) == 1 else 'its pods'}"
+    if end.exit_code == _SIGKILL or facts.grace_s <= max(1, facts.pre_stop_s) or took_s >= facts.grace_s:
         change = f"{POD_SPEC}.terminationGracePeriodSeconds: {max(30, 2 * facts.grace_s)}"
         if facts.grace_s >= 30:
             change += "; the program must close its connections and exit at SIGTERM"
-        yield TrialCause(
-            "short-grace-period", name, f"{seen} was killed after its grace period of {facts.grace_s} s", change
-        )
-        return
+        return TrialCause("short-grace-period", name, f"{seen} ended after a grace period of {facts.grace_s} s", change)
     code = "" if end.exit_code is None else f" with code {end.exit_code}"
-    sleep_s = max(5, 2 * facts.pre_stop_s)
-    yield TrialCause(
-        "dropped-at-sigterm", name, f"{seen} exited{code}, {took_s:.1f} s after its deletion",
-        f"container {facts.container}: lifecycle.preStop.sleep.seconds: {sleep_s}, and let the program finish its "
-        "requests at SIGTERM",
-    )  # fmt: skip
+    change = (
+        f"container {facts.container}: lifecycle.preStop.sleep.seconds: {max(5, 2 * facts.pre_stop_s)}, and let the "
+        "program finish its requests at SIGTERM"
+    )
+    return TrialCause("dropped-at-sigterm", name, f"{seen} exited{code}, {took_s:.1f} s after the deletion", change)
 
 
 def _broke_at(op: Op, end: PodEnd, facts: RecordedWorkload) -> bool:
-    """A slow request may notice the end only when it sends again. A pod with a grace period of 0 leaves the API before
-    its process ends."""
-    after_ns = _LAG_NS + (2 * SECOND if end.exit_code is None and facts.grace_s <= 1 else 0)
-    ended = Window(max(end.deleted_ns, end.ended_ns - _LAG_NS), end.ended_ns + after_ns)
-    is_timeout = op.error.startswith("no answer")
-    return not is_timeout and op.call_ns <= end.ended_ns + after_ns - _LAG_NS and ended.holds(op.return_ns)
-
-
-def _has_likelier_end(scene: Scene, name: str, burst: Sequence[Op]) -> bool:
-    """A drain ends several pods at once. A pod that exited with 0 is not blamed if a signal ended another."""
-
-    def signalled(workload: str, facts: RecordedWorkload) -> bool:
-        return any(end.exit_code and _broke_at(op, end, facts) for end in scene.ends(workload) for op in burst)
-
-    found = {workload for workload, facts in scene.workloads().items() if signalled(workload, facts)}
-    return bool(found) and name not in found
+    """A pod with a grace period of 0 leaves the API before its process ends."""
+    ended_ns = end.ended_ns + (2 * SECOND if end.exit_code is None and facts.grace_s <= 1 else 0)
+    noticed = Window(max(end.deleted_ns, end.ended_ns - _LAG_NS), ended_ns + _LAG_NS)
+    return not op.error.startswith("no answer") and op.call_ns <= ended_ns and noticed.holds(op.return_ns)
 
 
 # -- a Ready pod that cannot answer ------------------------------------------------------------------------------------

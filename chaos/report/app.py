@@ -97,7 +97,7 @@ class AppSummary:
                 doubts.setdefault(trial.doubt, []).append(f"{trial.fault} {self._name(trial.subject)}")
         return [
             *(("Inconclusive", f"{_some(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
-            *(("Left out", item) for item in result.left_out),
+            *(("Note", item) for item in result.left_out),
             *(("Note", problem) for problem in result.problems),
             *(("On Kubernetes", note) for note in result.kubernetes),
         ]

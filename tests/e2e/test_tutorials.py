@@ -89,6 +89,15 @@ def test_lose_three_machines_and_get_a_database_back(reader: Reader) -> None:
     reader.follow("restore-a-database.md")
 
 
+@pytest.mark.needs("kubectl", "kubernetes-client")
+@pytest.mark.needs("curl", "curl")
+def test_find_a_weakness_of_an_application_and_fix_it(reader: Reader) -> None:
+    steps = steps_of((TUTORIALS / "fix-your-application.md").read_text())
+    assert len(steps) > 5
+    for step in steps:
+        reader.take(step)
+
+
 def type_on_machine(machines: Machines, name: str, command: str) -> None:
     """Type a command of a page. A service is started in the foreground, because test machines have no systemd."""
     if not command.endswith(" --install"):

@@ -122,9 +122,14 @@ def test_requests_that_break_at_sigkill_blame_the_grace_period() -> None:
     assert (run.causes(), run.change()[-33:]) == ([("short-grace-period", "web")], "terminationGracePeriodSeconds: 30")
 
 
-def test_a_drain_blames_the_pod_that_a_signal_ended() -> None:
+def test_a_drain_blames_the_pod_that_ended_nearest_to_the_failure() -> None:
     run = Run().workload("web", "m1", "m2").workload("api", "m1", "m2").trial("drain", "m1")
     assert run.end("web-0", 0.1, 1.3).end("api-0", 0.1, 1.2, 143).drop(1.1).causes() == [("dropped-at-sigterm", "api")]
+
+
+def test_a_drain_does_not_blame_a_workload_whose_rollout_failed_no_request() -> None:
+    run = rollout().workload("api", "m1", "m2").trial("drain", "m1").end("web-3", 0.1, 1.2).end("api-0", 0.1, 1.4)
+    assert run.drop(1.1).causes() == [("dropped-at-sigterm", "api")]
 
 
 def blocked(run: Run, *budgets: str) -> Run:
@@ -226,6 +231,12 @@ def test_failures_that_coincide_with_nothing_are_unknown_and_name_the_commonest_
 def test_a_long_failure_after_an_unplug_is_not_blamed_on_the_replacement() -> None:
     run = Run().workload("web", "m1", "m2", unprobed="main").trial("unplug", "m1").fail(0, 9, TIMEOUT)
     assert run.pod(6, "web-2", node="m3", ready=True).causes() == [("unknown", "")]
+
+
+def test_an_unknown_cause_points_at_pods_that_lost_their_readiness_by_themselves() -> None:
+    run = Run().workload("web", "m2", "m3").trial("unplug", "m1").fail(0, 9, TIMEOUT).pod(5, "web-0", ready=False)
+    assert run.causes() == [("unknown", "")]
+    assert run.change().startswith("at deployment/web, whose pods lost their readiness")
 
 
 def test_kubernetes_notes_name_only_the_differences_that_apply() -> None:

@@ -21,7 +21,7 @@ def single_replica() -> History:
     run.trial("kill", "shop/deployment/api", "api-0").pod(1, "api-0", restarts=1)
     run.trial("drain", "m3").fail(3, 4, MARKUP)
     run.trial("unplug", "m1").fail(0, 6).pod(6, "web-1", node="m2", ready=True)
-    run.history.marks.append(Mark("run", 1, "left-out", 0, {"items": ["the restore, because restic is missing"]}))
+    run.history.marks.append(Mark("run", 1, "left-out", 0, {"items": ["Not played: restore:shop."]}))
     return run.finished()
 
 
@@ -36,7 +36,7 @@ def test_the_screen_has_a_row_for_each_fault_and_each_cause_once() -> None:
     ]
     assert lines.count("1. A single replica: deployment/web") == lines.count("Change: spec.replicas: 2") == 1
     assert "2. Unknown cause" in lines
-    assert "Left out: the restore, because restic is missing" in lines
+    assert "Note: Not played: restore:shop." in lines
     assert lines[-1] == "verdict: FAIL, the application survived 1 of 4 faults"
     assert "\x1b" not in text
 
