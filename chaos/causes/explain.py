@@ -177,4 +177,6 @@ def _where_to_look(scene: Scene) -> str:
 
 
 def _said(finding: Finding) -> str:
+    if "but the load itself" in finding.note:
+        return "requests failed while this machine stalled the load itself; use a quieter machine, or --slack"
     return next(iter(finding.violations), "") or finding.note or f"too little data for: {finding.rule}"

@@ -56,9 +56,10 @@ def pending_causes(scene: Scene, at_ns: int, *, is_stuck: bool) -> list[TrialCau
     Args:
         is_stuck: a rollout or a drain waited in vain, so pods that wait by design count too.
     """
+    fault = scene.mark("fault")
     return [
         _pending_cause(scene, pod, facts)
-        for pod in pending_pods(scene.objects, scene.fault_ns, at_ns)
+        for pod in (pending_pods(scene.objects, fault, at_ns) if fault else ())
         if (is_stuck or not pod.by_design) and (facts := scene.objects.workload(pod.workload, scene.fault_ns))
     ]
 

@@ -36,12 +36,14 @@ class UnplacedPod:
     by_design: bool
 
 
-def pending_pods(objects: Objects, since_ns: int, at_ns: int) -> list[UnplacedPod]:
-    """Return the pods that were created after ``since_ns``, and were unschedulable at ``at_ns``."""
-    found = []
+def pending_pods(objects: Objects, fault: Mark, until_ns: int) -> list[UnplacedPod]:
+    """Return the pods that were created after a fault, and were still unschedulable at ``until_ns``. The end of a fault
+    is marked after its node has returned, so a pod that found room only on that node counts too."""
+    found, victims = [], fault.detail.get("victims") or ()
     for pod in objects.pods:
+        at_ns = min([until_ns, *(seen_ns - 1 for seen_ns, state in pod.states if state.node in victims)])
         state = pod.at(at_ns)
-        if pod.first_ns < since_ns or state is None or not state.unschedulable or state.deleting:
+        if pod.first_ns < fault.at_ns or state is None or not state.unschedulable or state.deleting:
             continue
         counted = re.findall(r"(?:: |, )(\d+) ([^,]+)", state.unschedulable.partition(" preemption:")[0])
         reasons = {reason.rstrip("."): int(count) for count, reason in counted if not _AWAY.search(reason)}
@@ -61,7 +63,7 @@ def replacement_findings(objects: Objects, marks: Sequence[Mark]) -> list[Findin
     """Judge the pods that were unschedulable when a trial's fault was undone. Return nothing if there were none."""
     fault = next((mark for mark in marks if mark.name == "fault"), None)
     healed = next((mark for mark in marks if mark.name == "healed"), None)
-    pending = pending_pods(objects, fault.at_ns, healed.at_ns) if fault and healed else []
+    pending = pending_pods(objects, fault, healed.at_ns) if fault and healed else []
     if not pending:
         return []
     waiting = [pod.name for pod in pending if pod.by_design]

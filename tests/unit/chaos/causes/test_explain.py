@@ -167,6 +167,11 @@ def test_a_replacement_that_fits_nowhere_fails_the_trial_although_all_requests_s
     assert "cpu: 1200m" in run.change()
 
 
+def test_a_replacement_that_fits_only_on_the_returned_node_fails_the_trial() -> None:
+    """Regression: the scheduler bound the pod before the end of the drain was marked, and the trial passed."""
+    assert drained(NO_CPU, "m1", "m2").pod(14.9, "web-9", unschedulable="", node="m1").causes() == [("no-room", "web")]
+
+
 def test_a_replacement_that_finds_a_node_later_passes() -> None:
     assert drained(NO_CPU, "m1", "m2").pod(2, "web-9", unschedulable="", node="m3").result().verdict is Verdict.PASS
 
