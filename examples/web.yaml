@@ -33,18 +33,21 @@ spec:
 
               async def serve(reader, writer):
                   try:
-                      while True:  # one turn per request of a kept-alive connection
-                          head = await reader.readuntil(b"\r\n\r\n")
+                      while head := await reader.read(1):  # one turn per request of a kept-alive connection
+                          busy.add(writer)
+                          head += await reader.readuntil(b"\r\n\r\n")
                           body = f"hello from {NAME} at {IP}\n".encode()
                           close = b"connection: close" in head.lower() or stop.is_set()
                           writer.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: %d\r\n"
                                        b"Connection: %s\r\n\r\n%s" % (len(body), b"close" if close else b"keep-alive", body))
                           await writer.drain()
+                          busy.discard(writer)
                           if close:
                               return
                   except (asyncio.IncompleteReadError, ConnectionError):
                       pass  # the client went away
                   finally:
+                      busy.discard(writer)
                       writer.close()
 
               async def main():
@@ -55,8 +58,10 @@ spec:
                   await stop.wait()
                   await asyncio.sleep(1)  # serve on while the proxies learn that this pod is leaving
                   server.close()
+                  while busy:  # finish the requests that have begun
+                      await asyncio.sleep(0.05)
 
-              stop = asyncio.Event()
+              stop, busy = asyncio.Event(), set()
               asyncio.run(main())
           ports:
             - name: http
