@@ -67,6 +67,8 @@ class TestCluster:
     #: The snapshot from which a lost control plane is restored.
     snapshot: Path | None = None
     target: Target = DEFAULT_TARGET
+    #: The value of the label ``app`` that chooses the observed pods instead of ``target``, or an empty string.
+    app: str = ""
 
     @classmethod
     @asynccontextmanager
@@ -104,7 +106,7 @@ class TestCluster:
                 local=local, client=client, kv=kv, replicas=replicas, pods=pods,
                 links=links_of(local), clock=clock, rand=rand, say=say, undo=UndoList(local.root / "chaos"),
                 seen=ObservedCluster(tuple(r.name for r in spec.replicas), tuple(n.name for n in spec.nodes)),
-                target=target,
+                target=target, app=app,
             )  # fmt: skip
 
     async def look(self) -> ObservedCluster:

@@ -179,6 +179,9 @@ def resolve(
     check_selector(selector)
     found = _candidates(seen, selector, rand)
     if not found and selector.startswith(("pod/", "container/")):
+        name = selector.split("/")[1]
+        if same := [pod.name for pod in seen.pods if pod.name == f"{name}.{pod.namespace}"]:
+            raise TargetError(f"target {selector!r}: several namespaces have this pod; choose from: {', '.join(same)}")
         raise TargetError(
             f"target {selector!r}: nothing matches now among the pods of {', '.join(seen.wanted_of) or 'the workload'}"
             "; a run never touches the pods of another application, so name this pod's workload with -n and --workload"

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.cluster import WORKLOAD, TestCluster, run_in_thread
 from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, list_messages, read_workload
@@ -41,7 +41,7 @@ _POLL_S: Final = 0.05
 #: Default name of the pod that ``pod-add`` creates.
 _BESIDE_POD: Final = "chaos-pair"
 _RESTARTED_AT: Final = "quarterdeck.dev/restarted-at"
-_WORKLOAD: Final = {"workload": "NAMESPACE/KIND/NAME of a workload of the target; default: the first"}
+_WORKLOAD_PARAM: Final = {"workload": "NAMESPACE/KIND/NAME of a workload of the target; default: the first"}
 
 
 class Scale(Fault):
@@ -52,7 +52,7 @@ class Scale(Fault):
     doc = "change the number of pods of the workload; healing restores it"
     target = ""
     params: Mapping[str, str] = {
-        "replicas": "new number of pods", "times": "or a factor for the current number", **_WORKLOAD,
+        "replicas": "new number of pods", "times": "or a factor for the current number", **_WORKLOAD_PARAM,
     }  # fmt: skip
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
@@ -94,7 +94,10 @@ class Rollout(Fault):
     name = "rollout"
     doc = "replace every pod of the workload with a rolling update; returns when it is complete"
     target = ""
-    params: Mapping[str, str] = {**_WORKLOAD, "within_s": f"time limit in seconds, {_ROLLOUT_TIMEOUT_S:g} by default"}
+    params: Mapping[str, str] = {
+        **_WORKLOAD_PARAM,
+        "within_s": f"time limit in seconds, {_ROLLOUT_TIMEOUT_S:g} by default",
+    }
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
@@ -206,7 +209,7 @@ class PodAdd(Fault):
     doc = "add a pod like the workload's, with a second container; healing removes it"
     target = ""
     params: Mapping[str, str] = {
-        "name": f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`", **_WORKLOAD,
+        "name": f"name of the pod, {_BESIDE_POD} by default; the second container is `beside`", **_WORKLOAD_PARAM,
     }  # fmt: skip
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
@@ -259,6 +262,8 @@ def workload_in(args: Mapping[str, JSON]) -> WorkloadName:
 
 def _chosen(fault: str, cluster: TestCluster, params: Mapping[str, JSON]) -> WorkloadName:
     """Return the workload that the parameter ``workload`` names. Raises ConfigError if it is outside the target."""
+    if cluster.app not in {"", WORKLOAD}:
+        raise ConfigError(f"{fault} changes a workload, but QD_CHAOS_APP names only pods; use QD_CHAOS_WORKLOAD")
     workloads, asked = cluster.target.workloads, str(params.get("workload") or "").lower()
     for workload in workloads:
         if asked in {"", str(workload)}:

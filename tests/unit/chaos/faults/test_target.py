@@ -104,6 +104,21 @@ async def test_pods_of_the_same_name_in_two_namespaces_are_told_apart(tmp_path: 
     await shop.pod("db-0", ("StatefulSet", "db"), "default")
     async with shop.open(tmp_path, replace(DB, namespace="default"), DB) as on:
         assert resolve(on.seen, f"pod-of/{DB}", SeededRand(1)) == ("pod/db-0.shop",)
+        assert resolve(on.seen, "pod/db-0.default", SeededRand(1)) == ("pod/db-0.default",)
+        for selector in ("pod/db-0", "container/db-0/main"):
+            with pytest.raises(TargetError, match=r"several namespaces have this pod; .*db-0\.default, db-0\.shop"):
+                resolve(on.seen, selector, SeededRand(1))
+
+
+@pytest.mark.parametrize("fault", ["scale", "rollout", "pod-add"])
+async def test_default_web_is_not_changed_if_a_label_has_chosen_other_pods(tmp_path: Path, fault: str) -> None:
+    """Regression: with ``QD_CHAOS_APP=wordpress``, these faults changed default/web."""
+    async with (await Shop.create()).open(tmp_path, CART) as on:
+        on.target, on.app = DEFAULT_TARGET, "wordpress"
+        with pytest.raises(ConfigError, match="use QD_CHAOS_WORKLOAD"):
+            REGISTRY[fault].plan(on, (), {}, SeededRand(1))
+        on.app = "web"
+        assert REGISTRY[fault].plan(on, (), {}, SeededRand(1)).args["workload"] == "default/deployment/web"
 
 
 async def test_a_scale_is_undone_without_knowing_the_target(tmp_path: Path) -> None:
