@@ -18,7 +18,7 @@ from typing import Any, Final
 from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.cluster.selectors import MODES, check_selector
 from chaos.cluster.undo import JSON
-from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own
+from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own, without_values
 from chaos.experiment.reader import ValueReader, near
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.budgets import TrialBudgets
@@ -182,7 +182,7 @@ def parse(
         rollbacks=reader.activities(top.get("rollbacks"), "rollbacks"),
         schedule=reader.schedule_of(method),
         settings=read_settings(reader, top.get("extensions") or []),
-        raw=top,
+        raw=top | ({"secrets": without_values(top["secrets"])} if top.get("secrets") else {}),
     )
     if not found.method:
         reader.refuse("method", "is empty: there is nothing to do")

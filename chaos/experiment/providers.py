@@ -23,7 +23,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.config_file import Section
 from controlplane.kube.encoding.json_path import JsonPathError
 
-__all__ = ["Call", "HttpCall", "ProcessCall", "ProviderReader", "PythonCall", "is_json", "is_own"]
+__all__ = ["Call", "HttpCall", "ProcessCall", "ProviderReader", "PythonCall", "is_json", "is_own", "without_values"]
 
 #: Chaos Toolkit waits for ever if an activity has no timeout. That would keep a fault in force.
 _TIMEOUT_S: Final = 60.0
@@ -95,6 +95,14 @@ Call = HttpCall | ProcessCall | PythonCall
 def is_own(provider: Mapping[str, Any]) -> bool:
     """Report whether a provider names a module of this program."""
     return provider.get("type") == "python" and str(provider.get("module")).startswith("chaos.")
+
+
+def without_values(secrets: Any) -> Any:
+    """Return the ``secrets`` of an experiment for its records: only their names, and the variables that hold them."""
+    if not isinstance(secrets, dict):
+        return "…"
+    kept = ("type", "key", "env_var_type") if secrets.get("type") == "env" else ()
+    return {name: value if name in kept else without_values(value) for name, value in secrets.items()}
 
 
 class ProviderReader(ValueReader):

@@ -77,7 +77,7 @@ class _Play:
         trial.mark(
             "begin", title=experiment.title, seed=self._seed, budgets=dict(settings.budgets),
             workload=list(settings.workload), steady_s=settings.steady_s, proves=list(settings.proves),
-            **({"urls": [url.url for url in urls.urls]} if urls is not None else {}),
+            **({"urls": list(urls.names.values())} if urls is not None else {}),
             **({"app": dict(settings.app)} if settings.app else {}),
         )  # fmt: skip
         trial.census = PodCensus(trial.cluster)

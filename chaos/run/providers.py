@@ -62,9 +62,11 @@ async def is_tolerated(trial: Trial, activity: Activity, answer: Any) -> bool:
 
 def abridged(answer: Any) -> Any:
     """Return an answer for the journal, with at most 4,000 characters of each field. Of a command's output the end is
-    kept, and of other values the beginning."""
+    kept, and of other values the beginning. Cookies are hidden."""
 
     def cut(name: str, value: Any) -> Any:
+        if name == "headers" and isinstance(value, dict):
+            value = {key: "…" if key.lower() == "set-cookie" else text for key, text in value.items()}
         if len(text := str(value)) <= _KEPT_CHARACTERS:
             return value
         return f"…{text[-_KEPT_CHARACTERS:]}" if name in ("stdout", "stderr") else f"{text[:_KEPT_CHARACTERS]}…"

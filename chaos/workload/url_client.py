@@ -53,6 +53,7 @@ def checked_url(text: str, schemes: tuple[str, ...] = ("http", "https", "tcp")) 
     try:
         url = URL(text)
         port = url.port
+        (url.raw_host or "").encode("idna")  # the resolver would raise this error for an empty or a long label
     except ValueError as error:
         raise ConfigError("a URL has an invalid host or port; write it like http://shop.example:8080/cart") from error
     if url.user is not None or url.password is not None:

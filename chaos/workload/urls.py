@@ -189,7 +189,8 @@ async def unanswered_urls(
 
 
 class UrlClients:
-    """The clients of the part ``urls``. A request fails after ``timeout_s``.
+    """The clients of the part ``urls``. A request fails after ``timeout_s``. ``names`` maps each URL to its name in
+    the history, in which a number replaces the query, because a query may contain a token.
 
     Raises:
         ConfigError: a URL is invalid, or there are none or too many.
@@ -203,6 +204,10 @@ class UrlClients:
             raise ConfigError(
                 f"the workload urls needs 1 to {URLS_MAX} URLs, but there are {len(self.urls)}; name them with --url"
             )
+        self.names = {
+            one.url: f"{shown_url(one.url)}{n}" if one.url.partition("?")[2] else one.url
+            for n, one in enumerate(self.urls, 1)
+        }
         self.timeout_s = timeout_s
         self._users = [UrlUser(url, local, clock, timeout_s) for url in self.urls]
         self._recorder = recorder
@@ -219,7 +224,7 @@ class UrlClients:
                 if at_once or await user.tolerates(part):
                     clients.append((user, part))
                 else:
-                    self._leave_out(user.client.target.url, part)
+                    self._leave_out(self.names[user.client.target.url], part)
         share = min(1.0, _URLS_AT_FULL_RATE / len(self._users))
         return [
             self._repeat(user, part, share * _RATES_PER_S[part], n / len(clients), stopping)
@@ -237,7 +242,7 @@ class UrlClients:
         self._recorder.mark("run", 1, "clients-left-out", url=url, part=part, text=text)
 
     async def _repeat(self, user: UrlUser, part: str, rate_per_s: float, phase: float, stopping: asyncio.Event) -> None:
-        recorder, url = self._recorder, user.client.target.url
+        recorder, url = self._recorder, self.names[user.client.target.url]
         endpoint = "{}:{}".format(*user.client.address)
 
         async def record(number: int) -> None:

@@ -20,7 +20,7 @@ from chaos.experiment.tolerance import within
 from chaos.run.actions import catalogue
 from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.commands import OUTPUT_BYTES_MAX, CommandTimeoutError, run_command
-from chaos.run.providers import ask, is_tolerated
+from chaos.run.providers import abridged, ask, is_tolerated
 from chaos.run.trial import Trial
 from controlplane.base.errors import ConfigError
 from tests.unit.chaos.fakes import JumpingClock
@@ -95,6 +95,22 @@ def test_invalid_activities_are_refused_when_they_are_read(provider: Any, tolera
     with pytest.raises(ConfigError, match=message) as raised:
         probe(provider, tolerance)
     assert "secret" not in str(raised.value)
+
+
+def test_the_recorded_copy_of_an_experiment_has_no_values_of_secrets() -> None:
+    """Regression: experiment.json and the journal had the secrets that were written in the file."""
+    secrets = {"shop": {"token": "hunter2", "key": {"type": "env", "key": "UNSET_KEY", "default": "hunter3"}}}
+    method = [{"type": "probe", "name": "mine", "provider": HTTP | {"headers": {"Token": "${token} ${key}"}}}]
+    raw = {"title": "t", "description": "d", "method": method, "secrets": secrets}
+    experiment = parse(raw, "mine", "mine.yaml", catalogue())
+    assert "hunter" not in str(experiment.raw)
+    assert experiment.raw["secrets"]["shop"]["key"]["key"] == "UNSET_KEY"
+    assert cast(Any, experiment.method[0].call).headers == {"Token": "hunter2 hunter3"}
+
+
+def test_the_journal_gets_no_cookies() -> None:
+    answer = {"status": 200, "headers": {"set-cookie": "session=hunter2", "Server": "shop"}, "body": ""}
+    assert abridged(answer)["headers"] == {"set-cookie": "…", "Server": "shop"}
 
 
 @pytest.mark.parametrize(

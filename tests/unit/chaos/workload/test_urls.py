@@ -114,7 +114,9 @@ async def test_a_tcp_url_only_needs_a_connection() -> None:
         assert await request_url(None, TargetUrl("http://db/", server.getsockname()), 0.05) == "no answer within 0.05 s"
 
 
-@pytest.mark.parametrize("url", ["http://me:secret@shop/", "me:secret@shop", "shop/?secret", "tcp://db", "http://a:x/"])
+@pytest.mark.parametrize(
+    "url", ["http://me:secret@shop/", "me:secret@shop", "shop/?secret", "tcp://db", "http://a:x/", "http://a..b/"]
+)
 def test_invalid_urls_are_refused_without_their_secrets(url: str) -> None:
     with pytest.raises(ConfigError) as raised:
         UrlUser(TargetUrl(url), None, SystemClock(), 1)
@@ -154,6 +156,23 @@ async def test_requests_from_inside_use_only_present_machines_with_a_client_pod(
         assert [await user.request() for _ in range(2)] == [("m3", "")] * 2
         local.away.add("m3")
         assert await user.request() is None
+
+
+async def test_the_history_tells_urls_apart_without_their_queries(tmp_path: Path) -> None:
+    """Regression: the history had each query, with its token."""
+    clock, stopping = SystemClock(), asyncio.Event()
+    with socket.socket() as closed, Recorder(tmp_path / "h", Header("r", "/", "", []), clock) as recorder:
+        closed.bind(("127.0.0.1", 0))
+        asked = [TargetUrl(f"http://shop/?token=secret{n}", closed.getsockname()) for n in (1, 2)]
+        clients = UrlClients(asked, None, recorder, clock, 10)
+        running = asyncio.gather(*await clients.start(stopping))
+        async with asyncio.timeout(30):
+            while len({op.key for op in load(recorder.path).ops}) < 2:  # noqa: ASYNC110 - the file has no event
+                await asyncio.sleep(0.05)
+        stopping.set()
+        await running
+    assert "secret" not in recorder.path.read_text()
+    assert {op.key for op in load(recorder.path).ops} == set(clients.names.values())
 
 
 class Page(BaseHTTPRequestHandler):
