@@ -349,9 +349,7 @@ async def run(
         if every and local is not None:
             chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
         target = await _found(choice, local)
-        if not target.is_default:
-            chosen = [retargeted(each, has_urls=bool(target.urls)) for each in chosen]
-        chosen = _patient(chosen, slack)
+        chosen = _patient((retargeted(each, target) for each in chosen), slack)
 
         def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
             if local is not None and not each.settings.machines:
@@ -439,7 +437,7 @@ async def describe(context: click.Context, /, name: str, **application: Any) -> 
     experiment, choice = experiments.read(name, catalogue(), allow_commands=True), _choice(context, **application)
     if choice.names_application and not experiment.settings.machines:
         target = await _found(choice, settings_of(context).local())
-        experiment = retargeted(experiment, has_urls=bool(target.urls))
+        experiment = retargeted(experiment, target)
     click.echo(describe_experiment(experiment))
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from chaos.cluster.addresses import resolve_url, service_url
 from chaos.cluster.target import DEFAULT_TARGET, Target, WorkloadName
-from chaos.cluster.workloads import MESSAGES, list_messages
+from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted
 from controlplane.base.errors import ConfigError
 from controlplane.client import ApiClient, GrpcClient
 from controlplane.kube.kinds import names_of
@@ -47,11 +47,12 @@ class TargetChoice:
         if self == NO_CHOICE:
             return DEFAULT_TARGET
         namespace = self.namespace or _WEB.namespace
-        there = [
-            WorkloadName(namespace, kind, workload.metadata.name)
+        wanted = {
+            WorkloadName(namespace, kind, workload.metadata.name): pods_wanted(workload)
             for kind, message in MESSAGES.items()
             for workload in await list_messages(client, message, namespace)
-        ]
+        }
+        there = list(wanted)
         if _WEB in there and not self.names_application:
             return DEFAULT_TARGET
         if not there:
@@ -63,7 +64,7 @@ class TargetChoice:
             urls = [await resolve_url(client, local, url, namespace) for url in self.urls]
         else:
             urls = [url for workload in workloads if (url := await service_url(client, local, workload))]
-        return Target(workloads, tuple(dict.fromkeys(urls)))
+        return Target(workloads, tuple(dict.fromkeys(urls)), all(wanted[name] > 1 for name in workloads))
 
 
 NO_CHOICE: Final = TargetChoice()

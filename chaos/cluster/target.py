@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 __all__ = ["DEFAULT_TARGET", "Target", "TargetUrl", "WorkloadName"]
@@ -42,10 +42,11 @@ class TargetUrl:
 @dataclass(frozen=True, slots=True)
 class Target:
     """Only faults of nodes may touch pods that do not belong to ``workloads``. A fault of one workload takes the first,
-    unless it names another."""
+    unless it names another. ``is_replicated``: each workload wanted several pods when the target was chosen."""
 
     workloads: tuple[WorkloadName, ...]
     urls: tuple[TargetUrl, ...] = ()
+    is_replicated: bool = field(default=False, compare=False)
 
     @property
     def is_default(self) -> bool:

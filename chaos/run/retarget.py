@@ -10,6 +10,7 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from chaos.cluster.target import Target
 from chaos.cluster.undo import JSON
 from chaos.experiment.file import Activity, Experiment
 from chaos.faults import REGISTRY
@@ -23,27 +24,31 @@ _CONTROL_PLANE: Final = re.compile(
 )
 #: For how long requests may fail after one abrupt fault.
 _FAILING_S: Final = 5.0
+#: nftables chooses a pod at random, so a series of requests may go to a dead pod while another one serves. A dozen in a
+#: row are rare.
+_REPLICATED_DOWNTIME_S: Final = 0.8
 
 
-def retargeted(experiment: Experiment, *, has_urls: bool) -> Experiment:
-    """Return the experiment with the load ``urls`` instead of ``http``, or with neither if the target has no URLs."""
-    settings = experiment.settings
-    if "http" not in settings.workload:
+def retargeted(experiment: Experiment, target: Target) -> Experiment:
+    """Return the experiment with the load ``urls`` instead of ``http``, or with neither if the target has no URLs. For
+    the default target, the experiment stays as it is."""
+    settings, has_urls = experiment.settings, bool(target.urls)
+    if target.is_default or "http" not in settings.workload:
         return experiment
     parts = ("urls" if part == "http" else part for part in settings.workload if has_urls or part != "http")
     budgets = {name: value for name, value in settings.budgets.items() if name != "requests_failed"}
     if has_urls and not any(name.startswith("urls_") for name in budgets):
-        budgets |= _url_budgets(experiment)
+        budgets |= _url_budgets(experiment, target)
     return replace(experiment, settings=replace(settings, workload=tuple(dict.fromkeys(parts)), budgets=budgets))
 
 
-def _url_budgets(experiment: Experiment) -> dict[str, JSON]:
+def _url_budgets(experiment: Experiment, target: Target) -> dict[str, JSON]:
     allowed = experiment.settings.budgets.get("requests_failed", 0)
     abrupt = sum(map(_is_abrupt, experiment.method))
     if allowed != 0 or not (abrupt or experiment.schedule):
         return {"urls_failed": allowed}
     # The time from the first to the last failure would include the pauses between several faults.
-    return {"urls_downtime_s": 0.0} | (
+    return {"urls_downtime_s": _REPLICATED_DOWNTIME_S if target.is_replicated else 0.0} | (
         {"urls_failing_s": _FAILING_S} if abrupt == 1 and not experiment.schedule else {}
     )
 

@@ -139,8 +139,7 @@ async def run(
         QuarterdeckError: the cluster was not in its steady state at the start.
     """
     check_runnable(local, experiments)
-    if not target.is_default:
-        experiments = [retargeted(each, has_urls=bool(target.urls)) for each in experiments]
+    experiments = [retargeted(each, target) for each in experiments]
     with only_one(local.root / "chaos"):
         runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         runner.conductor = conductor
@@ -405,7 +404,7 @@ class _Runner:
     # -- files -------------------------------------------------------------------------------------------------------
 
     def _describe(self) -> None:
-        """Write experiment.json, which contains everything needed to repeat the run."""
+        """Write experiment.json, which contains everything needed to repeat the run, except secrets."""
         text = {
             "version": 1,
             "name": self._name,

@@ -25,6 +25,12 @@ async def test_workloads_are_named_with_or_without_their_kind() -> None:
     assert await TargetChoice("shop", ("cart", "sts/db", "Deployment/cart")).find(shop.client) == Target((CART, DB))
 
 
+async def test_a_target_is_replicated_only_if_each_workload_has_several_pods() -> None:
+    shop = await Shop.create()
+    assert (await TargetChoice("shop", ("cart",)).find(shop.client)).is_replicated
+    assert not (await TargetChoice("shop", ("cart", "db")).find(shop.client)).is_replicated
+
+
 async def test_without_a_workload_the_target_is_default_web_or_the_only_workload() -> None:
     shop = await Shop.create()
     assert (await TargetChoice().find(shop.client)).is_default

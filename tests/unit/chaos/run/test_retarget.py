@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.experiment.file import read
 from chaos.run.actions import catalogue
 from chaos.run.retarget import retargeted
+
+CART = Target((WorkloadName("shop", "Deployment", "cart"),), (TargetUrl("http://cart/"),))
 
 
 @pytest.mark.parametrize(
@@ -22,11 +26,23 @@ from chaos.run.retarget import retargeted
     ],
 )
 def test_the_budget_of_the_urls_depends_on_the_faults(name: str, budgets: dict[str, Any]) -> None:
-    experiment = retargeted(read(name, catalogue()), has_urls=True)
+    experiment = retargeted(read(name, catalogue()), CART)
     assert {"http", "urls"} & set(experiment.settings.workload) == {"urls"}
     assert {key: value for key, value in experiment.settings.budgets.items() if key.startswith("urls_")} == budgets
-    assert retargeted(experiment, has_urls=True) == experiment
+    assert retargeted(experiment, CART) == experiment
 
 
 def test_a_target_without_urls_gets_no_requests() -> None:
-    assert retargeted(read("pod-kill", catalogue()), has_urls=False).settings.workload == ("kv", "watch")
+    assert retargeted(read("pod-kill", catalogue()), replace(CART, urls=())).settings.workload == ("kv", "watch")
+
+
+def test_several_replicas_may_fail_a_short_series_of_requests_after_an_abrupt_fault() -> None:
+    """Regression: nftables chooses endpoints at random, so five requests in a row often went to the dead one of two
+    pods. That counted as downtime."""
+    budgets = retargeted(read("pod-kill", catalogue()), replace(CART, is_replicated=True)).settings.budgets
+    assert (budgets["urls_downtime_s"], budgets["urls_failing_s"]) == (0.8, 5.0)
+
+
+def test_the_default_target_keeps_its_load() -> None:
+    experiment = read("pod-kill", catalogue())
+    assert retargeted(experiment, DEFAULT_TARGET) is experiment
