@@ -42,9 +42,10 @@ class ClusterSize:
     memory: str = "4Gi"
 
     @property
-    def flag(self) -> str:
-        """The agent's flag for this capacity."""
-        return f"--capacity=cpu={self.cpu},memory={self.memory}"
+    def flags(self) -> list[str]:
+        """The flags of each agent. All nodes share this host's processors, so the agents reserve none for themselves.
+        Otherwise busy pods would lose their priority, and time out on a busy host."""
+        return [f"--capacity=cpu={self.cpu},memory={self.memory}", "--reserve=memory,disk"]
 
 
 class _SizedCluster(LocalCluster):
@@ -54,7 +55,7 @@ class _SizedCluster(LocalCluster):
 
     def argv(self, name: str) -> list[str]:
         is_node = any(node.name == name for node in self.spec.nodes)
-        return [*super().argv(name), *([self.nodes.flag] if is_node else [])]
+        return [*super().argv(name), *(self.nodes.flags if is_node else [])]
 
 
 def node_names(nodes: ClusterSize, *, on_machines: bool) -> list[str]:
@@ -100,7 +101,8 @@ async def temporary_cluster(
         else:
             say(f"setting up {nodes.count} machines")
             await run_in_thread(machines.build, disks_in_memory=not has_images)
-            await start_machines(machines, say, f"--node-arg={nodes.flag}", f"--node-arg=--images={root / 'images'}")
+            flags = [*nodes.flags, f"--images={root / 'images'}"]
+            await start_machines(machines, say, *(f"--node-arg={flag}" for flag in flags))
             yield machines
     finally:
         say("removing the cluster")

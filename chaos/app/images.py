@@ -40,10 +40,9 @@ async def provide_images(
             say(f"getting the image {name}")
             await store.pull(name)
     except ImageError as error:
-        raise NotWorkingError(
-            f"the image {name} is not available: {error}\nLog in with `docker login`, because imagePullSecrets are not "
-            f"used. Or save the image with `docker save {name} -o {archives}/NAME.tar`."
-        ) from error
+        why = str(error).replace(str(folder), str(archives))
+        advice = "Pulls use your `docker login`, not imagePullSecrets. --images names a folder of image archives."
+        raise NotWorkingError(f"the image {name} is not available: {why}\n{advice}") from error
     finally:
         await store.close()
     await asyncio.to_thread(remove_tree, unpacked)
