@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from typing import Final
 
 import click
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.text import printable
@@ -17,7 +18,7 @@ from controlplane.cli.common import EXIT_REFUSED, Client, CliSettings, coroutine
 from controlplane.cli.status import ask_replicas, local_cluster
 from controlplane.forecast.majority import VotingReplicas
 from controlplane.forecast.objects import read_objects
-from controlplane.forecast.predict import predict
+from controlplane.forecast.predict import predict_cooperatively
 from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
 
 __all__ = ["announce_drain", "forecast", "lines", "read_forecast"]
@@ -57,7 +58,7 @@ async def forecast(context: click.Context, names: Sequence[str], output: str, la
     if output == "json":
         click.echo(json.dumps(asdict(found), indent=2))
     else:
-        click.echo("\n".join(map(printable, lines(found, is_overview=not names))))
+        click.echo("\n".join(map(printable, lines(found, is_overview=not names, only_lasting=lasting))))
     harms = (one.severity is not Severity.NOTE for place in found.places for one in (*place.failure, *place.drain))
     if check and (found.unread or any(harms)):
         context.exit(EXIT_REFUSED)
@@ -73,7 +74,17 @@ async def read_forecast(
     """Read the cluster, and compute the forecast. Raises ApiError, and ConfigError for an unknown name."""
     control_plane = await _control_plane(settings)
     objects = await read_objects(client, has_majority=not control_plane.loss())
-    return predict(objects, control_plane, SystemClock().wall_ms(), names, moves_volumes=moves_volumes)
+    columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
+    with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
+        task = progress.add_task("forecast", total=None)
+        return await predict_cooperatively(
+            objects,
+            control_plane,
+            SystemClock().wall_ms(),
+            names,
+            moves_volumes=moves_volumes,
+            on_progress=lambda done, total: progress.update(task, completed=done, total=total),
+        )
 
 
 async def _control_plane(settings: CliSettings) -> VotingReplicas:
@@ -93,7 +104,7 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
         async with asyncio.timeout(_BEFORE_DRAIN_S):
             found = await read_forecast(settings, client, [f"node/{node}"], moves_volumes=moves_volumes)
     except TimeoutError:
-        err.print(f"no forecast: the cluster could not be read within {_BEFORE_DRAIN_S:g} s")
+        err.print(f"no forecast: it takes more than {_BEFORE_DRAIN_S:g} s; run qd forecast {node}")
     except Exception as error:  # not even a bug of the forecast may stop a drain
         log.debug("event=forecast_failed", exc_info=True)
         err.print(f"no forecast: {str(error) or type(error).__name__}")
@@ -103,7 +114,7 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
             err.print(f"forecast: {printable(text)}")
 
 
-def lines(found: Forecast, *, is_overview: bool) -> Iterator[str]:
+def lines(found: Forecast, *, is_overview: bool, only_lasting: bool = False) -> Iterator[str]:
     """Format a forecast. An overview has limits, and shows the machines with lasting findings first."""
     nodes = {one.name: one.merged() for one in found.places if one.kind == "node"}
     troubled = [one for one in found.places if one.failure or one.drain]
@@ -126,7 +137,7 @@ def lines(found: Forecast, *, is_overview: bool) -> Iterator[str]:
     if hidden:
         yield f"Further findings for {some([one.name for one in hidden], _PLACES_MAX)}; name them, or use -o json"
     if calm := [one.name for one in found.places if not (one.failure or one.drain)]:
-        yield f"{_all_clear(found).capitalize()}: {some(calm, _PLACES_MAX)}"
+        yield f"{_all_clear(found, only_lasting=only_lasting).capitalize()}: {some(calm, _PLACES_MAX)}"
     if not found.places:
         yield "The cluster has no nodes"
     yield from (f"incomplete: {text}" for text in found.unread)
@@ -141,5 +152,6 @@ def _title(place: PlaceForecast) -> str:
     return f"{place.name} (replica)" if place.kind == "replica" else place.name
 
 
-def _all_clear(found: Forecast) -> str:
-    return "no findings in what could be read" if found.unread else "no findings"
+def _all_clear(found: Forecast, *, only_lasting: bool = False) -> str:
+    text = "no lasting findings" if only_lasting else "no findings"
+    return f"{text} in what could be read" if found.unread else text

@@ -13,7 +13,7 @@ from controlplane.client import ApiClient
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.forecast.majority import VotingReplicas
 from controlplane.forecast.objects import read_objects
-from controlplane.forecast.predict import predict
+from controlplane.forecast.predict import predict_cooperatively
 from controlplane.forecast.result import Forecast
 
 __all__ = ["ForecastMonitor"]
@@ -26,10 +26,12 @@ _SHARE: Final = 50
 #: The replicas have answered or timed out after this time.
 _FIRST_S: Final = 1.5
 _EFFECTS_MAX: Final = 6
+#: A longer computation is cancelled.
+_COMPUTE_S_MAX: Final = 60.0
 
 
 class ForecastMonitor:
-    """Compute the forecast while :meth:`run` runs. A thread does the work, so that the page stays live.
+    """Compute the forecast while :meth:`run` runs. The work has short steps, so that the page stays live.
 
     Attributes:
         view: None before the first attempt. ``nodes`` has the first findings of each node, and the number of the
@@ -48,10 +50,15 @@ class ForecastMonitor:
         while True:
             await self._clock.sleep(max(_FIRST_S, self._due_s - self._clock.monotonic()))
             began_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
+            share = 0  # a failed read takes long because it waits, and not because it is expensive
             try:
                 control_plane = VotingReplicas.of(self._replicas())
                 objects = await read_objects(self._client, has_majority=not control_plane.loss())
-                found = await asyncio.to_thread(predict, objects, control_plane, now_ms, with_zones=False)
+                share = _SHARE
+                async with asyncio.timeout(_COMPUTE_S_MAX):
+                    found = await predict_cooperatively(objects, control_plane, now_ms, with_zones=False)
+            except TimeoutError:
+                found = Forecast((), (f"the forecast takes more than {_COMPUTE_S_MAX:g} s; run qd forecast NODE",), ())
             except StatusError as error:
                 found = Forecast((), (error.message,), ())
             except Exception as error:  # a bug of the forecast must not end the console
@@ -59,8 +66,7 @@ class ForecastMonitor:
                 found = Forecast((), (f"the forecast failed: {error!r}",), ())
             self.view = _view(found, now_ms)
             ended_s = self._clock.monotonic()
-            # A failed read takes long because it waits, and not because it is expensive.
-            self._due_s = ended_s + max(_PAUSE_S, _SHARE * (ended_s - began_s) if found.places else 0)
+            self._due_s = ended_s + max(_PAUSE_S, share * (ended_s - began_s))
 
 
 def _view(found: Forecast, at_ms: int) -> dict[str, Any]:

@@ -6,11 +6,14 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
-from controlplane.forecast.index import belongs_to_node, owner_uid
+from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
 from controlplane.forecast.playback import Playback
 from controlplane.forecast.result import Effect, Severity, some
+from controlplane.kube.backups import is_ephemeral
 from controlplane.kube.objects import queue_key
-from controlplane.kube.pod_mobility import persistent_volume_of
+from controlplane.kube.pod_mobility import is_written
+from controlplane.kube.volumes import claim_name
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["of_budgets", "of_pods", "of_services"]
 
@@ -74,14 +77,23 @@ def of_pods(played: Playback) -> Iterator[Effect]:
     for names, subject, after in _grouped(played, {uid: f"{after_s:g} s" for uid, after_s in played.late.items()}):
         yield Effect("late", Severity.NOTE, names, f"the cluster replaces {subject} only after {after}")
     paths = {
-        uid: volume.volumeSource.hostPath.path
+        uid: some(written)
         for uid, node in played.moved.items()
-        for volume in pods[uid].spec.volumes
-        if volume.volumeSource.HasField("hostPath") and node != pods[uid].spec.nodeName
-        if volume.name == persistent_volume_of(pods[uid])
+        if node != pods[uid].spec.nodeName and (written := list(_written_host_paths(played.index, pods[uid])))
     }
     for names, subject, path in _grouped(played, paths):
         yield Effect("host-path", Severity.LASTING, names, f"the files of {subject} in the hostPath {path} stay behind")
+
+
+def _written_host_paths(index: ClusterIndex, pod: Pod) -> Iterator[str]:
+    """Yield the directories of its node to which a pod may write, directly or through a claim."""
+    for volume in (one for one in pod.spec.volumes if is_written(pod, one.name)):
+        path = volume.volumeSource.hostPath.path
+        claim = index.storage.claims.get(f"{pod.metadata.namespace}/{claim_name(pod, volume)}")
+        if claim is not None and (bound := index.storage.volumes.get(claim.spec.volumeName)) is not None:
+            path = "" if is_ephemeral(claim) else bound.spec.persistentVolumeSource.hostPath.path
+        if path:
+            yield path
 
 
 def of_budgets(played: Playback) -> Iterator[Effect]:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
+from controlplane.base.cooperative import let_others_run
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workloads import disruption_decide
 from controlplane.forecast.objects import ClusterObjects
@@ -46,7 +47,9 @@ class ClusterIndex:
     Attributes:
         pods: the pods that have a node, and are neither finished nor terminating.
         ready: those of them that are ready on a node that serves.
+        occupied: the nodes with a pod whose end a drain awaits, also if that pod is terminating already.
         endpoints: the pods that receive the traffic of each Service.
+        unserved: the Services that select pods, but have no endpoint.
         webhooks: by Service, the admission webhooks that refuse requests while that Service has no endpoint.
         budgets: copies with a current status.
     """
@@ -60,6 +63,7 @@ class ClusterIndex:
             for one in listed
             if one.spec.nodeName and not pod_is_finished(one) and not one.metadata.HasField("deletionTimestamp")
         }
+        self.occupied = {one.spec.nodeName for one in listed if not (belongs_to_node(one) or pod_is_finished(one))}
         relaying = {name for name, node in self.nodes.items() if node_relays(node)}
         self._reachable = {uid for uid, pod in self.pods.items() if pod.spec.nodeName in relaying}
         self.ready = {uid for uid in self._reachable if pod_is_ready(self.pods[uid])}
@@ -77,7 +81,8 @@ class ClusterIndex:
         self.services = {queue_key(one): one for one in objects.parse(Service)}
         self.endpoints: dict[str, list[str]] = {}
         self.services_of: defaultdict[str, list[str]] = defaultdict(list)
-        self._find_endpoints()
+        self.unserved: list[str] = []
+        self._find_endpoints(listed)
         self.webhooks = _webhooks(objects)
         self.budgets: dict[str, PodDisruptionBudget] = {}
         self.budgets_of: defaultdict[str, list[str]] = defaultdict(list)
@@ -87,12 +92,12 @@ class ClusterIndex:
             budgets=self.budgets.values(),
         )  # fmt: skip
 
-    def _find_endpoints(self) -> None:
+    def _find_endpoints(self, pods: Iterable[Pod]) -> None:
         labelled: defaultdict[tuple[str, str, str], set[str]] = defaultdict(set)
-        for uid in self._reachable:
-            meta = self.pods[uid].metadata
+        for meta in (pod.metadata for pod in pods if not pod_is_finished(pod)):
+            let_others_run()
             for label in meta.labels.items():
-                labelled[meta.namespace, *label].add(uid)
+                labelled[meta.namespace, *label].add(meta.uid)
         for key, service in self.services.items():
             if service.spec.selector and service.spec.type != "ExternalName":
                 selected = [labelled[service.metadata.namespace, *label] for label in service.spec.selector.items()]
@@ -100,6 +105,14 @@ class ClusterIndex:
                 self.endpoints[key] = sorted(set.intersection(*selected, serving))
                 for uid in self.endpoints[key]:
                     self.services_of[uid].append(key)
+                if not self.endpoints[key] and set.intersection(*selected):
+                    self.unserved.append(key)
+
+    def lacks_endpoints(self, service: str) -> bool:
+        """Whether a Service is known to have no endpoint before any fault, or not to exist."""
+        if service in self.services:
+            return self.endpoints.get(service) == []
+        return Service in self.objects.lists
 
     def _count_budgets(self, pods: Iterable[Pod]) -> None:
         selectors, selected = DisruptionBudgets(), defaultdict(list)
@@ -108,6 +121,7 @@ class ClusterIndex:
             budget.CopyFrom(given)
             selectors.put(budget)
         for pod in pods if self.budgets else ():
+            let_others_run()
             meta = pod.metadata
             for budget in selectors.of(Group(meta.namespace, frozenset(meta.labels.items()), "")):
                 self.budgets_of[meta.uid].append(_key(budget))

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
+from controlplane.base.cooperative import let_others_run
 from controlplane.client import ApiClient, ApiError, UnavailableError
 from controlplane.client.backup_objects import list_backups, read_status
 from controlplane.kube.backups import BackupPlan, VolumeBackup
@@ -64,6 +65,7 @@ class ClusterObjects:
         message: Any = kind
         parsed = []
         for one in self.lists.get(kind, ()):
+            let_others_run()
             try:
                 parsed.append(one if isinstance(one, message) else as_message(one, message))
             except ValueError as error:

@@ -11,7 +11,9 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from controlplane.api.rules.policy import is_free, may_go_unready
+from controlplane.base.cooperative import let_others_run
 from controlplane.controllers.nodes import nodelifecycle_decide as lifecycle
+from controlplane.controllers.nodes.kubelet_lifecycle_decide import Outage, outage_of
 from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
 from controlplane.forecast.volumes import TiedVolume
 from controlplane.kube.backups import FAILOVER_S
@@ -29,6 +31,19 @@ _UNREACHABLE: Final = (UNREACHABLE, "", "NoExecute")
 
 def stops_evictions(index: ClusterIndex, lost: Collection[str]) -> bool:
     """Whether so many nodes would be silent that the node lifecycle controller replaces no pod."""
+    has_agent = {lifecycle.has_agent(index.nodes[name], None, None, 0.0) for name in lost}
+    if False in has_agent:
+        after = [_dead(node) if name in lost else node for name, node in index.nodes.items()]
+        if outage_of(after) is not Outage.NORMAL:
+            return True
+    return True in has_agent and _are_agents_cut_off(index, lost)
+
+
+def _dead(node: Node) -> Node:
+    return lifecycle.marked(node, lifecycle.NodeHealth.DEAD, reason="", evict=True, wall_ms=0) or node
+
+
+def _are_agents_cut_off(index: ClusterIndex, lost: Collection[str]) -> bool:
     counted = {
         name: node
         for name, node in index.nodes.items()
@@ -82,12 +97,12 @@ class Playback:
         """Let the nodes fall silent for good. ``replaces`` is False if the control plane does nothing about it."""
         index, simulation = self.index, self.index.simulation
         for name in self.lost:
-            dead = lifecycle.marked(index.nodes[name], lifecycle.NodeHealth.DEAD, reason="", evict=True, wall_ms=0)
-            simulation.set_node(dead or index.nodes[name])
+            simulation.set_node(_dead(index.nodes[name]))
         self._stop(self._displaced)
         claims = {one.claim for one in failing_over}
         due: defaultdict[float, list[str]] = defaultdict(list)
         for uid in self._displaced:
+            let_others_run()
             pod = index.pods[uid]
             if claims and claims.intersection(claim_keys(pod)):
                 due[FAILOVER_S].append(uid)
@@ -222,7 +237,8 @@ class Playback:
         """Why the replacement of a pod cannot be created now, or an empty string."""
         index = self.index
         for service, webhooks in index.webhooks.items():
-            for webhook in webhooks if self.gaps.get(service) == math.inf else ():
+            is_down = self.gaps.get(service) == math.inf or index.lacks_endpoints(service)
+            for webhook in webhooks if is_down else ():
                 if index.intercepts(webhook, uid):
                     return f"the webhook {webhook.name} has no endpoint, and so refuses new pods"
         for name, other in index.predecessors(uid):

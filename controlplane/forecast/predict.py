@@ -1,12 +1,14 @@
-"""Compute the forecast for machines and zones. All functions are pure."""
+"""Compute the forecast for machines and zones. The module has no side effects."""
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
+from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import ConfigError
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
 from controlplane.diagnosis.workload import natural
@@ -18,10 +20,10 @@ from controlplane.forecast.playback import Playback, stops_evictions
 from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
 from controlplane.forecast.volumes import TiedVolumes
 from controlplane.kube.backups import FAILOVER_S, is_local
-from controlplane.kube.objects import node_is_silent
+from controlplane.kube.objects import node_is_ready, node_is_silent
 from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER
 
-__all__ = ["predict"]
+__all__ = ["predict", "predict_cooperatively"]
 
 _ZONE: Final = "topology.kubernetes.io/zone"
 
@@ -42,12 +44,14 @@ def predict(
     *,
     with_zones: bool = True,
     moves_volumes: bool = False,
+    on_progress: Callable[[int, int], object] = lambda _done, _total: None,
 ) -> Forecast:
     """Play the failure and the drain of each machine and zone.
 
     Args:
         names: the places to examine, each as ``NAME`` or ``KIND/NAME``. The default is all.
         moves_volumes: whether a drain moves the volumes of agents.
+        on_progress: gets the number of finished places, and the number of all.
 
     Raises:
         ConfigError: a name is unknown.
@@ -55,16 +59,22 @@ def predict(
     index = ClusterIndex(objects, now_ms)
     volumes, places = TiedVolumes(index), _places(index, control_plane)
     places = [one for one in places if with_zones or one.kind != "zone"]
-    found = [
-        PlaceForecast(
-            one.name, one.kind, tuple(one.nodes), tuple(one.replicas),
-            tuple(_failure(index, volumes, control_plane, one)),
-            tuple(_drain(index, volumes, control_plane, one, moves_volumes=moves_volumes)),
-        )
-        for one in _chosen(places, names)
-    ]  # fmt: skip
+    chosen, found = _chosen(places, names), list[PlaceForecast]()
+    for one in chosen:
+        let_others_run()
+        on_progress(len(found), len(chosen))
+        failure = tuple(_failure(index, volumes, control_plane, one))
+        drain = tuple(_drain(index, volumes, control_plane, one, moves_volumes=moves_volumes))
+        found.append(PlaceForecast(one.name, one.kind, tuple(one.nodes), tuple(one.replicas), failure, drain))
     unread = dict.fromkeys(filter(None, (control_plane.unread, *objects.unread)))
     return Forecast(tuple(found), tuple(unread), tuple(_notes(index, control_plane, places)))
+
+
+async def predict_cooperatively(
+    objects: ClusterObjects, control_plane: VotingReplicas, now_ms: int, names: Sequence[str] = (), **options: Any
+) -> Forecast:
+    """Call :func:`predict` in short steps. Other tasks run meanwhile, and a cancellation ends the computation."""
+    return await call_cooperatively(sys.maxsize, predict, objects, control_plane, now_ms, names, **options)
 
 
 def _places(index: ClusterIndex, control_plane: VotingReplicas) -> list[_Place]:
@@ -104,7 +114,7 @@ def _failure(
         text = f"{loss}: the API stops, and no pod is rescheduled"
         yield Effect("majority", Severity.LASTING, tuple(place.replicas), text)
     elif is_braked and any(not belongs_to_node(index.pods[uid]) for name in place.nodes for uid in index.on_node[name]):
-        text = f"more than {100 * LifecycleConfig().down_fraction:.0f} % of the nodes are silent, so no pod is replaced"
+        text = f"at least {100 * LifecycleConfig().down_fraction:.0f} % of the nodes are down, so no pod is replaced"
         yield Effect("no-evictions", Severity.LASTING, tuple(place.nodes), text)
     stranded = list(volumes.stranded(place.nodes))
     played = Playback(index, place.nodes)
@@ -133,7 +143,7 @@ def _drain(
     if loss := control_plane.loss(place.replicas):
         text = f"do not stop {some(place.replicas)} after the drain, or {loss}"
         yield Effect("majority", Severity.NOTE, tuple(place.replicas), text)
-    if silent := [name for name in place.nodes if node_is_silent(index.nodes[name]) and index.on_node[name]]:
+    if silent := [name for name in place.nodes if node_is_silent(index.nodes[name]) and name in index.occupied]:
         text = f"the drain does not end while {some(silent)} is down, because no agent confirms the end of the pods"
         yield Effect("node-down", Severity.LASTING, tuple(silent), text)
     stranded = list(volumes.stranded(place.nodes))
@@ -155,6 +165,10 @@ def _drain(
 def _notes(index: ClusterIndex, control_plane: VotingReplicas, places: Sequence[_Place]) -> Iterator[str]:
     if loss := control_plane.loss():
         yield f"{loss}, so the objects may be outdated"
+    if down := sorted((name for name, node in index.nodes.items() if not node_is_ready(node)), key=natural):
+        yield f"these nodes are already not ready: {some(down)}"
+    if index.unserved:
+        yield f"these Services already have no endpoint: {some(sorted(index.unserved))}"
     if store := control_plane.store:
         spare = max(0, sum(store) - len(store) // 2 - 1)
         yield (
@@ -162,8 +176,8 @@ def _notes(index: ClusterIndex, control_plane: VotingReplicas, places: Sequence[
             f"{sum(store)} of {len(store)} members are reachable, and {spare} more may fail"
         )
     zones = [one for one in places if one.kind == "zone"]
-    zoned = {name for one in zones for name in one.replicas}
-    if zones and (unzoned := [name for name in control_plane.voters if name not in zoned]):
-        yield f"the zone of {some(unzoned)} is unknown, so the failure of a zone may cost more replicas than shown"
+    zoned = {name for one in zones for name in (*one.nodes, *one.replicas)}
+    if zones and (unzoned := [one.name for one in places if one.kind != "zone" and one.name not in zoned]):
+        yield f"the zone of {some(unzoned)} is unknown, so the failure of a zone may cost more than shown"
     if others := sorted({pod.spec.schedulerName for pod in index.pods.values()} - {"", DEFAULT_SCHEDULER}):
         yield f"pods of the scheduler {some(others)} are placed by the rules of the default scheduler"

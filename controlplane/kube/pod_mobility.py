@@ -7,7 +7,7 @@ from typing import Final
 from controlplane.kube.objects import containers_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["is_interchangeable", "persistent_volume_of"]
+__all__ = ["is_interchangeable", "is_written", "persistent_volume_of"]
 
 #: The controllers that create another pod as soon as one is deleted, as (API group, kind). A Job is none of them: it
 #: counts the pod as failed, waits for its back-off, and loses the work that the pod has done.
@@ -31,11 +31,12 @@ def persistent_volume_of(pod: Pod) -> str:
     as ``hostPath`` or ``nfs``, counts unless all containers mount it read-only."""
     for volume in pod.spec.volumes:
         sources = {field.name for field, _ in volume.volumeSource.ListFields()}
-        if sources & _CLAIMS or (sources - _DISPOSABLE and _is_written(pod, volume.name)):
+        if sources & _CLAIMS or (sources - _DISPOSABLE and is_written(pod, volume.name)):
             return volume.name
     return ""
 
 
-def _is_written(pod: Pod, volume: str) -> bool:
+def is_written(pod: Pod, volume: str) -> bool:
+    """Whether a container mounts the volume with write access."""
     mounts = (mount for container in containers_of(pod.spec) for mount in container.volumeMounts)
     return any(mount.name == volume and not mount.readOnly for mount in mounts)

@@ -20,6 +20,7 @@ from functools import partial
 from itertools import groupby
 from typing import Final
 
+from controlplane.base.cooperative import let_others_run
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.kube.storage_tables import StorageTables
@@ -56,7 +57,8 @@ class SimulatedPlacement:
 class Simulation:
     """A copy of a cluster in which nodes and pods come and go. It never modifies the objects that it gets.
 
-    Building it takes time in proportion to the cluster, and a :meth:`trial` in proportion to its changes.
+    Building it takes time in proportion to the cluster, and a :meth:`trial` in proportion to its changes. Inside
+    ``call_cooperatively``, long calls let other tasks run, and can be cancelled.
     """
 
     def __init__(
@@ -87,6 +89,7 @@ class Simulation:
         for node in nodes:
             self.set_node(node)
         for pod in pods:
+            let_others_run()
             if pod.spec.nodeName and not pod_is_finished(pod):
                 self._add(Occupant(pod, PodFacts.of(pod)), pod.spec.nodeName)
         self._undo.clear()
@@ -185,6 +188,7 @@ class Simulation:
         self, batch: Sequence[Candidate], outcome: SimulatedPlacement, rand: Rand, *, preempts: bool
     ) -> None:
         decided = plan(self._table.snapshot(), batch, rand, self._strategy)
+        let_others_run()
         for placement in decided.placements:
             self._bind(placement.candidate, placement.node_name, outcome)
         in_vain = set()
@@ -213,6 +217,7 @@ class Simulation:
             return candidate.facts.uid in outcome.nodes
         is_large, options = len(self._table) > _EXACT_NODES_MAX, []
         for lowest, name in _by_lowest_priority(snapshot, set(search.node_names())):
+            let_others_run()
             if not search.has_enough(name, self._table.pods_on(name)):
                 continue
             option = self._option(search, name, lowest + 1) if is_large else None

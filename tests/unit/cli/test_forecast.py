@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from typing import Any
 
@@ -16,6 +17,7 @@ from controlplane.forecast.majority import VotingReplicas
 from controlplane.forecast.predict import predict
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.scheduler import simulation
 from tests.unit.cli.rebalance_support import crowd
 from tests.unit.cli.rig import Rig
 from tests.unit.forecast.support import NOW_MS, Sketch
@@ -90,3 +92,26 @@ def test_the_overview_of_a_large_cluster_is_short() -> None:
         s.app(f"app-{number}", [number % 20])
     shown = list(forecast.lines(predict(s.objects, VotingReplicas(), NOW_MS), is_overview=True))
     assert (len(shown), shown[9]) == (122, "  and 2 more: qd forecast n0")
+
+
+def test_lasting_does_not_call_a_node_with_temporary_findings_clear(rig: Rig) -> None:
+    assert "No lasting findings: n0, n1" in rig.ok("forecast", "--lasting")
+
+
+@pytest.mark.usefixtures("slow_scheduler")
+def test_a_drain_does_not_wait_for_a_long_computation(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The time limit covered only the reads."""
+    monkeypatch.setattr(forecast, "_BEFORE_DRAIN_S", 0.3)
+    result = rig.run("drain", "n0", "--dry-run")
+    assert (result.exit_code, result.stderr) == (0, "no forecast: it takes more than 0.3 s; run qd forecast n0\n")
+
+
+@pytest.fixture
+def slow_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
+    real = simulation.plan
+
+    def plan(*args: Any) -> Any:
+        time.sleep(0.4)
+        return real(*args)
+
+    monkeypatch.setattr(simulation, "plan", plan)

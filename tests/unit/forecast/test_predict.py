@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from controlplane.base.errors import ConfigError
@@ -216,3 +218,113 @@ def test_a_trial_of_the_simulation_with_a_new_node_leaves_nothing_behind() -> No
             simulation.remove_pod("web-0")
             simulation.set_node(new)
             assert simulation.place([pending]).nodes == {"web-1": "n1"}
+
+
+def use_kubelets(s: Sketch) -> None:
+    for node in s.lists[Node]:
+        node.status.conditions[0].reason = "KubeletReady"
+
+
+def test_the_pods_of_a_kubelet_wait_for_its_lease_and_their_toleration() -> None:
+    s = Sketch()
+    use_kubelets(s)
+    s.app("web", [0])
+    assert s.failure() == [
+        "Service shop/web has no endpoint for 350 s, and then until a replacement is Ready",
+        "the cluster replaces pod shop/web-0 only after 350 s",
+    ]
+
+
+@pytest.mark.parametrize(("nodes", "down", "first"), [(5, 2, "no-evictions"), (6, 2, "no-endpoint")])
+def test_kubelets_that_were_given_up_count_towards_an_outage(nodes: int, down: int, first: str) -> None:
+    """The forecast promised replacements by the rule for agents, which ignores such nodes."""
+    s = Sketch(nodes)
+    use_kubelets(s)
+    s.app("web", [0])
+    for node in s.lists[Node][-down:]:
+        node.status.conditions[0].status = "Unknown"
+        node.spec.taints.add(key="node.kubernetes.io/unreachable", effect="NoExecute")
+    assert s.place().failure[0].kind == first
+
+
+@pytest.mark.parametrize("source", ["pod", "second volume", "claim"])
+def test_files_in_a_host_path_stay_behind(source: str) -> None:
+    """Only the first volume of a pod was examined, and never the PersistentVolume of a claim."""
+    s = Sketch()
+    _, volume = s.database(0)
+    volume.spec.ClearField("nodeAffinity")
+    volume.spec.persistentVolumeSource.Clear()
+    volume.spec.persistentVolumeSource.nfs.server = "files"
+    spec = s.lists[Pod][0].spec
+    if source == "pod":
+        spec.ClearField("volumes")
+    if source == "claim":
+        volume.spec.persistentVolumeSource.Clear()
+        volume.spec.persistentVolumeSource.hostPath.path = "/srv"
+    else:
+        spec.volumes.add(name="h").volumeSource.hostPath.path = "/srv"
+    mount = spec.containers[0].volumeMounts.add(name=spec.volumes[-1].name)
+    assert s.drain()[1:] == ["the files of pod shop/db-0 in the hostPath /srv stay behind"]
+    mount.readOnly = True
+    assert s.drain()[1:] == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_terminating", "waits"),
+    [("StatefulSet", False, True), ("StatefulSet", True, True), ("DaemonSet", False, False)],
+)
+def test_the_drain_of_a_dead_node_waits_for_its_pods(kind: str, is_terminating: bool, waits: bool) -> None:
+    """A terminating pod, which is usual on a dead node, gave "no findings". A DaemonSet's pod gave a false alarm."""
+    s = Sketch()
+    s.app("db", [0], kind)
+    s.lists[Node][0].status.conditions[0].status = "Unknown"
+    if is_terminating:
+        s.lists[Pod][0].metadata.deletionTimestamp.seconds = 1
+    assert [one.kind for one in s.place().drain] == ["node-down"] * waits
+
+
+@pytest.mark.parametrize("service", ["broken", "deleted"])
+def test_a_webhook_that_has_no_endpoint_already_blocks_replacements(service: str) -> None:
+    """The forecast promised a replacement, because the fault itself did not touch the webhook's Service."""
+    s = Sketch()
+    s.app("web", [0, 1])
+    s.app("broken", [])
+    rule = {"operations": ["CREATE"], "rule": {"apiGroups": [""], "resources": ["pods"]}}
+    hook = {"name": "check", "rules": [rule], "clientConfig": {"service": {"namespace": "shop", "name": service}}}
+    s.add(ValidatingWebhookConfiguration(Webhooks=[hook]))
+    refusal = "nothing replaces pod shop/web-0: the webhook check has no endpoint, and so refuses new pods"
+    assert s.failure() == s.drain() == [refusal]
+
+
+def test_notes_name_what_is_broken_already() -> None:
+    """A cluster with a dead node and an unreachable Service got nothing but "No findings"."""
+    s = Sketch(5)
+    s.app("web", [0])
+    s.app("scaled-to-zero", [])
+    s.lists[Node][0].status.conditions[0].status = "Unknown"
+    s.lists[Node][4].metadata.ClearField("labels")
+    assert predict(s.objects, VotingReplicas(), NOW_MS).notes == (
+        "these nodes are already not ready: n0",
+        "these Services already have no endpoint: shop/web",
+        "the zone of n4 is unknown, so the failure of a zone may cost more than shown",
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cpu", ["50m", "133m"], ids=["with room", "full"])
+def test_a_forecast_for_100_nodes_takes_less_than_a_minute(cpu: str) -> None:
+    """The 3,100 pods have five priorities, and some have an anti-affinity, a budget or a volume."""
+    s = Sketch(100)
+    for number in range(600):
+        name, spec = f"app-{number}", f"priority: {number % 5}"
+        if number % 4 == 0:
+            term = f"{{topologyKey: host, labelSelector: {{matchLabels: {{app: {name}}}}}}}"
+            spec += f", affinity: {{podAntiAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: [{term}]}}}}"
+        s.app(name, [(number + 7 * pod) % 100 for pod in range(5)], cpu=cpu, spec=spec)
+        if number % 3 == 0:
+            s.budget(name, 4)
+    for number in range(100):
+        s.database(number, f"db-{number}")
+    began_s = time.process_time()
+    predict(s.objects, VotingReplicas(), NOW_MS, with_zones=False)
+    assert time.process_time() - began_s < 60
