@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from chaos.causes.cause import short
 from chaos.causes.scene import Scene
@@ -28,16 +28,24 @@ def kubernetes_notes(scenes: Sequence[Scene]) -> list[str]:
         if not facts.pre_stop and scene.objects.has_service(name, scene.fault_ns)
     }
     if exposed:
-        more = f" and {len(exposed) - _NAMED_MAX} more" * (len(exposed) > _NAMED_MAX)
         notes.append(
             "SIGTERM does not wait until a pod has left the endpoints, so rollouts and drains may fail requests "
-            f"without a preStop sleep: {', '.join(sorted(exposed)[:_NAMED_MAX])}{more}."
+            f"without a preStop sleep: {_named(exposed)}."
         )
-    alone = any(
-        scene.fault == "drain" and len(scene.pods_before(name)) == 1 and scene.objects.has_service(name, scene.fault_ns)
+    bridged = {
+        short(name)
         for scene in scenes
+        if scene.fault in ("rollout", "drain") and not scene.failures
         for name in scene.workloads()
-    )
-    if alone:
-        notes.append("A drain ends a single replica at once. Here it serves up to 5 s more, until it is replaced.")
+        if scene.outages(name) and scene.objects.has_service(name, scene.fault_ns)
+    }
+    if bridged:
+        notes.append(
+            "Ending pods stop sooner, so a rollout or a drain that leaves no Ready pod may fail there. Here they "
+            f"served until their replacements were Ready: {_named(bridged)}."
+        )
     return notes
+
+
+def _named(names: Collection[str]) -> str:
+    return ", ".join(sorted(names)[:_NAMED_MAX]) + f" and {len(names) - _NAMED_MAX} more" * (len(names) > _NAMED_MAX)

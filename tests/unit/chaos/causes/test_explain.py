@@ -250,6 +250,12 @@ def test_kubernetes_notes_name_only_the_differences_that_apply() -> None:
     assert "300 s" in Run().workload("web", "m1", "m2").trial("unplug", "m1").result().kubernetes[0]
 
 
+def test_a_passed_drain_that_left_no_ready_pod_gets_a_note_about_kubernetes() -> None:
+    run = Run().workload("web", "m1", pre_stop=True).trial("drain", "m1").end("web-0", 0.1, 2)
+    (note,) = run.pod(1, "web-1", node="m2", ready=True).result().kubernetes
+    assert note.endswith("served until their replacements were Ready: deployment/web.")
+
+
 def test_a_damaged_record_is_refused_with_its_field() -> None:
     run = rollout()
     run.history.objects[0] = replace(run.history.objects[0], facts={"replicas": "many"})
