@@ -1,6 +1,7 @@
 """The temporary cluster of an application: test machines if this host can have them, or else a local cluster.
 
 Invariant: only the cluster's own folder is ever removed, and only while its lock is held. The runs in ``chaos/`` stay.
+A folder with files that no run has created is refused.
 """
 
 from __future__ import annotations
@@ -68,10 +69,11 @@ def own_folder(root: Path, say: Callable[[str], None]) -> Iterator[None]:
     """Lock the folder, and remove its cluster before and after the block.
 
     Raises:
-        ConfigError: another run uses the folder, or it cannot be written.
+        ConfigError: another run uses the folder, or it has the user's own files, or it cannot be written.
     """
     with ExitStack() as stack:
         try:
+            _refuse_foreign_files(root)
             stack.enter_context(only_one(root))
         except OSError as error:
             advice = "run the command with sudo, or " if error.errno == errno.EACCES else ""
@@ -81,6 +83,12 @@ def own_folder(root: Path, say: Callable[[str], None]) -> Iterator[None]:
         stack.callback(remove_cluster, root)
         (root / DISPOSABLE).touch()
         yield
+
+
+def _refuse_foreign_files(root: Path) -> None:
+    foreign = sorted(one.name for one in root.iterdir() if one.name not in _KEPT) if root.is_dir() else []
+    if foreign and not is_left(root):
+        raise ConfigError(f"the temporary cluster needs {root}, but it contains {foreign[0]}; choose another --folder")
 
 
 @asynccontextmanager
