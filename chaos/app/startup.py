@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -91,7 +92,7 @@ class Startup:
         """Create the namespaces and the objects. Raises ConfigError if the server refuses an object."""
         for name in self._application.namespaces:
             await self._client.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
-        left, deadline_s = list(self._application.objects), time.monotonic() + _REFUSED_S
+        left, deadline_s = list(self._application.objects), math.inf
         self._say(f"applying {len(left)} objects")
         while True:
             refused = [(file, one, why) for file, one in left if (why := await self._refusal(file, one))]
@@ -99,6 +100,7 @@ class Startup:
                 return
             if time.monotonic() > deadline_s:
                 raise ConfigError("\n".join(why for _, _, why in refused))
+            deadline_s = min(deadline_s, time.monotonic() + _REFUSED_S)  # the first round may have taken long
             left = [(file, one) for file, one, _ in refused]
             await asyncio.sleep(_POLL_S)
 
