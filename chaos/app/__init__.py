@@ -4,7 +4,7 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 
 | job | modules |
 |---|---|
-| read the manifests, and adapt them to the cluster | ``manifests`` |
+| read the manifests, and adapt them to the cluster | ``manifests``, ``volumes`` |
 | create and remove the cluster, and give it images | ``cluster``, ``images`` |
 | apply the manifests, and say why pods do not start | ``startup``, ``obstacles`` |
 | find the URLs, and let the user's check reach them | ``discovery``, ``gateway`` |

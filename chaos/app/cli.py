@@ -7,6 +7,7 @@ import json
 import math
 import os
 import shlex
+import shutil
 import signal
 import time
 from collections.abc import Coroutine, Sequence
@@ -33,7 +34,7 @@ from controlplane.cli.options import Seconds, namespace_option, output_option
 from controlplane.kube.quantity import QuantityError, to_milli
 from controlplane.local.cluster import FOLDER
 
-__all__ = ["app"]
+__all__ = ["app", "check_command"]
 
 _SEED_MAX: Final = 2**31 - 1
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -109,7 +110,7 @@ async def app(
     backup. Without --url, it requests the Ingresses and Services. Run it as root to get test machines.
     """
     deadline_s, say = time.monotonic() + (math.inf if budget_s is None else budget_s), timed_printer(err)
-    _refuse_missing_program(check)
+    check = check_command(check)
     seed = SystemRand().randint(0, _SEED_MAX) if seed is None else seed
     request = AppRequest(
         read_application(paths, namespace), _folder(context), seed,
@@ -168,12 +169,21 @@ def _folder(context: click.Context) -> Path:
     return (settings_of(context).folder or find_folder() or Path(FOLDER)).resolve()
 
 
-def _refuse_missing_program(check: str) -> None:
-    """Raise ConfigError if the command begins with the path of a file that cannot be run."""
+def check_command(check: str) -> str:
+    """Return the shell command for ``--check``. The name of a file needs neither quotes nor ``./``.
+
+    Raises:
+        ConfigError: the command begins with the path of a file that cannot be run.
+    """
+    if os.path.isfile(check) and ("/" in check or not shutil.which(check)):
+        check = shlex.quote(check if "/" in check else f"./{check}")
     try:
         program = next(iter(shlex.split(check)), "")
     except ValueError as error:
         raise ConfigError(f"--check {check}: {error}") from error
-    if "/" in program and not set(program) & set("$=~(`;&|<>") and not os.access(program, os.X_OK):
-        advice = f"make it executable with: chmod +x {program}" if os.path.exists(program) else "there is no such file"
-        raise ConfigError(f"--check {program}: {advice}")
+    if "/" in program and not set(program) & set("$=~(`;&|<>*?"):
+        if not os.path.isfile(program):
+            raise ConfigError(f"--check {program}: there is no such file")
+        if not os.access(program, os.X_OK):
+            raise ConfigError(f"--check {program}: make it executable with: chmod +x {shlex.quote(program)}")
+    return check

@@ -8,11 +8,12 @@ from typing import Any, Final
 
 from chaos.app.manifests import Application, Manifest, items, name_of, namespace_of
 from chaos.judge.urls import shown_url
+from chaos.workload.application import manifest
 from chaos.workload.url_client import checked_url
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at
 
-__all__ = ["UrlRoute", "guess_routes", "route_of"]
+__all__ = ["UrlRoute", "guess_routes", "route_of", "with_probe_services"]
 
 _PORTS: Final = {"http": 80, "https": 443, "tcp": 0}
 #: The host of requests to an Ingress rule that accepts every host, and the label that replaces a wildcard.
@@ -46,7 +47,7 @@ def route_of(application: Application, url: str) -> UrlRoute:
     parts, shown = checked_url(url), shown_url(url)
     host, port = parts.raw_host or "", parts.port
     rules = [rule for rule in _rules(application) if port == _PORTS[parts.scheme] and rule.accepts(host, parts.path)]
-    best = max(rules, key=lambda rule: (rule.host == host, bool(rule.host), len(rule.path)), default=None)
+    best = max(rules, key=lambda one: (one.host == host, bool(one.host), len(one.path), one.is_exact), default=None)
     named = [one for one in application.of_kind("Service") if host in _names(one)]
     if best is not None and (best.host or not named):
         return UrlRoute(url, best.service, best.port, best.ingress)
@@ -90,6 +91,27 @@ def guess_routes(application: Application) -> list[UrlRoute]:
     return list(routes.values())
 
 
+def with_probe_services(application: Application) -> Application:
+    """If the application has no URL, add a Service for each workload whose readiness probe uses a port."""
+    if guess_routes(application):
+        return application
+    objects, notes = list(application.objects), list(application.notes)
+    taken = {_key(one) for one in application.of_kind("Service")}
+    for name, workload in application.workloads.items():
+        containers = items(workload, "spec", "template", "spec", "containers")
+        probed = (at(one, "readinessProbe", kind, "port") for kind in ("httpGet", "tcpSocket") for one in containers)
+        if (port := next(filter(None, probed), None)) is None:
+            continue
+        labels = at(workload, "spec", "template", "metadata", "labels")
+        spec = {"selector": labels, "ports": [{"port": _PORTS["http"], "targetPort": port}]}
+        service = manifest("Service", f"probe-{name.name.replace('.', '-')}"[:63].rstrip("-"), spec, name.namespace)
+        if _key(service) not in taken:
+            taken.add(_key(service))
+            objects.append((str(name), service))
+            notes.append(f"the Service {_key(service)} was added to request the readiness probe of {name}")
+    return Application(tuple(objects), tuple(notes))
+
+
 @dataclass(frozen=True, slots=True)
 class _Rule:
     """One path of an Ingress. An empty host stands for all hosts."""
@@ -120,8 +142,8 @@ def _rules(application: Application) -> Iterator[_Rule]:
             yield _Rule(_key(ingress), rule.get("host") or "", path.get("path") or "/", is_exact, service, port or 0)
 
 
-def _key(manifest: Manifest) -> str:
-    return f"{namespace_of(manifest)}/{name_of(manifest)}"
+def _key(one: Manifest) -> str:
+    return f"{namespace_of(one)}/{name_of(one)}"
 
 
 def _names(service: Manifest) -> Sequence[str]:

@@ -19,7 +19,7 @@ from chaos.cluster.target import TargetUrl
 from controlplane.base.errors import QuarterdeckError
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["gateway"]
+__all__ = ["gateway", "qd_environment"]
 
 Locate = Callable[[str], Awaitable[TargetUrl]]
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -61,6 +61,16 @@ async def gateway(local: LocalCluster, first: TargetUrl, locate: Locate) -> Asyn
             for task in clients:
                 task.cancel()
             await asyncio.gather(*clients, return_exceptions=True)
+
+
+def qd_environment(local: LocalCluster) -> dict[str, str]:
+    """Return the variables that point ``qd`` at this cluster. Without them, ``qd`` in a check would use the user's
+    running cluster."""
+    admin = local.pki.admin.absolute()
+    return {
+        "QD_FOLDER": str(local.root.absolute()), "QD_ENDPOINTS": ",".join(local.spec.endpoints),
+        "QD_CACERT": str(admin.ca), "QD_CERT": str(admin.cert), "QD_KEY": str(admin.key),
+    }  # fmt: skip
 
 
 async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:

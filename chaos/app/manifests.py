@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ from controlplane.cli.manifests import parse_manifests, read_manifests
 from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at
+from controlplane.kube.ingress_annotations import REDIRECT
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 
@@ -33,6 +35,8 @@ _DEFINITION: Final = "CustomResourceDefinition"
 _FIRST: Final = (_DEFINITION, "Namespace")
 _WITH_PODS: Final = (*_WORKLOADS, "ReplicaSet", "ReplicationController", "Job", "CronJob", "Pod")
 _WEBHOOKS: Final = ("MutatingWebhookConfiguration", "ValidatingWebhookConfiguration")
+#: Kubernetes uses this many characters of ``generateName``.
+_PREFIX_MAX: Final = 58
 _LOCAL_CLASS: Final = "local"
 _HOST_IMAGE: Final = "host"
 
@@ -66,10 +70,15 @@ class Application:
         return sorted({namespace_of(one) for _, one in self.objects})
 
     @property
+    def pod_specs(self) -> list[Any]:
+        """The specs of all pods and pod templates. That of an incomplete object is None."""
+        return [_pod_spec(one) for one in self.of_kind(*_WITH_PODS)]
+
+    @property
     def images(self) -> list[str]:
         """The images of all containers, except ``host``."""
-        specs = [_pod_spec(one) for one in self.of_kind(*_WITH_PODS)]
-        containers = [one for spec in specs for field in ("initContainers", "containers") for one in items(spec, field)]
+        fields = ("initContainers", "containers")
+        containers = [one for spec in self.pod_specs for field in fields for one in items(spec, field)]
         return sorted({one["image"] for one in containers if one.get("image")} - {_HOST_IMAGE})
 
 
@@ -98,6 +107,8 @@ def read_application(paths: Sequence[str], namespace: str) -> Application:
     faults: list[str] = []
     for path in paths:
         folder = _kustomization(path)
+        if folder is None and path != "-" and (Path(path) / "Chart.yaml").is_file():
+            raise ConfigError(f"{path} is a Helm chart; try: helm template {shlex.quote(path)} | qd chaos app -")
         read = read_manifests([path]) if folder is None else parse_manifests(path, _kustomize(folder))
         found += read.found
         faults += read.faults
@@ -139,9 +150,12 @@ def application_of(found: Sequence[tuple[str, Manifest]], namespace: str) -> App
     Raises:
         ConfigError: an object is invalid, or there is no workload.
     """
-    if faults := [f"{file}: {fault}" for file, one in found for fault in _faults_of(one)]:
-        raise ConfigError("\n".join(faults))
     objects = [(file, copy.deepcopy(one)) for file, one in found]
+    for number, (_, one) in enumerate(objects, 1):
+        if isinstance(prefix := at(one, "metadata", "generateName"), str) and not at(one, "metadata", "name"):
+            one["metadata"]["name"] = f"{prefix[:_PREFIX_MAX]}{number:05}"  # only a named object can be applied
+    if faults := [f"{file}: {fault}" for file, one in objects for fault in _faults_of(one)]:
+        raise ConfigError("\n".join(faults))
     for _, one in objects:
         one["metadata"]["namespace"] = one["metadata"].get("namespace") or namespace
     given = Application(tuple(objects))
@@ -150,6 +164,8 @@ def application_of(found: Sequence[tuple[str, Manifest]], namespace: str) -> App
     defined = {(at(one, "spec", "group"), at(one, "spec", "names", "kind")) for one in given.of_kind(_DEFINITION)}
     undefined = [one for _, one in objects if not _is_built_in(one) and (_group(one), one["kind"]) not in defined]
     notes = [f"{one['kind']} {name_of(one)} was not applied: the manifests do not define its kind" for one in undefined]
+    idle = [one for one in given.of_kind(*_WORKLOADS) if at(one, "spec", "replicas") == 0]
+    notes += [f"{one['kind']} {name_of(one)} was not tested: it has 0 replicas" for one in idle]
     notes += [*_use_local_storage(given), *_use_built_in_ingress(given)]
     kept = sorted(((file, one) for file, one in objects if one not in undefined), key=lambda each: _rank(each[1]))
     return Application(tuple(kept), tuple(dict.fromkeys(notes)))
@@ -211,8 +227,8 @@ def _use_local_storage(application: Application) -> Iterator[str]:
     claims += [
         claim for one in application.of_kind("StatefulSet") for claim in items(one, "spec", "volumeClaimTemplates")
     ]
-    for one in application.of_kind(*_WITH_PODS):
-        claims += [at(volume, "ephemeral", "volumeClaimTemplate") for volume in items(_pod_spec(one), "volumes")]
+    for spec in application.pod_specs:
+        claims += [at(volume, "ephemeral", "volumeClaimTemplate") for volume in items(spec, "volumes")]
     for claim in claims:
         if (name := at(claim, "spec", "storageClassName")) and name not in {_LOCAL_CLASS, *defined, *static}:
             claim["spec"]["storageClassName"] = _LOCAL_CLASS
@@ -220,9 +236,11 @@ def _use_local_storage(application: Application) -> Iterator[str]:
 
 
 def _use_built_in_ingress(application: Application) -> Iterator[str]:
-    """Give all Ingresses to the nodes' own Ingress server."""
+    """Give all Ingresses to the nodes' own Ingress server. Turn off its redirects to HTTPS, because they would count
+    as good answers while no pod runs."""
     for one in application.of_kind("Ingress"):
-        old = (one["metadata"].get("annotations") or {}).pop(OLD_CLASS, "")
+        annotations = one["metadata"]["annotations"] = {**(one["metadata"].get("annotations") or {}), REDIRECT: "false"}
+        old = annotations.pop(OLD_CLASS, "")
         spec = one["spec"] = one.get("spec") or {}
         if (name := spec.get("ingressClassName") or old) and name != "quarterdeck":
             yield f"the Ingress class {name} was replaced by the built-in one, which ignores rewrites and passwords"

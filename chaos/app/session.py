@@ -14,13 +14,14 @@ from typing import Final
 
 from chaos.app.cluster import FOLDER, ClusterSize, node_names, own_folder, temporary_cluster
 from chaos.app.conductor import AppConductor, check_without_fault
-from chaos.app.discovery import UrlRoute, guess_routes, route_of
-from chaos.app.gateway import gateway
+from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
+from chaos.app.gateway import gateway, qd_environment
 from chaos.app.images import provide_images
 from chaos.app.manifests import Application
 from chaos.app.obstacles import NotWorkingError
 from chaos.app.plan import Conditions, experiment_of, plan_steps
 from chaos.app.startup import Startup
+from chaos.app.volumes import with_own_volumes
 from chaos.cluster.target import Target
 from chaos.run import runner
 from chaos.run.commands import cluster_environment
@@ -63,10 +64,12 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
         NotWorkingError: the application does not work without faults, or not within the budget.
         QuarterdeckError: the cluster could not be set up.
     """
-    application, root = request.application, request.folder / FOLDER
+    root = request.folder / FOLDER
+    host_paths = root / "host-paths"
+    application = with_own_volumes(with_probe_services(request.application), host_paths)
     no_machines = hosts_missing() if request.may_use_machines else "--no-machines was given"
     on_machines = no_machines is None
-    routes, notes = _routes(request)
+    routes, notes = _routes(application, request.urls)
     names = node_names(request.nodes, on_machines=on_machines)
     steps, impossible = plan_steps(application, names, request.only, has_restic=shutil.which("restic") is not None)
     notes += [*impossible, *(f"{note[0].upper()}{note[1:]}." for note in application.notes)]
@@ -79,6 +82,7 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
     deadline_s = request.deadline_s - _ENDING_S
     async with AsyncExitStack() as stack:
         stack.enter_context(own_folder(root, say))
+        host_paths.mkdir(mode=0o711)
         try:
             async with asyncio.timeout(min(deadline_s - time.monotonic(), 1e9)):
                 archives, registries = request.images or request.folder / "images", request.folder / "registries.yaml"
@@ -98,7 +102,7 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
                     variables = await stack.enter_async_context(
                         gateway(local, urls[0], lambda url: startup.locate(route_of(application, url)))
                     )
-                    variables |= cluster_environment(local)
+                    variables |= cluster_environment(local) | qd_environment(local)
                     given = replace(given, check=request.check, environment=variables)
                     say(f"running {request.check}")
                     if why := await check_without_fault(given):
@@ -113,12 +117,12 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
         )  # fmt: skip
 
 
-def _routes(request: AppRequest) -> tuple[list[UrlRoute], list[str]]:
+def _routes(application: Application, urls: Sequence[str]) -> tuple[list[UrlRoute], list[str]]:
     """Return the routes to request, and a sentence about those beyond the limit. Raises ConfigError."""
-    if len(request.urls) > URLS_MAX:
-        raise ConfigError(f"--url was given {len(request.urls)} times, but the limit is {URLS_MAX}")
-    routes = [route_of(request.application, url) for url in request.urls] or guess_routes(request.application)
+    if len(urls) > URLS_MAX:
+        raise ConfigError(f"--url was given {len(urls)} times, but the limit is {URLS_MAX}")
+    routes = [route_of(application, url) for url in urls] or guess_routes(application)
     if not routes:
-        raise ConfigError("no Ingress and no Service with a TCP port leads to a workload, so no request can be judged")
+        raise ConfigError("no request can be judged; give a workload a Service with a TCP port, or a readiness probe")
     beyond = [f"Only the first {URLS_MAX} of {len(routes)} URLs were requested."] if len(routes) > URLS_MAX else []
     return routes[:URLS_MAX], beyond

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.app.discovery import UrlRoute, guess_routes, route_of
+from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
 from controlplane.base.errors import ConfigError
 from tests.unit.chaos.app.shop import app, ingress, service, workload
 
@@ -64,3 +64,15 @@ def test_services_of_the_same_name_are_told_apart_by_their_namespace() -> None:
 def test_a_url_outside_the_application_is_refused(url: str, said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         route_of(SHOP, url)
+
+
+def test_an_application_without_a_service_is_requested_at_its_readiness_probes() -> None:
+    found = with_probe_services(app(workload("web", probe="/healthz"), workload("worker")))
+    assert [route.url for route in guess_routes(found)] == ["http://probe-web:80/healthz"]
+    assert with_probe_services(SHOP) is SHOP
+
+
+def test_an_exact_path_wins_over_an_equal_prefix() -> None:
+    entrance = ingress("shop.example", web="/cart", cart="/cart")
+    entrance["spec"]["rules"][0]["http"]["paths"][1]["pathType"] = "Exact"
+    assert route_of(app(workload("web"), entrance), "http://shop.example/cart").service == "shop/cart"

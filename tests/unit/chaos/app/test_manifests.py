@@ -9,6 +9,7 @@ import pytest
 
 from chaos.app.manifests import Manifest, read_application
 from controlplane.base.errors import ConfigError
+from controlplane.kube.ingress_annotations import REDIRECT
 from tests.unit.chaos.app.shop import app, ingress, service, workload
 
 ORDER: Manifest = {"apiVersion": "shop.example.com/v1", "kind": "Order", "metadata": {"name": "first"}}
@@ -67,4 +68,28 @@ def test_a_kustomization_without_a_program_says_what_to_install(
     (tmp_path / "kustomization.yaml").write_text("resources: []")
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match="neither kubectl nor kustomize is installed"):
+        read_application([str(tmp_path)], "default")
+
+
+def test_an_ingress_does_not_answer_with_a_redirect_in_place_of_the_pods() -> None:
+    entrance = ingress("shop.example", web="/")
+    entrance["metadata"]["annotations"] = {"nginx.ingress.kubernetes.io/force-ssl-redirect": "true"}
+    assert app(workload("web"), entrance).of_kind("Ingress")[0]["metadata"]["annotations"][REDIRECT] == "false"
+
+
+def test_objects_with_generate_name_get_different_names() -> None:
+    job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"generateName": "migrate-"}}
+    jobs = app(job, job, workload("web")).of_kind("Job")
+    assert [one["metadata"]["name"] for one in jobs] == ["migrate-00001", "migrate-00002"]
+
+
+def test_a_workload_without_replicas_is_left_out_with_a_note() -> None:
+    assert app(workload("web"), workload("old", replicas=0)).notes == (
+        "Deployment old was not tested: it has 0 replicas",
+    )
+
+
+def test_a_helm_chart_is_refused_with_the_command_that_renders_it(tmp_path: Path) -> None:
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop}")
+    with pytest.raises(ConfigError, match="helm template"):
         read_application([str(tmp_path)], "default")

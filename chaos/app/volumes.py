@@ -1,0 +1,53 @@
+"""Keeps an application away from the user's data. The nodes of the temporary cluster share this host's files, so a
+manifest's ``hostPath`` could be the directory that the running application uses.
+
+Invariant: each hostPath, local or NFS volume that a pod may write to is in the temporary cluster's folder.
+"""
+
+from __future__ import annotations
+
+import copy
+import os
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from chaos.app.manifests import Application, Manifest, items
+
+__all__ = ["with_own_volumes"]
+
+_SOURCES: Final = ("hostPath", "local", "nfs")
+_FILE_TYPES: Final = ("File", "FileOrCreate", "Socket", "CharDevice", "BlockDevice")
+
+
+def with_own_volumes(application: Application, folder: Path) -> Application:
+    """Return the application with empty replacements for these volumes. The agents create them in ``folder``."""
+    application = copy.deepcopy(application)
+    replaced: dict[str, str] = {}
+    for volume in _writable_volumes(application):
+        for kind in _SOURCES:
+            if not (source := volume.get(kind)):
+                continue
+            path = os.path.normpath(source.get("path") or "/")
+            place = f"{source.get('server')}:{path}" if kind == "nfs" else path
+            is_file = source.get("type") in _FILE_TYPES or (kind == "hostPath" and os.path.isfile(path))
+            created = "FileOrCreate" if is_file else "DirectoryOrCreate"
+            del volume[kind]
+            volume.pop("mountOptions", None)
+            volume["hostPath"] = {"path": str(folder / f"at{quote(place, safe='')}"), "type": created}
+            replaced[place] = f"the volume at {place} was replaced by an empty one, which all nodes share"
+            break
+    return replace(application, notes=(*application.notes, *replaced.values()))
+
+
+def _writable_volumes(application: Application) -> Iterator[Manifest]:
+    """Yield the specs of all PersistentVolumes, and the volumes of pods that are mounted without ``readOnly``."""
+    yield from (one["spec"] for one in application.of_kind("PersistentVolume") if one.get("spec"))
+    for spec in application.pod_specs:
+        containers = [*items(spec, "initContainers"), *items(spec, "containers")]
+        mounts = [mount for one in containers for mount in items(one, "volumeMounts")]
+        written = {mount.get("name") for mount in mounts if not mount.get("readOnly")}
+        read_only = {mount.get("name") for mount in mounts} - written
+        yield from (volume for volume in items(spec, "volumes") if volume.get("name") not in read_only)
