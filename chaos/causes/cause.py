@@ -56,6 +56,11 @@ class TrialCause:
         """The cause in a few words."""
         return TITLES[self.id]
 
+    @property
+    def key(self) -> tuple[str, str]:
+        """Causes with equal keys are reported once. Unknown causes differ in where to look."""
+        return self.id, self.subject or self.change
+
 
 def short(name: str) -> str:
     """Return ``KIND/NAME`` for ``NAMESPACE/KIND/NAME``. Other names are unchanged."""

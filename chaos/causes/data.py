@@ -33,17 +33,24 @@ def data_causes(scene: Scene, said: str, stateless: Collection[str]) -> list[Tri
         if scene.fault == "restore" or scene.objects.workload(pod.last.workload, scene.fault_ns)
     }
     change = "make it keep data that exists, or delete the Job after its first run"
-    ranked = [
-        [TrialCause("overwritten-data", job, f"the Job ran again, and then {said}", change) for job in sorted(jobs)]
-    ]
+    reruns = [TrialCause("overwritten-data", job, f"the Job ran again, and then {said}", change) for job in jobs]
     found = [
         cause
         for name, facts in scene.workloads().items()
         if name not in stateless and "/job/" not in name and (cause := _cause(scene, name, facts, said))
     ]
-    ranked += [[c for c in found if c.id in ids] for ids in (("overwritten-data",), ("empty-dir", "host-path"))]
+    if reruns:  # most Jobs may safely run again, so every other suspect is as likely
+        return reruns if len(reruns) == 1 and not found else []
+    if _may_have_lost_claim(scene):
+        found = [cause for cause in found if cause.id == "overwritten-data"]
+    ranked = ([c for c in found if c.id in ids] for ids in (("overwritten-data",), ("empty-dir", "host-path")))
     likeliest = next(filter(None, ranked), found)
     return likeliest if len(likeliest) == 1 else []
+
+
+def _may_have_lost_claim(scene: Scene) -> bool:
+    """A restore or an unplug can lose the latest writes to a claim, and the history has no evidence of that."""
+    return scene.fault in ("restore", "unplug") and any(facts.claims for facts in scene.workloads().values())
 
 
 def _cause(scene: Scene, name: str, facts: RecordedWorkload, said: str) -> TrialCause | None:

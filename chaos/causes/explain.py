@@ -23,6 +23,7 @@ __all__ = ["AppResult", "AppTrial", "explain", "is_app_run"]
 
 #: The text with which the deviation of a failed check begins.
 _CHECK: Final = "the check "
+_LOOK_AT_DATA: Final = "at where the application keeps the data that the check reads, and at the logs in report.html"
 #: A kill or an unplug loses the requests in progress, and those of the next moments, whatever the manifests say.
 _UNAVOIDABLE_NS: Final = 2 * SECOND
 
@@ -109,8 +110,13 @@ def _cleared(scenes: Sequence[Scene]) -> _Cleared:
     return _Cleared(
         {name for scene, name in hit if is_dispensable(scene, name)},
         {name for scene, name in hit if not scene.failures and scene.ends(name)},
-        {name for scene, name in hit if not scene.mark("deviated") and lost_all_pods(scene, name)},
+        {name for scene, name in hit if _passed_check(scene) and lost_all_pods(scene, name)},
     )
+
+
+def _passed_check(scene: Scene) -> bool:
+    """Report whether the trial ran to its end, and so through the check, without a deviation."""
+    return scene.mark("observed") is not None and scene.mark("deviated") is None
 
 
 def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Objects) -> Scene:
@@ -151,15 +157,13 @@ def _causes(trial: TrialReport, scene: Scene, cleared: _Cleared) -> list[TrialCa
                 f"{len(unexplained)} requests failed, first to {url}; mostly: {commonest_error(unexplained)}"
             )
     for said in (text for text in texts if text.startswith(_CHECK)):
-        found = data_causes(scene, said, cleared.stateless)
-        causes += found
-        unknown += [] if found else [said]
+        causes += data_causes(scene, said, cleared.stateless) or [TrialCause("unknown", "", said, _LOOK_AT_DATA)]
     if not causes and not unknown:
         unknown = texts[:1] or [_said(broken[0])]
     causes += [TrialCause("unknown", "", seen, _where_to_look(scene)) for seen in unknown[:1]]
     distinct: dict[tuple[str, str], TrialCause] = {}
     for cause in causes:
-        distinct.setdefault((cause.id, cause.subject), cause)
+        distinct.setdefault(cause.key, cause)
     return list(distinct.values())
 
 

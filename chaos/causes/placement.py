@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import yaml
+
 from chaos.causes.cause import POD_SPEC, TrialCause
 from chaos.causes.scene import Scene
 from chaos.judge.objects import RecordedWorkload
 from chaos.judge.replacements import UnplacedPod, pending_pods
 
-__all__ = ["budget_causes", "lost_with_node", "pending_causes"]
+__all__ = ["budget_causes", "lost_with_node", "pending_causes", "second_replica"]
 
 _SPREAD = (
     f"{POD_SPEC}.topologySpreadConstraints: [{{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: "
@@ -17,28 +19,45 @@ _SPREAD = (
 )
 
 
+def second_replica(facts: RecordedWorkload) -> str:
+    """Return the change that gives a workload a second replica. Two processes must never write one volume's data."""
+    if facts.own_claims:
+        return "spec.replicas: 2, and let the program copy its data between the replicas"
+    if facts.claims or facts.host_paths:
+        return (
+            "a StatefulSet with spec.replicas: 2 and spec.volumeClaimTemplates, whose program copies its data between "
+            f"the replicas; two pods must not write {(*facts.claims, *facts.host_paths)[0]}"
+        )
+    return "spec.replicas: 2"
+
+
 def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -> TrialCause | None:
     """Explain why all pods of a workload were on the node that the fault hit. Return None for a single replica that
     could have run elsewhere."""
     count = len(scene.pods_before(name))
     seen = f"{'its only pod' if count == 1 else f'all {count} pods'} ran on {scene.subject}; {seen}"
-    if facts.pinned_by:
-        fields = " and ".join(f"{POD_SPEC}.{field}" for field in facts.pinned_by)
-        if count == 1:
-            return TrialCause("pinned", name, seen, f"remove {fields}, and set spec.replicas: 2")
+    # A replacement on another node rules out volumes and node selectors. Pods with a pod affinity move together.
+    moved = any(new.ready and new.node != scene.subject for _, _, _, new in scene.changes(name))
+    pins = [field for field in facts.pinned_by if not moved or (count > 1 and field == "affinity.podAffinity")]
+    is_daemon = "/daemonset/" in name
+    if facts.claims and count == 1 and not moved and not is_daemon:
+        return _volume_on_node(name, facts, seen)
+    if pins:
+        fields = " and ".join(f"{POD_SPEC}.{field}" for field in pins)
+        if count == 1 and not is_daemon:
+            return TrialCause("pinned", name, seen, f"remove {fields}, and use {second_replica(facts)}")
         return TrialCause("one-node", name, seen, f"remove {fields}, or let it allow several nodes")
-    if facts.claims and count > 1 and not facts.own_claims:
+    if facts.claims and count > 1 and not facts.own_claims and not moved:
         change = (
             f"all pods share the claim {facts.claims[0]}, whose volume is on one node; use a StatefulSet with "
             "spec.volumeClaimTemplates, or a ReadWriteMany volume"
         )
         return TrialCause("one-node", name, seen, change)
-    if facts.claims and count == 1:
-        return _volume_on_node(name, facts, seen)
     if count == 1:
         return None
-    labels = ", ".join(label.replace("=", ": ", 1) for label in facts.labels)
-    return TrialCause("one-node", name, seen, _SPREAD.replace("SELECTOR", f"{{matchLabels: {{{labels}}}}}"))
+    labels = dict(label.partition("=")[::2] for label in facts.labels)
+    selector = " ".join(yaml.safe_dump({"matchLabels": labels}, default_flow_style=True).split())
+    return TrialCause("one-node", name, seen, _SPREAD.replace("SELECTOR", selector))
 
 
 def _volume_on_node(name: str, facts: RecordedWorkload, seen: str) -> TrialCause:
@@ -51,7 +70,8 @@ def _volume_on_node(name: str, facts: RecordedWorkload, seen: str) -> TrialCause
 
 
 def pending_causes(scene: Scene, at_ns: int, *, is_stuck: bool) -> list[TrialCause]:
-    """Explain the pods that were unschedulable at a moment.
+    """Explain the pods that were unschedulable at a moment. Skip a pod if the scheduler blames no remaining node, as
+    when its claim is missing.
 
     Args:
         is_stuck: a rollout or a drain waited in vain, so pods that wait by design count too.
@@ -60,24 +80,29 @@ def pending_causes(scene: Scene, at_ns: int, *, is_stuck: bool) -> list[TrialCau
     return [
         _pending_cause(scene, pod, facts)
         for pod in (pending_pods(scene.objects, fault, at_ns) if fault else ())
-        if (is_stuck or not pod.by_design) and (facts := scene.objects.workload(pod.workload, scene.fault_ns))
+        if pod.reasons and (is_stuck or not pod.by_design)
+        if (facts := scene.objects.workload(pod.workload, scene.fault_ns))
     ]
 
 
 def _pending_cause(scene: Scene, pod: UnplacedPod, facts: RecordedWorkload) -> TrialCause:
     name, reasons = pod.workload, " ".join(pod.reasons)
     seen = f"{pod.name} stayed Pending: {pod.message}"
-    if scene.fault == "rollout":
-        change = "spec.strategy.rollingUpdate: {maxSurge: 0, maxUnavailable: 1}"
-        return TrialCause("no-surge-room", name, seen, change + ", with spec.replicas: 2" * (facts.replicas == 1))
+    is_daemon = "/daemonset/" in name
+    if scene.fault == "rollout" and name == scene.subject and facts.surges:
+        strategy = "updateStrategy" if is_daemon else "strategy"
+        change = f"spec.{strategy}.rollingUpdate: {{maxSurge: 0, maxUnavailable: 1}}"
+        if facts.replicas == 1 and not is_daemon:
+            change += f"; to keep serving, it also needs {second_replica(facts)}"
+        return TrialCause("no-surge-room", name, seen, change)
     is_tied = any(word in reasons for word in ("PersistentVolume", "node affinity", "pod affinity", "node name"))
     on_node = {state.node for state in scene.pods_before(name)} == {scene.subject}
     if is_tied and on_node and (cause := lost_with_node(scene, name, facts, f"{pod.name} stayed Pending")):
         return cause
     if "Insufficient" in reasons:
-        change = (
-            f"lower resources.requests (now {facts.requests}) or spec.replicas (now {facts.replicas}), or add a node"
-        )
+        more = "capacity to its node" if is_daemon else "a node"
+        fewer = f" or spec.replicas (now {facts.replicas})" if facts.replicas > 1 else ""
+        change = f"lower resources.requests (now {facts.requests}){fewer}, or add {more}"
     elif "PersistentVolume" in reasons:
         return _volume_on_node(name, facts, seen)
     elif "anti-affinity" in reasons:
@@ -108,11 +133,11 @@ def budget_causes(scene: Scene) -> list[TrialCause]:
         if budget is not None and 0 < budget.expected <= budget.required:
             seen = f"{budget.rule} requires {budget.required} of {budget.expected} pods, so the eviction was refused"
             change = "spec.maxUnavailable: 1" + ", instead of spec.minAvailable" * budget.rule.startswith("min")
-            change += "; its workload also needs spec.replicas: 2" * (budget.expected == 1)
+            change += "; to keep serving, its workload also needs a second replica" * (budget.expected == 1)
             causes.append(TrialCause("blocking-budget", _budget_name(name), seen, change))
     waiting = [cause for cause in pending_causes(scene, blocked.at_ns, is_stuck=True) if _owns(scene, cause, pods)]
     if not causes and not waiting and len(names) > len(pods) > 0:
-        seen = f"{' and '.join(names)} select {pods[0]}, so the eviction was refused"
+        seen = f"{' and '.join(names)} overlap on {' or '.join(pods)}, so the eviction was refused"
         return [TrialCause("overlapping-budgets", _budget_name(names[-1]), seen, "delete it, or narrow spec.selector")]
     return causes + waiting
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence, Sized
 from typing import Final
 
 from chaos.causes.cause import POD_SPEC, TrialCause
-from chaos.causes.placement import lost_with_node
+from chaos.causes.placement import lost_with_node, second_replica
 from chaos.causes.scene import SECOND, PodEnd, Scene
 from chaos.history import Op
 from chaos.judge.availability import Window
@@ -33,6 +33,8 @@ _DISPENSABLE_S: Final = 3.0
 #: The ends of containers explain a burst if this share of its requests broke at them.
 _AT_ENDS_MIN: Final = 0.8
 _SIGKILL: Final = 137
+#: A SIGKILL that was recorded longer than this before the end of the grace period has another cause.
+_SIGKILL_LAG_S: Final = 2.0
 
 
 def request_causes(
@@ -67,7 +69,10 @@ def _may_serve(scene: Scene, workload: str) -> bool:
 
 
 def is_dispensable(scene: Scene, workload: str) -> bool:
-    """Report whether the trial shows that the URLs answer without the workload."""
+    """Report whether the trial shows that the URLs answer without the workload. A rollout or a drain cannot show that,
+    because pods that are being deleted may still answer."""
+    if scene.fault in ("rollout", "drain"):
+        return False
     return not scene.failures and any(outage.seconds >= _DISPENSABLE_S for outage in scene.outages(workload))
 
 
@@ -119,29 +124,34 @@ def _outage_cause(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -
     if scene.fault == "restore":
         return None
     if scene.fault == "rollout" and facts.strategy == "Recreate":
-        return TrialCause("recreate", name, f"all old pods ended first; {seen}", "spec.strategy.type: RollingUpdate")
+        change = _overlap_change(facts, "spec.strategy.type: RollingUpdate")
+        return TrialCause("recreate", name, f"all old pods ended first; {seen}", change)
     if scene.fault == "rollout" and "/deployment/" in name:
-        change = "spec.strategy.rollingUpdate: {maxUnavailable: 0, maxSurge: 1}"
+        change = _overlap_change(facts, "spec.strategy.rollingUpdate: {maxUnavailable: 0, maxSurge: 1}")
         seen = f"maxUnavailable is {facts.max_unavailable} with {facts.replicas} wanted; {seen}"
-        return TrialCause("max-unavailable", name, seen, change) if _may_end_all(facts) else None
-    if scene.fault == "rollout" and len(pods) > 1 and _may_end_all(facts):
+        return TrialCause("max-unavailable", name, seen, change) if _may_end_all(facts, facts.replicas) else None
+    if scene.fault == "rollout" and len(pods) > 1 and _may_end_all(facts, len(pods)):
         return TrialCause("max-unavailable", name, seen, "spec.updateStrategy.rollingUpdate.maxUnavailable: 1")
     all_hit = scene.hits_node and {pod.node for pod in pods} == {scene.subject}
     if all_hit and (cause := lost_with_node(scene, name, facts, seen)) is not None:
         return cause
-    if len(pods) == 1 and "/daemonset/" not in name:
-        shared = ", with a volume for each replica and an application that copies its data" * bool(facts.claims)
-        return TrialCause("single-replica", name, seen, f"spec.replicas: 2{shared}")
+    if len(pods) == facts.replicas == 1 and name.split("/")[1] in ("deployment", "statefulset"):
+        return TrialCause("single-replica", name, seen, second_replica(facts))
     return None
 
 
-def _may_end_all(facts: RecordedWorkload) -> bool:
-    """A percentage is rounded down. If both limits of a Deployment are then 0, one pod may be unavailable."""
+def _overlap_change(facts: RecordedWorkload, change: str) -> str:
+    """Return a change that lets old and new pods run together, unless the only pod writes a volume that outlives it."""
+    return second_replica(facts) if facts.replicas == 1 and (facts.claims or facts.host_paths) else change
+
+
+def _may_end_all(facts: RecordedWorkload, pods: int) -> bool:
+    """A percentage is rounded down. If that gives 0 and the rollout has no surge, one pod may be unavailable."""
     number = facts.max_unavailable.removesuffix("%")
     if not number.isdecimal():
         return False
-    allowed = int(number) * facts.replicas // 100 if facts.max_unavailable.endswith("%") else int(number)
-    return max(allowed, 1) >= facts.replicas
+    allowed = int(number) * pods // 100 if facts.max_unavailable.endswith("%") else int(number)
+    return max(allowed, 0 if facts.surges else 1) >= pods
 
 
 def probe_kills(scene: Scene) -> list[TrialCause]:
@@ -155,7 +165,7 @@ def _probe_kills(scene: Scene, name: str, facts: RecordedWorkload) -> Iterator[T
         started = before is None or new.restarts > before.restarts
         was_ready = not facts.unprobed and any(s.ready for t, s in pod.states if scene.fault_ns + _LAG_NS < t <= at_ns)
         if new.killed_by and not old.killed_by and started and not was_ready:
-            probe = f"{{tcpSocket: {{port: {facts.port or 'PORT'}}}, periodSeconds: 2, failureThreshold: 60}}"
+            probe = f"{{periodSeconds: 2, failureThreshold: 60}}, with the handler of the {new.killed_by} probe"
             yield TrialCause(
                 "probe-kills-start", name, f"the {new.killed_by} probe killed {pod.name} before it answered",
                 f"container {facts.container}: startupProbe: {probe}",
@@ -196,16 +206,20 @@ def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> Tr
     end = ends[0]
     took_s = (end.ended_ns - end.deleted_ns) / SECOND
     seen = f"{_failed(ends)} when {end.pod if len(set(ends)) == 1 else 'its pods'}"
-    if end.exit_code == _SIGKILL or facts.grace_s <= max(1, facts.pre_stop_s) or took_s >= facts.grace_s:
-        change = f"{POD_SPEC}.terminationGracePeriodSeconds: {max(30, 2 * facts.grace_s)}"
+    timed_out = took_s >= facts.grace_s - (_SIGKILL_LAG_S if end.exit_code == _SIGKILL else 0)
+    if timed_out or facts.grace_s <= max(1, facts.pre_stop_s):
+        change = f"{POD_SPEC}.terminationGracePeriodSeconds: {max(facts.pre_stop_s + 30, 2 * facts.grace_s)}"
         if facts.grace_s >= 30:
             change += "; the program must close its connections and exit at SIGTERM"
         return TrialCause("short-grace-period", name, f"{seen} ended after a grace period of {facts.grace_s} s", change)
     code = "" if end.exit_code is None else f" with code {end.exit_code}"
-    change = (
-        f"container {facts.container}: lifecycle.preStop.sleep.seconds: {max(5, 2 * facts.pre_stop_s)}, and let the "
-        "program finish its requests at SIGTERM"
-    )
+    sleep_s = max(5, 2 * facts.pre_stop_s)
+    # The API refuses a hook with two handlers, and a sleep that exceeds the grace period.
+    has_handler = facts.pre_stop and not facts.pre_stop_s
+    hook = f"make lifecycle.preStop last {sleep_s} s" if has_handler else f"lifecycle.preStop.sleep.seconds: {sleep_s}"
+    change = f"container {facts.container}: {hook}, and let the program finish its requests at SIGTERM"
+    if sleep_s >= facts.grace_s:
+        change += f"; {POD_SPEC}.terminationGracePeriodSeconds: {sleep_s + 30}"
     return TrialCause("dropped-at-sigterm", name, f"{seen} exited{code}, {took_s:.1f} s after the deletion", change)
 
 
@@ -229,18 +243,18 @@ def _start_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Seque
         if not (begins or (scene.fault == "kill" and failing_s >= _EARLY_S_MIN)) or failing_s < -_LAG_NS / SECOND:
             continue
         seen = f"{_failed(later)} ({commonest_error(later)}) after {pod} was Ready"
-        probe = f"readinessProbe: {{httpGet: {{path: /, port: {facts.port or 'PORT'}}}, periodSeconds: 2}}"
-        killed = list(_probe_kills(scene, name, facts))
         if facts.unprobed:
-            yield TrialCause("no-readiness-probe", name, seen, f"container {facts.unprobed}: {probe}")
+            probe = f"readinessProbe: {{httpGet: {{path: /, port: {facts.port or 'PORT'}}}, periodSeconds: 2}}"
+            change = f"container {facts.unprobed}: {probe}, with a path that answers 200; without HTTP, use tcpSocket"
+            yield TrialCause("no-readiness-probe", name, seen, change)
         elif len(later) >= _EARLY_FAILURES_MIN and failing_s >= _EARLY_S_MIN and not _was_outage(scene, name):
-            change = f"container {facts.container}: {probe}, with a path that fails until the program can serve"
+            change = f"container {facts.container}: use a readinessProbe that fails until the program can serve"
             yield TrialCause(
                 "early-readiness-probe", name, f"{seen} by its {facts.readiness or 'startup'} probe", change
             )
         else:
             continue
-        yield from killed
+        yield from _probe_kills(scene, name, facts)
         return
 
 

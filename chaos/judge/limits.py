@@ -35,6 +35,8 @@ _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "begin": {"budgets": _OBJECT, "workload": _LIST, "proves": _LIST, "urls": _LIST, "app": _OBJECT},
     "fault": {"fault": (str,), "victims": _LIST, "excused": _LIST},
     "healed": {"proof": _OBJECT},
+    "blocked": {"pods": _LIST, "budgets": _LIST},
+    "left-out": {"items": _LIST},
     "seen": {"roles": (dict,), "term": (int,)},
     "settled": {"settled_s": _TIME},
     "restored": dict.fromkeys(("snapshot_revision", "revision", "snapshot_began_ns"), (int,)),

@@ -23,6 +23,7 @@ class RecordedWorkload:
     Attributes:
         labels: ``KEY=VALUE`` for each label of its pods.
         max_unavailable: as written in the manifest.
+        surges: a rollout may start an extra pod before it ends an old one.
         pinned_by: the fields of the pod spec that restrict the nodes of its pods.
         unprobed: the first container with a port that has neither a readiness nor a startup probe.
         readiness: the type of the readiness probe, such as ``tcpSocket``.
@@ -36,6 +37,7 @@ class RecordedWorkload:
     labels: Sequence[str] = ()
     strategy: str = ""
     max_unavailable: str = ""
+    surges: bool = False
     pinned_by: Sequence[str] = ()
     container: str = ""
     port: int = 0

@@ -46,7 +46,7 @@ class AppSummary:
         # The first trial that shows a cause of an object gives its change.
         first: dict[tuple[str, str], TrialCause] = {}
         for cause in causes:
-            first.setdefault(_key(cause), cause)
+            first.setdefault(cause.key, cause)
         groups: dict[tuple[str, str], list[TrialCause]] = {}
         for cause in sorted(first.values(), key=lambda cause: cause.id == "unknown"):
             groups.setdefault((cause.id, cause.change), []).append(cause)
@@ -54,7 +54,7 @@ class AppSummary:
             NumberedCause(number, same[0], [self._name(cause.subject) for cause in same if cause.subject])
             for number, same in enumerate(groups.values(), start=1)
         ]
-        self._numbers = {_key(cause): n for n, same in enumerate(groups.values(), start=1) for cause in same}
+        self._numbers = {cause.key: n for n, same in enumerate(groups.values(), start=1) for cause in same}
 
     def rows(self, fold: int = 0) -> list[tuple[Verdict, list[str]]]:
         """Return the verdict and the cells of each row.
@@ -73,7 +73,7 @@ class AppSummary:
         return [(same[0].verdict, self._row(same)) for same in ordered]
 
     def _causes_of(self, trials: Sequence[AppTrial]) -> list[int]:
-        return sorted({self._numbers[_key(cause)] for trial in trials for cause in trial.causes})
+        return sorted({self._numbers[cause.key] for trial in trials for cause in trial.causes})
 
     def _row(self, same: Sequence[AppTrial]) -> list[str]:
         first = same[0]
@@ -107,10 +107,6 @@ class AppSummary:
         trials = self.result.trials
         passed = sum(trial.verdict is Verdict.PASS for trial in trials)
         return f"the application survived {passed} of {len(trials)} faults"
-
-
-def _key(cause: TrialCause) -> tuple[str, str]:
-    return cause.id, cause.subject or cause.change
 
 
 def _some(names: Sequence[str], most: int) -> str:

@@ -148,6 +148,7 @@ def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -
     elif isinstance(workload, StatefulSet | DaemonSet):
         strategy = workload.spec.updateStrategy
     limited = strategy is not None and strategy.rollingUpdate.HasField("maxUnavailable")
+    may_surge = isinstance(workload, Deployment | DaemonSet) and strategy.rollingUpdate.HasField("maxSurge")
     own = [one.metadata.name for one in workload.spec.volumeClaimTemplates] if isinstance(workload, StatefulSet) else []
     claims = {
         v.name: v.volumeSource.persistentVolumeClaim.claimName for v in _volumes(spec, "persistentVolumeClaim")
@@ -162,6 +163,7 @@ def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -
         labels=_pairs(template.metadata.labels),
         strategy=strategy.type if strategy is not None else "",
         max_unavailable=_text(strategy.rollingUpdate.maxUnavailable) if limited else "",
+        surges=may_surge and _text(strategy.rollingUpdate.maxSurge) not in ("0", "0%"),
         pinned_by=() if isinstance(workload, Pod) else tuple(_pins(spec)),
         container=main.name,
         port=main.ports[0].containerPort if main.ports else 0,

@@ -39,7 +39,7 @@ class Run:
     def workload(self, name: str, *nodes: str, kind: str = "Deployment", service: bool = True, **facts: Any) -> Run:
         """Add a workload with the Ready pods NAME-0, NAME-1 and so on, one for each of the nodes."""
         given = RecordedWorkload(len(nodes), (f"app={name}",), "RollingUpdate", "25%", container="main", port=8080)
-        self._seen(-5, kind, name, replace(given, **facts))
+        self._seen(-5, kind, name, replace(given, **{"surges": kind == "Deployment", **facts}))
         if service:
             self._seen(-5, "Service", name, RecordedService((f"app={name}",)))
         for n, node in enumerate(nodes):

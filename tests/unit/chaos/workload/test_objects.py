@@ -14,7 +14,7 @@ from chaos.history import Header, Recorder, load
 from chaos.judge.objects import Objects
 from chaos.workload.objects import ObjectRecorder, pod_facts, workload_facts
 from controlplane.kube.encoding.jsonpb import MessageReader
-from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from tests.unit.chaos.shop import SELECTOR, Shop
 
@@ -65,6 +65,12 @@ def test_a_workloads_facts_have_its_serving_container_and_written_volumes_but_no
     assert (facts.empty_dirs, facts.claims, facts.init_writers) == (("scratch",), ("data",), ("seed",))
     assert (facts.pinned_by, facts.grace_s, facts.requests) == (("nodeSelector",), 0, "cpu: 500m")
     assert "hunter2" not in repr(facts)
+
+
+@pytest.mark.parametrize(("surge", "surges"), [("25%", True), ("1", True), ("0", False), ("0%", False)])
+def test_a_workloads_facts_say_whether_its_rollout_starts_an_extra_pod(surge: str, surges: bool) -> None:
+    deployment = parsed(Deployment, f"spec: {{strategy: {{rollingUpdate: {{maxSurge: {surge}}}}}}}")
+    assert workload_facts(deployment).surges is surges
 
 
 def test_a_pods_facts_name_its_deployment_and_its_last_exit_but_no_output() -> None:
