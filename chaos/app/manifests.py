@@ -7,7 +7,7 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -105,6 +105,7 @@ def read_application(paths: Sequence[str], namespace: str) -> Application:
     """
     found: list[tuple[str, Manifest]] = []
     faults: list[str] = []
+    unread: list[Path] = []
     for path in paths:
         folder = _kustomization(path)
         if folder is None and path != "-" and (Path(path) / "Chart.yaml").is_file():
@@ -112,9 +113,13 @@ def read_application(paths: Sequence[str], namespace: str) -> Application:
         read = read_manifests([path]) if folder is None else parse_manifests(path, _kustomize(folder))
         found += read.found
         faults += read.faults
+        unread += {file.parent for file in Path(path).glob("*/*.y*ml")} if folder is None else ()
     if faults:
         raise ConfigError("\n".join(faults))
-    return application_of(found, namespace)
+    application = application_of(found, namespace)
+    if names := ", ".join(map(str, sorted(set(unread) - set(map(Path, paths))))):
+        return replace(application, notes=(*application.notes, f"subfolders are read only if you name them: {names}"))
+    return application
 
 
 def _kustomization(path: str) -> Path | None:

@@ -134,7 +134,7 @@ class Startup:
                 return ready_s
             if len(waiting) < fewest:
                 fewest, progress_s = len(waiting), now_s
-            if shown != (shown := f"waiting for {', '.join(waiting)}"):
+            if shown != (shown := f"waiting for {_some(list(waiting))}"):
                 self._say(shown)
             obstacles = list(waiting.values())
             if (is_late := now_s - began_s > within_s) or is_final(obstacles, now_s - progress_s):
@@ -213,7 +213,7 @@ class Startup:
             NotWorkingError: a given URL does not answer, or none of the guessed ones.
         """
         began_s = time.monotonic()
-        self._say(f"waiting for {', '.join(shown_url(route.url) for route in routes)}")
+        self._say(f"waiting for {_some([shown_url(route.url) for route in routes])}")
         while True:
             urls, failures = await self._request(routes, slack)
             waited_s = (time.monotonic() - began_s) / slack
@@ -292,3 +292,8 @@ def _selected(owner: Any, pods: Sequence[Pod]) -> list[Pod]:
         if selector_matches_labels(owner.spec.selector, pod.metadata.labels)
         if isinstance(owner, Job) or not any(one.kind == "Job" for one in pod.metadata.ownerReferences)
     ]
+
+
+def _some(names: Sequence[str]) -> str:
+    """Join the first three names, and count the others."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import fits, is_for, is_free, smallest
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
@@ -21,7 +20,7 @@ class StorageTables:
         volumes: Iterable[PersistentVolume] = (),
         classes: Iterable[StorageClass] = (),
     ) -> None:
-        self.claims = {queue_key(one): one for one in claims}
+        self.claims = {f"{one.metadata.namespace}/{one.metadata.name}": one for one in claims}
         self.volumes = {one.metadata.name: one for one in volumes}
         self.classes = {one.metadata.name: one for one in classes}
 

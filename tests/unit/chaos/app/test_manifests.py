@@ -93,3 +93,13 @@ def test_a_helm_chart_is_refused_with_the_command_that_renders_it(tmp_path: Path
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop}")
     with pytest.raises(ConfigError, match="helm template"):
         read_application([str(tmp_path)], "default")
+
+
+def test_a_subfolder_that_was_not_read_is_named(tmp_path: Path) -> None:
+    (tmp_path / "web.yaml").write_text(json.dumps(workload("web")))
+    (database := tmp_path / "database").mkdir()
+    (database / "db.yaml").write_text(json.dumps(workload("db")))
+    assert read_application([str(tmp_path)], "shop").notes == (
+        f"subfolders are read only if you name them: {database}",
+    )
+    assert read_application([str(tmp_path), str(database)], "shop").notes == ()

@@ -12,6 +12,7 @@ from chaos.judge.verdict import judge_history
 
 URL = "http://shop.example/"
 REFUSED, CLOSED, TIMEOUT = "Connection refused", "the connection closed before an answer", "no answer within 2 s"
+WEB = "shop/deployment/web"
 CHECK = "the check failed: 3 orders are missing"
 NO_CPU = "0/3 nodes are available: 1 node(s) were unschedulable, 2 Insufficient cpu."
 
@@ -118,3 +119,16 @@ class Run:
         """Return the change for the only cause of the last trial."""
         (cause,) = self.result().trials[-1].causes
         return cause.change
+
+
+def rollout(**facts: Any) -> Run:
+    """A rollout in which the new pods are Ready after 1 s and 2 s, and each old pod ends 1.5 s later."""
+    code = facts.pop("exit_code", 0)
+    run = Run().workload("web", "m1", "m2", **facts).trial("rollout", WEB)
+    run.pod(1, "web-2", node="m3", ready=True).end("web-0", 1, 2.5, code)
+    return run.pod(2, "web-3", node="m1", ready=True).end("web-1", 2, 3.5, code)
+
+
+def drained(message: str, *nodes: str, **facts: Any) -> Run:
+    run = Run().workload("web", *nodes, **facts).trial("drain", "m1").end("web-0", 0.1, 1)
+    return run.pod(0.2, "web-9", unschedulable=message)

@@ -9,8 +9,7 @@ import pytest
 
 from chaos.history import Mark
 from controlplane.base.errors import ConfigError
-from tests.unit.chaos.causes.support import CHECK, NO_CPU, Run
-from tests.unit.chaos.causes.test_explain import WEB, drained, rollout
+from tests.unit.chaos.causes.support import CHECK, NO_CPU, WEB, Run, drained, rollout
 
 UNKNOWN = [("unknown", "")]
 

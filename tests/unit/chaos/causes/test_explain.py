@@ -9,17 +9,7 @@ import pytest
 
 from chaos.judge.findings import Verdict
 from controlplane.base.errors import ConfigError
-from tests.unit.chaos.causes.support import CHECK, NO_CPU, REFUSED, TIMEOUT, Run, refusal
-
-WEB = "shop/deployment/web"
-
-
-def rollout(**facts: Any) -> Run:
-    """A rollout in which the new pods are Ready after 1 s and 2 s, and each old pod ends 1.5 s later."""
-    code = facts.pop("exit_code", 0)
-    run = Run().workload("web", "m1", "m2", **facts).trial("rollout", WEB)
-    run.pod(1, "web-2", node="m3", ready=True).end("web-0", 1, 2.5, code)
-    return run.pod(2, "web-3", node="m1", ready=True).end("web-1", 2, 3.5, code)
+from tests.unit.chaos.causes.support import CHECK, NO_CPU, REFUSED, TIMEOUT, WEB, Run, drained, refusal, rollout
 
 
 def test_an_application_without_failures_passes_whatever_its_manifests_lack() -> None:
@@ -154,11 +144,6 @@ def test_a_budget_that_waits_for_a_pending_pod_is_not_the_cause() -> None:
 def test_two_budgets_of_one_pod_block_a_drain() -> None:
     run = Run().workload("web", "m1", "m2").budget("a", "minAvailable: 1", 2, 1).budget("b", "minAvailable: 1", 2, 1)
     assert blocked(run.trial("drain", "m1"), "a", "b").causes() == [("overlapping-budgets", "b")]
-
-
-def drained(message: str, *nodes: str, **facts: Any) -> Run:
-    run = Run().workload("web", *nodes, **facts).trial("drain", "m1").end("web-0", 0.1, 1)
-    return run.pod(0.2, "web-9", unschedulable=message)
 
 
 def test_a_replacement_that_fits_nowhere_fails_the_trial_although_all_requests_succeed() -> None:
