@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from chaos.experiment.file import Activity
-from chaos.run import steady_state as module
+from chaos.run import providers
 from chaos.run.probes import PROBES, Probe
 from chaos.run.steady_state import ActivityResult, SteadyStateWatch, summarize
 from chaos.run.trial import Trial
@@ -43,7 +43,7 @@ async def test_every_answer_is_recorded_and_a_refusal_is_a_deviation_of_the_mome
             raise StatusError(Code.UNAVAILABLE, "nobody answers")
         return says
 
-    monkeypatch.setattr(module, "PROBES", {**PROBES, "leader_known": Probe("", ask, {})})
+    monkeypatch.setattr(providers, "PROBES", {**PROBES, "leader_known": Probe("", ask, {})})
     on, _ = cluster(tmp_path)
     trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run")
     async with SteadyStateWatch(trial, [STEADY]) as seen:
@@ -70,7 +70,7 @@ async def test_an_error_of_ours_in_a_probe_is_raised_and_not_lost(
     async def ask(trial: Trial) -> bool:
         raise ZeroDivisionError("a mistake in the probe")
 
-    monkeypatch.setattr(module, "PROBES", {**PROBES, "leader_known": Probe("", ask, {})})
+    monkeypatch.setattr(providers, "PROBES", {**PROBES, "leader_known": Probe("", ask, {})})
     on, _ = cluster(tmp_path)
     during = SteadyStateWatch(Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run"), [STEADY])
     await during.__aenter__()
