@@ -9,7 +9,8 @@ What is behind a name is imported when it is first used: pytest imports this pac
 
 from __future__ import annotations
 
-from pkgutil import extend_path
+import os
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
 __all__ = ["ApiError", "Cluster", "EtcdClient", "GrpcClient", "Pods", "cluster"]
 
 # protoc writes a user's own stubs to quarterdeck/v1 in another folder. This package would hide that folder.
-__path__ = extend_path(__path__, __name__)
+_FOLDERS = [f"{entry or os.curdir}/{__name__}" for entry in sys.path]
+__path__ += [folder for folder in _FOLDERS if os.access(f"{folder}/v1", os.X_OK)]
 
 
 def __getattr__(name: str) -> Any:

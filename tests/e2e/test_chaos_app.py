@@ -41,6 +41,7 @@ def test_the_data_of_a_volume_is_back_after_the_restore_of_its_namespace(qd: Qd)
 
 
 @pytest.mark.hosts
+@pytest.mark.long
 def test_ctrl_c_while_machines_join_removes_them(qd: Qd) -> None:
     code, said = qd.interrupted("chaos", "app", str(NOTES), when=lambda said: "m2: qd join" in said)
     assert code == 130, said

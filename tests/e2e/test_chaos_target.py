@@ -12,7 +12,7 @@ from chaos.experiment.file import FOLDER
 from tests.e2e.chaos_support import chaos_run, undo_list
 from tests.e2e.support import SLACK, WEB, Qd
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PORT_BASE = 28_850
 

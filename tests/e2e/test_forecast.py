@@ -94,6 +94,7 @@ def predicted(qd: Qd, node: str, fault: str) -> tuple[set[str], list[str]]:
     return {name for kind, name in names if kind == "no-endpoint"}, pods
 
 
+@pytest.mark.long
 def test_a_drain_and_a_death_do_what_the_forecast_says(qd: Qd, tmp_path: Path) -> None:
     def is_whole() -> bool:
         pods = items(qd, "pods")

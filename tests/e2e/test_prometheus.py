@@ -45,6 +45,7 @@ def dashboard_queries() -> list[str]:
 
 @pytest.mark.timeout(300)
 @pytest.mark.needs("restic", "restic")
+@pytest.mark.long
 def test_every_query_of_the_dashboard_has_data_and_targets_follow_the_cluster(qd: Qd) -> None:
     qd.ok("local", "up", "--nodes", "1", "--port-base", str(PORT_BASE))
     with running_prometheus(printed_configuration(qd)) as prometheus:
