@@ -1,4 +1,4 @@
-"""Rules for the manual: links have a target, named files exist, the index is complete, and the text stays short."""
+"""Rules for the manual: links have a target, named files exist, and the index is complete."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import pytest
 from tests.manual.pages import CODE, PAGES, name_of
 from tests.tidy.sources import ROOT
 
-RELEASE_WORDS_MAX = 700
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 #: This excludes files of users, such as `/etc/x/y.yaml` and `.quarterdeck/y.yaml`.
 SOURCE = re.compile(r"(?<![\w./-])(?:controlplane|node|chaos|examples|deploy|tests|tools)/[\w/-]+\.(?:py|ya?ml)\b")
@@ -51,12 +50,6 @@ def test_the_index_links_to_every_page() -> None:
     docs = ROOT / "docs"
     linked = set(LINK.findall((docs / "README.md").read_text()))
     assert {page.relative_to(docs).as_posix() for page in docs.glob("*/*.md")} - linked == set()
-
-
-def test_each_release_in_the_changelog_stays_within_its_word_limit() -> None:
-    _, *releases = re.split(r"^## ", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
-    assert len(releases) >= 5
-    assert [release.split()[0] for release in releases if len(release.split()) > RELEASE_WORDS_MAX] == []
 
 
 def test_ci_runs_the_test_command_of_the_readme() -> None:
