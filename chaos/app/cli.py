@@ -9,6 +9,7 @@ import os
 import shlex
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
@@ -37,7 +38,7 @@ from controlplane.local.cluster import FOLDER
 __all__ = ["app", "check_command"]
 
 _SEED_MAX: Final = 2**31 - 1
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Fewer machines would lose their majority with one plug.
 _NODES_MIN: Final = 3
 
@@ -146,9 +147,13 @@ async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResu
         if not received:
             task.cancel()
         received.append(signum)
+        if signum == signal.SIGHUP:  # a write to the closed terminal would raise, and end the removal
+            with open(os.devnull, "wb") as nowhere:
+                os.dup2(nowhere.fileno(), sys.stderr.fileno())
         err.print("stopping after the cluster is removed")
 
-    for signum in _SIGNALS:
+    handled = [one for one in _SIGNALS if one != signal.SIGHUP or signal.getsignal(one) != signal.SIG_IGN]  # nohup
+    for signum in handled:
         loop.add_signal_handler(signum, interrupt, signum)
     try:
         return await task
@@ -157,7 +162,7 @@ async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResu
             raise KeyboardInterrupt from None
         raise
     finally:
-        for signum in _SIGNALS:
+        for signum in handled:
             loop.remove_signal_handler(signum)
 
 

@@ -65,6 +65,7 @@ class AppConductor:
         clock, first = cluster.clock, placement_of(cluster.pods.views())
         schedule, why = Schedule(self._ordered(first)), _NO_TIME
         unchecked: list[PlannedTrial] = []
+        playing: PlannedTrial | None = None
         try:
             async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
                 while (step := schedule.next(self.deadline_s - clock.monotonic())) is not None:
@@ -72,6 +73,7 @@ class AppConductor:
                     given = await self._prepare(cluster, steady_state, step, first)
                     unchecked += [step] if given.check != self.given.check else []
                     cluster.say(f"{len(self.steps) - len(schedule.pending) + 1} of {len(self.steps)}: {step}")
+                    playing = step
                     log = await play(experiment_of(step, given))
                     schedule.played(step, clock.monotonic() - began_s)
                     self._is_check_doubted |= bool(log.deviations)
@@ -83,7 +85,9 @@ class AppConductor:
             cluster.say(_NO_TIME)
         except QuarterdeckError as error:
             why = f"the next trial could not be prepared ({error})"
-        notes = [left_out(schedule.pending, why)] if schedule.pending else []
+        notes = [left_out(rest, why)] if (rest := [one for one in schedule.pending if one != playing]) else []
+        if playing is not None and playing in schedule.pending:
+            notes.append(f"Cut short, because {why}: {playing.fault}:{playing.subject}.")
         if unchecked:
             names = ", ".join(f"{step.fault}:{step.subject}" for step in unchecked)
             notes.append(f"Judged without --check, because it already failed before the fault: {names}.")

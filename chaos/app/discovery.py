@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from chaos.app.manifests import Application, Manifest, items, name_of, namespace_of
+from chaos.app.manifests import DEFINITION, Application, Manifest, items, name_of, namespace_of
 from chaos.judge.urls import shown_url
 from chaos.workload.application import manifest
 from chaos.workload.url_client import checked_url
@@ -68,7 +68,7 @@ def route_of(application: Application, url: str) -> UrlRoute:
 
 
 def guess_routes(application: Application) -> list[UrlRoute]:
-    """Return a route for each path of an Ingress, and then for each TCP port of a Service that selects a workload."""
+    """Return a route for each path of an Ingress, and then for each TCP port of a Service that selects pods."""
     routes: dict[str, UrlRoute] = {}
     services = {_key(one): one for one in application.of_kind("Service")}
     for rule in _rules(application):
@@ -79,10 +79,13 @@ def guess_routes(application: Application) -> list[UrlRoute]:
         fallback = origin + path if path != rule.path and path and rule.accepts(rule.host, path) else ""
         url = origin + rule.path
         routes.setdefault(url, UrlRoute(url, rule.service, rule.port, rule.ingress, fallback))
+    # A bare pod, or a pod that an operator creates, belongs to none of the workloads.
+    may_select_others = bool(application.of_kind("Pod", "ReplicaSet", "ReplicationController", DEFINITION))
     for key, service in services.items():
         is_unique = sum(name_of(one) == name_of(service) for one in services.values()) == 1
         host = name_of(service) if is_unique else f"{name_of(service)}.{namespace_of(service)}"
-        for port in _tcp_ports(service) if _containers(application, service) else ():
+        has_pods = _containers(application, service) or (may_select_others and at(service, "spec", "selector"))
+        for port in _tcp_ports(service) if has_pods else ():
             url = plain = f"tcp://{host}:{port['port']}"
             if (probe := _probe_of(application, service, port)) is not None:
                 scheme, path = str(probe.get("scheme") or "http").lower(), str(probe.get("path") or "")

@@ -23,22 +23,35 @@ from controlplane.kube.ingress_annotations import REDIRECT
 from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 
-__all__ = ["Application", "Manifest", "application_of", "items", "name_of", "namespace_of", "read_application"]
+__all__ = [
+    "DEFINITION",
+    "Application",
+    "Manifest",
+    "application_of",
+    "items",
+    "name_of",
+    "namespace_of",
+    "read_application",
+]
 
 Manifest = dict[str, Any]
 
 _WORKLOADS: Final = ("Deployment", "StatefulSet", "DaemonSet")
 _KUSTOMIZATIONS: Final = ("kustomization.yaml", "kustomization.yml", "Kustomization")
 _KUSTOMIZE_S: Final = 120.0
-_DEFINITION: Final = "CustomResourceDefinition"
+DEFINITION: Final = "CustomResourceDefinition"
 #: Objects are applied in the order of these groups. Other built-in kinds come after the first group.
-_FIRST: Final = (_DEFINITION, "Namespace")
+_FIRST: Final = (DEFINITION, "Namespace")
 _WITH_PODS: Final = (*_WORKLOADS, "ReplicaSet", "ReplicationController", "Job", "CronJob", "Pod")
 _WEBHOOKS: Final = ("MutatingWebhookConfiguration", "ValidatingWebhookConfiguration")
 #: Kubernetes uses this many characters of ``generateName``.
 _PREFIX_MAX: Final = 58
 _LOCAL_CLASS: Final = "local"
 _HOST_IMAGE: Final = "host"
+#: The API refuses these fields in a Service that is not a LoadBalancer.
+_LOAD_BALANCER_FIELDS: Final = (
+    "allocateLoadBalancerNodePorts", "healthCheckNodePort", "loadBalancerClass", "loadBalancerSourceRanges",
+)  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,12 +179,13 @@ def application_of(found: Sequence[tuple[str, Manifest]], namespace: str) -> App
     given = Application(tuple(objects))
     if not given.workloads:
         raise ConfigError("the manifests have no Deployment, StatefulSet or DaemonSet with pods, so nothing can fail")
-    defined = {(at(one, "spec", "group"), at(one, "spec", "names", "kind")) for one in given.of_kind(_DEFINITION)}
+    defined = {(at(one, "spec", "group"), at(one, "spec", "names", "kind")) for one in given.of_kind(DEFINITION)}
     undefined = [one for _, one in objects if not _is_built_in(one) and (_group(one), one["kind"]) not in defined]
     notes = [f"{one['kind']} {name_of(one)} was not applied: the manifests do not define its kind" for one in undefined]
     idle = [one for one in given.of_kind(*_WORKLOADS) if at(one, "spec", "replicas") == 0]
     notes += [f"{one['kind']} {name_of(one)} was not tested: it has 0 replicas" for one in idle]
     notes += [*_use_local_storage(given), *_use_built_in_ingress(given)]
+    _drop_load_balancers(given)
     kept = sorted(((file, one) for file, one in objects if one not in undefined), key=lambda each: _rank(each[1]))
     return Application(tuple(kept), tuple(dict.fromkeys(notes)))
 
@@ -250,3 +264,13 @@ def _use_built_in_ingress(application: Application) -> Iterator[str]:
         if (name := spec.get("ingressClassName") or old) and name != "quarterdeck":
             yield f"the Ingress class {name} was replaced by the built-in one, which ignores rewrites and passwords"
         spec["ingressClassName"] = "quarterdeck"
+
+
+def _drop_load_balancers(application: Application) -> None:
+    """Turn LoadBalancer Services into NodePort Services. In a cloud, each has its own address, but here one on port 80
+    would take the only address from the Ingresses. Requests go to the cluster IP in either case."""
+    for one in application.of_kind("Service"):
+        if at(one, "spec", "type") == "LoadBalancer":
+            kept = {field: value for field, value in one["spec"].items() if field not in _LOAD_BALANCER_FIELDS}
+            one["spec"] = {**kept, "type": "NodePort"}
+            (one["metadata"].get("annotations") or {}).pop("service.beta.kubernetes.io/load-balancer-source-ranges", "")

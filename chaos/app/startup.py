@@ -18,6 +18,7 @@ from chaos.cluster.target import TargetUrl
 from chaos.cluster.workloads import list_messages, pods_wanted, read_workload
 from chaos.judge.urls import shown_url
 from chaos.workload.application import container, manifest, replicated
+from chaos.workload.objects import workload_facts
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.base.low_ports import on_host
@@ -225,15 +226,31 @@ class Startup:
         others = {one.url: replace(one, url=one.fallback) for one in routes if one.url in failures and one.fallback}
         urls += (await self._request(list(others.values()), slack))[0]
         if not (are_guessed and urls):
-            raise NotWorkingError(
-                "\n".join(f"{shown_url(url)} does not answer: {why}" for url, why in failures.items())
-            )
+            lines = [f"{shown_url(url)} does not answer: {why}" for url, why in failures.items()]
+            services = sorted({route.service for route in routes if route.url in failures and route.service})
+            raise NotWorkingError("\n".join([*lines, *[await self._behind(one) for one in services[:_OBSTACLES_MAX]]]))
         for url, why in failures.items():
             is_replaced = url in others and any(one.url == others[url].url for one in urls)
             instead = f"; {others[url].url} was requested instead" if is_replaced else ""
             self.notes.append(f"{url} was not judged, because it fails without faults ({why}){instead}.")
             self._say(self.notes[-1])
         return urls
+
+    async def _behind(self, key: str) -> str:
+        """Describe a pod behind the Service ``NAMESPACE/NAME``, with the end of its log."""
+        namespace, name = key.split("/")
+        try:
+            service = await self._client.get(Service, name, namespace=namespace)
+        except NotFoundError:
+            return f"the Service {key} does not exist"
+        selector = ",".join(f"{label}={value}" for label, value in sorted(service.spec.selector.items()))
+        pods = (await self._client.list(Pod, namespace=namespace, label_selector=selector)).items if selector else ()
+        if not pods:
+            return f"the selector of the Service {key} ({selector or 'none'}) matches no pod"
+        text = f"the Service {key} leads to the pod {pods[0].metadata.name}"
+        return await self._explained(
+            StartObstacle(text, pod=pods[0], crashed=workload_facts(pods[0], [service]).container)
+        )
 
     async def _request(self, routes: Sequence[UrlRoute], slack: float) -> tuple[list[TargetUrl], dict[str, str]]:
         """Return the URLs that answer, and the failure of each other URL."""

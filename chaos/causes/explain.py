@@ -87,6 +87,8 @@ def explain(report: Report, history: History) -> AppResult:
     ]
     left_out += [str(mark.detail.get("text", "")) for mark in history.marks if mark.name == "clients-left-out"]
     problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
+    if any(mark.name == "left-out" and mark.detail.get("incomplete") for mark in history.marks):
+        problems = [one for one in problems if not one.startswith("the run was cut short")]  # left_out says why
     return AppResult(report.verdict, trials, left_out, kubernetes_notes(scenes), problems)
 
 

@@ -21,14 +21,15 @@ _SPREAD = (
 
 def second_replica(facts: RecordedWorkload) -> str:
     """Return the change that gives a workload a second replica. Two processes must never write one volume's data."""
+    replicas = f"spec.minReplicas: 2 in the autoscaler {facts.autoscaler}" if facts.autoscaler else "spec.replicas: 2"
     if facts.own_claims:
-        return "spec.replicas: 2, and let the program copy its data between the replicas"
+        return f"{replicas}, and let the program copy its data between the replicas"
     if facts.claims or facts.host_paths:
         return (
             "a StatefulSet with spec.replicas: 2 and spec.volumeClaimTemplates, whose program copies its data between "
             f"the replicas; two pods must not write {(*facts.claims, *facts.host_paths)[0]}"
         )
-    return "spec.replicas: 2"
+    return replicas
 
 
 def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -> TrialCause | None:

@@ -25,12 +25,14 @@ class RecordedWorkload:
         max_unavailable: as written in the manifest.
         surges: a rollout may start an extra pod before it ends an old one.
         pinned_by: the fields of the pod spec that restrict the nodes of its pods.
-        unprobed: the first container with a port that has neither a readiness nor a startup probe.
+        container: the container that gets the requests.
+        unprobed: that container, if it has neither a readiness nor a startup probe.
         readiness: the type of the readiness probe, such as ``tcpSocket``.
         pre_stop_s: the seconds of a preStop sleep.
         empty_dirs, claims, host_paths: the volumes of these types that a container may write.
         own_claims: each pod has its own claims.
-        init_writers: the init containers that may write a claim.
+        init_writers: the init containers that may write files in a claim.
+        autoscaler: the name of the HorizontalPodAutoscaler that sets the replicas.
     """
 
     replicas: int = 1
@@ -52,6 +54,7 @@ class RecordedWorkload:
     host_paths: Sequence[str] = ()
     own_claims: bool = False
     init_writers: Sequence[str] = ()
+    autoscaler: str = ""
 
 
 @dataclass(frozen=True, slots=True)

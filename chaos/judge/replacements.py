@@ -15,7 +15,7 @@ __all__ = ["RULE", "UnplacedPod", "pending_pods", "replacement_findings"]
 
 RULE: Final = "every replacement fits on a node"
 #: The scheduler's reasons that only describe a node as drained or dead.
-_AWAY: Final = re.compile(r"unschedulable|not ready|taint \{node\.kubernetes\.io/")
+_AWAY: Final = re.compile(r"unschedulable|not ready|taint \{(node\.kubernetes\.io/|quarterdeck\.dev/suspect)")
 _APART: Final = re.compile(r"anti-affinity|free ports|topology spread")
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import asdict
 from functools import partial
 from typing import Any, Final
@@ -22,8 +22,9 @@ from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import Job
-from controlplane.pb.k8s.core_v1_pb2 import Container, Event, Pod, PodSpec, Service
+from controlplane.pb.k8s.core_v1_pb2 import Container, Event, Pod, PodSpec, PodTemplateSpec, Service
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
@@ -31,6 +32,10 @@ __all__ = ["ObjectRecorder", "pod_facts", "workload_facts"]
 
 _MESSAGE_MAX: Final = 500
 _PROBE_KILL: Final = re.compile(r"failed (liveness|startup) probe")
+_SETS_PERMISSIONS: Final = re.compile(r"\b(chown|chmod|chgrp)\b")
+_WRITES_FILES: Final = re.compile(r">(?!\s*/dev/|&)|\b(cp|mv|rm|tar|unzip|rsync|tee|git|curl|wget)\b")
+#: Names of ports that serve a monitor and not the application's users.
+_SIDE_PORT: Final = re.compile(r"metric|prom|exporter|health|debug")
 
 
 class ObjectRecorder:
@@ -44,15 +49,19 @@ class ObjectRecorder:
         #: Pod uid -> the probe that has ended one of its containers.
         self._killed_by: dict[str, str] = {}
         self._informers: list[Informer[Any]] = []
+        #: (namespace, kind) -> the informer of the objects on which the facts of workloads depend.
+        self._context: dict[tuple[str, type[Any]], Informer[Any]] = {}
         #: Tasks that end only when they are cancelled.
         self.tasks: list[asyncio.Task[None]] = []
         readers: dict[type[Any], Callable[[Any], Any]] = {
-            **dict.fromkeys((Deployment, StatefulSet, DaemonSet, Job), workload_facts),
-            Service: lambda service: RecordedService(_pairs(service.spec.selector)),
+            **dict.fromkeys((Deployment, StatefulSet, DaemonSet, Job), self._workload_facts),
             PodDisruptionBudget: _budget_facts,
         }
         for namespace in sorted(namespaces):
             watch = partial(Informer, api, namespace=namespace, clock=clock, rand=rand, backoff_cap_s=0.2)
+            for kind in (Service, HorizontalPodAutoscaler):
+                self._context[namespace, kind] = watch(info_of(kind).as_type)
+            self._context[namespace, Service].on_change(partial(self._object_changed, Service, _service_facts))
             for kind, read in readers.items():
                 self._follow(watch(info_of(kind).as_type), partial(self._object_changed, kind, read))
             pods: Informer[Any] = watch(Pod)
@@ -65,18 +74,25 @@ class ObjectRecorder:
 
     async def start(self) -> None:
         """Start watching, and wait until the present state is recorded."""
-        self.tasks = [asyncio.create_task(informer.run()) for informer in self._informers]
-        for informer in self._informers:
-            await informer.wait_synced()
+        for informers in (self._context.values(), self._informers):
+            self.tasks += [asyncio.create_task(informer.run()) for informer in informers]
+            for informer in informers:
+                await informer.wait_synced()
+
+    def _workload_facts(self, workload: Any) -> RecordedWorkload:
+        services, autoscalers = (
+            [_typed(obj, kind) for obj in self._context[workload.metadata.namespace, kind].list()]
+            for kind in (Service, HorizontalPodAutoscaler)
+        )
+        return workload_facts(workload, services, autoscalers)
 
     def _object_changed(self, kind: type[Any], read: Callable[[Any], Any], *versions: Any) -> None:
-        """The client delivers some kinds as ``Unstructured``."""
-        old, new = (obj if obj is None or isinstance(obj, kind) else as_message(obj, kind) for obj in versions)
+        old, new = (_typed(obj, kind) for obj in versions)
         self._changed(kind.__name__, read, old, new)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         if new is not None and _workload_of(new).split("/")[1] == "pod":
-            self._record("BarePod", new, workload_facts(new))
+            self._record("BarePod", new, self._workload_facts(new))
         self._changed("Pod", lambda pod: pod_facts(pod, self._killed_by.get(pod.metadata.uid, "")), old, new)
 
     def _event_seen(self, pods: Informer[Pod], _: Event | None, event: Event | None) -> None:
@@ -105,6 +121,11 @@ class ObjectRecorder:
             self._recorder.object(
                 ObjectSeen(self._recorder.now_ns(), kind, meta.namespace, meta.name, meta.uid, asdict(facts))
             )
+
+
+def _typed(obj: Any, kind: type[Any]) -> Any:
+    """The client delivers some kinds as ``Unstructured``."""
+    return obj if obj is None or isinstance(obj, kind) else as_message(obj, kind)
 
 
 def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
@@ -138,8 +159,12 @@ def _workload_of(pod: Pod) -> str:
     return f"{meta.namespace}/{kind.lower()}/{name}"
 
 
-def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -> RecordedWorkload:
-    """Return the properties of a workload that can explain a failure."""
+def workload_facts(
+    workload: Deployment | StatefulSet | DaemonSet | Job | Pod,
+    services: Iterable[Service] = (),
+    autoscalers: Iterable[HorizontalPodAutoscaler] = (),
+) -> RecordedWorkload:
+    """Return the properties of a workload that can explain a failure. The other objects are those of its namespace."""
     template = workload if isinstance(workload, Pod) else workload.spec.template
     spec = template.spec
     strategy: Any = None
@@ -154,7 +179,7 @@ def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -
         v.name: v.volumeSource.persistentVolumeClaim.claimName for v in _volumes(spec, "persistentVolumeClaim")
     } | {name: name for name in own}
     written = {name for container in spec.containers for name in _written(container)}
-    serving = [container for container in spec.containers if container.ports] or list(spec.containers[:1])
+    serving = _serving_containers(template, services)
     unprobed = [one for one in serving if not one.HasField("readinessProbe") and not one.HasField("startupProbe")]
     main = (unprobed or serving or [Container()])[0]
     requests = pod_amounts.of_pod(spec, "requests")
@@ -177,8 +202,39 @@ def workload_facts(workload: Deployment | StatefulSet | DaemonSet | Job | Pod) -
         claims=tuple(claim for name, claim in claims.items() if name in written),
         host_paths=tuple(volume.name for volume in _volumes(spec, "hostPath") if volume.name in written),
         own_claims=bool(own),
-        init_writers=tuple(one.name for one in spec.initContainers if claims.keys() & _written(one)),
+        init_writers=tuple(
+            one.name for one in spec.initContainers if claims.keys() & _written(one) and not _only_sets_permissions(one)
+        ),
+        autoscaler=next((one.metadata.name for one in autoscalers if _scales(one, workload)), ""),
     )
+
+
+def _serving_containers(template: PodTemplateSpec | Pod, services: Iterable[Service]) -> list[Container]:
+    """Return the containers that get the users' requests, as opposed to sidecars such as an exporter of metrics."""
+    labels, containers = _pairs(template.metadata.labels), template.spec.containers
+    targets = {
+        port.targetPort.strVal or port.targetPort.intVal or port.port
+        for service in services
+        if service.spec.selector and set(_pairs(service.spec.selector)) <= set(labels)
+        for port in service.spec.ports
+        if not _SIDE_PORT.search(port.name)
+    }
+    return (
+        [one for one in containers if any({port.name, port.containerPort} & targets for port in one.ports)]
+        or [one for one in containers if any(not _SIDE_PORT.search(port.name) for port in one.ports)]
+        or [one for one in containers if not one.ports][:1]
+        or list(containers[:1])
+    )
+
+
+def _only_sets_permissions(container: Container) -> bool:
+    command = " ".join([*container.command, *container.args])
+    return bool(_SETS_PERMISSIONS.search(command)) and not _WRITES_FILES.search(command)
+
+
+def _scales(autoscaler: HorizontalPodAutoscaler, workload: Any) -> bool:
+    target = autoscaler.spec.scaleTargetRef
+    return bool((target.kind, target.name) == (type(workload).__name__, workload.metadata.name))
 
 
 def _volumes(spec: PodSpec, source: Any) -> list[Any]:
@@ -198,6 +254,10 @@ def _pins(spec: PodSpec) -> Iterator[str]:
         yield "affinity.nodeAffinity"
     if spec.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution:
         yield "affinity.podAffinity"
+
+
+def _service_facts(service: Service) -> RecordedService:
+    return RecordedService(_pairs(service.spec.selector))
 
 
 def _budget_facts(budget: PodDisruptionBudget) -> RecordedBudget:

@@ -76,3 +76,13 @@ def test_an_exact_path_wins_over_an_equal_prefix() -> None:
     entrance = ingress("shop.example", web="/cart", cart="/cart")
     entrance["spec"]["rules"][0]["http"]["paths"][1]["pathType"] = "Exact"
     assert route_of(app(workload("web"), entrance), "http://shop.example/cart").service == "shop/cart"
+
+
+def test_the_service_of_a_bare_pod_is_requested() -> None:
+    pod = {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "cache", "namespace": "shop", "labels": {"app": "cache"}},
+    }
+    routes = guess_routes(app(workload("web"), pod, service("cache", {"port": 6379})))
+    assert [route.url for route in routes] == ["tcp://cache:6379"]

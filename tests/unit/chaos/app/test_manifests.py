@@ -103,3 +103,10 @@ def test_a_subfolder_that_was_not_read_is_named(tmp_path: Path) -> None:
         f"subfolders are read only if you name them: {database}",
     )
     assert read_application([str(tmp_path), str(database)], "shop").notes == ()
+
+
+def test_a_load_balancer_on_port_80_does_not_take_the_address_of_the_ingresses() -> None:
+    balanced = service("web", {"port": 80})
+    balanced["spec"] |= {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]}
+    [adapted] = app(workload("web"), balanced).of_kind("Service")
+    assert adapted["spec"] == {"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80}]}

@@ -167,6 +167,14 @@ def test_one_pod_on_each_node_passes_unless_another_workload_takes_the_room(reas
     assert drained(refusal(reason), "m1", "m2").causes() == [("no-room", "web")]
 
 
+def test_one_pod_on_each_node_passes_while_the_lost_node_is_only_suspect() -> None:
+    message = (
+        "0/3 nodes are available: 1 node(s) had untolerated taint {quarterdeck.dev/suspect: }, "
+        "2 node(s) didn't match pod anti-affinity rules."
+    )
+    assert drained(message, "m1", "m2", "m3").result().verdict is Verdict.PASS
+
+
 def test_a_replica_may_wait_for_its_own_volume_while_another_serves() -> None:
     message, own = refusal("didn't match PersistentVolume's node affinity"), {"claims": ("data",), "own_claims": True}
     assert drained(message, "m1", "m2", kind="StatefulSet", **own).result().verdict is Verdict.PASS

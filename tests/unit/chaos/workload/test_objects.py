@@ -10,11 +10,13 @@ import pytest
 import yaml
 from google.protobuf.message import Message
 
+from chaos.causes.placement import second_replica
 from chaos.history import Header, Recorder, load
 from chaos.judge.objects import Objects
 from chaos.workload.objects import ObjectRecorder, pod_facts, workload_facts
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, StatefulSet
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from tests.unit.chaos.shop import SELECTOR, Shop
 
@@ -71,6 +73,45 @@ def test_a_workloads_facts_have_its_serving_container_and_written_volumes_but_no
 def test_a_workloads_facts_say_whether_its_rollout_starts_an_extra_pod(surge: str, surges: bool) -> None:
     deployment = parsed(Deployment, f"spec: {{strategy: {{rollingUpdate: {{maxSurge: {surge}}}}}}}")
     assert workload_facts(deployment).surges is surges
+
+
+@pytest.mark.parametrize(
+    ("sidecar_port", "service_ports"),
+    [
+        ("{containerPort: 9100}", "[{port: 80, targetPort: web}]"),
+        ("{containerPort: 9100}", "[{port: 8080}, {name: metrics, port: 9100}]"),
+        ("{name: metrics, containerPort: 9100}", "[]"),
+    ],
+)
+def test_a_sidecar_without_a_probe_is_not_taken_for_the_serving_container(
+    sidecar_port: str, service_ports: str
+) -> None:
+    main = "{name: main, ports: [{name: web, containerPort: 8080}], readinessProbe: {tcpSocket: {port: web}}}"
+    pod = f"metadata: {{labels: {{app: a}}}}\nspec: {{containers: [{{name: side, ports: [{sidecar_port}]}}, {main}]}}"
+    service = parsed(Service, f"spec: {{selector: {{app: a}}, ports: {service_ports}}}")
+    facts = workload_facts(parsed(Pod, pod), [service])
+    assert (facts.container, facts.unprobed) == ("main", "")
+
+
+@pytest.mark.parametrize(
+    ("command", "writers"),
+    [("mkdir -p /data/db && chown -R 999 /data 2>/dev/null", ()), ("cp /seed /data/db; chmod 600 /data/db", ("seed",))],
+)
+def test_an_init_container_that_only_sets_permissions_writes_no_data(command: str, writers: tuple[str, ...]) -> None:
+    database = parsed(StatefulSet, DATABASE)
+    database.spec.template.spec.initContainers[0].command[:] = ["sh", "-c", command]
+    assert workload_facts(database).init_writers == writers
+
+
+def test_the_second_replica_of_an_autoscaled_workload_is_set_in_its_autoscaler() -> None:
+    autoscaler = parsed(
+        HorizontalPodAutoscaler, "{metadata: {name: cpu}, spec: {scaleTargetRef: {kind: Deployment, name: a}}}"
+    )
+    scaled, other = (
+        workload_facts(parsed(Deployment, f"metadata: {{name: {name}}}"), (), [autoscaler]) for name in "ab"
+    )
+    assert second_replica(scaled) == "spec.minReplicas: 2 in the autoscaler cpu"
+    assert second_replica(other) == "spec.replicas: 2"
 
 
 def test_a_pods_facts_name_its_deployment_and_its_last_exit_but_no_output() -> None:
