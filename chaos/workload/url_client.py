@@ -11,6 +11,7 @@ import asyncio
 import os
 import socket
 import ssl
+from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -85,6 +86,13 @@ class UrlConnection(ResponseHandler):
         """Send data, unless the connection has ended. Reading the answer reports that end."""
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(data)
+
+    async def ends_within(self, seconds: float) -> bool:
+        """Wait until the connection ends, but no longer than ``seconds``. Return whether it has ended."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.ended.wait()
+        return self.ended.is_set()
 
     def drop(self) -> None:
         """Close the connection without waiting for the server."""

@@ -36,6 +36,8 @@ _RATES_PER_S: Final = {NEW: 10.0, KEPT: 5.0, SLOW: 4.0}
 _URLS_AT_FULL_RATE: Final = 6
 #: A pod gets SIGTERM about a second after its last new request. A slow request must outlast that second.
 _SLOW_S: Final = 2.0
+#: A proxy without a backend accepts a connection and then closes it, so a ``tcp://`` connection must last this long.
+_ACCEPTED_S: Final = 0.1
 #: The kept connections to each URL. There are several, so that they reach several pods.
 _KEPT_CONNECTIONS: Final = 3
 #: The test of a server's concurrency holds this many connections, which is more than the load holds. It sends a request
@@ -119,12 +121,13 @@ class UrlUser:
         """Send a request and read its answer. Then keep or close the connection."""
         reusable = False
         try:
-            if not self.client.only_connects:
+            if self.client.only_connects:
+                if await connection.ends_within(_ACCEPTED_S) and not connection.answering:
+                    raise RequestError("the connection was closed at once")
+            else:
                 self.client.begin(connection, keep=part == KEPT)
                 if part == SLOW:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(_SLOW_S):
-                            await connection.ended.wait()
+                    await connection.ends_within(_SLOW_S)
                 reusable = await self.client.finish(connection)
         finally:
             if reusable and part == KEPT and place not in self._idle:

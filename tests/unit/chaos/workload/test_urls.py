@@ -114,6 +114,18 @@ async def test_a_tcp_url_only_needs_a_connection() -> None:
         assert await request_url(None, TargetUrl("http://db/", server.getsockname()), 0.05) == "no answer within 0.05 s"
 
 
+@pytest.mark.parametrize(("greeting", "error"), [(b"", "the connection was closed at once"), (b"220 ready\r\n", None)])
+async def test_a_tcp_url_fails_if_a_proxy_accepts_and_closes_the_connection(
+    greeting: bytes, error: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handle(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(greeting)
+
+    monkeypatch.setattr(urls, "_ACCEPTED_S", 5)
+    async with serving(handle) as address:
+        assert await request_url(None, TargetUrl("tcp://db:5432", address), 10) == error
+
+
 @pytest.mark.parametrize(
     "url", ["http://me:secret@shop/", "me:secret@shop", "shop/?secret", "tcp://db", "http://a:x/", "http://a..b/"]
 )
