@@ -30,6 +30,7 @@ from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import only_one
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
+from chaos.experiment.needs import needed_machine, titled, too_few_cores
 from chaos.experiment.slack import eased
 from chaos.history import History, load
 from chaos.judge.findings import Verdict, worst
@@ -58,6 +59,7 @@ from controlplane.client.endpoints import parse_endpoints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.spec import HOSTS, STORES
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.testing.operators.capacity import usable_cores
 
 __all__ = ["chaos", "reached", "running"]
 
@@ -377,6 +379,7 @@ async def _play(
     err.print(f"seed {seed}  (to repeat the same choices: --seed {seed})")
     for each in chosen:
         times = repeat if each.settings.repeatable else 1
+        _warn_of_few_cores(each)
         say = timed_printer(err)
         async with cluster_for(each, say) as cluster:
             found = await run_experiments(
@@ -397,6 +400,11 @@ async def _play(
         click.echo(matrix(reports))
         err.print(targets_met(reports), markup=False, highlight=False)
     return worst(verdicts)
+
+
+def _warn_of_few_cores(experiment: Experiment) -> None:
+    if warning := too_few_cores(experiment, usable_cores()):
+        err.print(warning)
 
 
 @chaos.command("list")
@@ -421,10 +429,16 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
     known = catalogue()
     all_of_them = [experiments.read(name, known) for name in experiments.names()]
     if output == "json":
-        rows = [{"name": e.name, "title": e.title, "description": e.description, "tags": e.tags} for e in all_of_them]
+        rows = [
+            {
+                "name": e.name, "title": e.title, "description": e.description, "tags": e.tags,
+                "cores_min": e.settings.cores_min,
+            }
+            for e in all_of_them
+        ]  # fmt: skip
         click.echo(_json(rows))
         return
-    click.echo(table(["NAME", "DESCRIPTION", "TAGS"], [[e.name, e.title, ", ".join(e.tags)] for e in all_of_them]))
+    click.echo(table(["NAME", "DESCRIPTION", "TAGS"], [[e.name, titled(e), ", ".join(e.tags)] for e in all_of_them]))
 
 
 @chaos.command()
@@ -439,6 +453,8 @@ async def describe(context: click.Context, /, name: str, **application: Any) -> 
         target = await _found(choice, settings_of(context).local())
         experiment = retargeted(experiment, target)
     click.echo(describe_experiment(experiment))
+    if needed := needed_machine(experiment):
+        click.echo(f"{needed} to meet its budgets")
 
 
 @chaos.command("dry-run")
@@ -461,6 +477,7 @@ async def dry_run_command(
     with reached(settings_of(context), agents) as cluster:
         target = await _found(_choice(context, **application), cluster)
         for each in chosen:
+            _warn_of_few_cores(each)
             click.echo(await dry_run(cluster, each, seed, target))
 
 

@@ -351,7 +351,7 @@ BUDGETS: Final = (
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
-    "nodes_min", "machines",
+    "nodes_min", "machines", "cores_min",
 )  # fmt: skip
 
 
@@ -369,6 +369,7 @@ class ExperimentSettings:
             INCONCLUSIVE.
         machines: the number of test machines that the experiment creates. 0: it uses the running cluster.
         app: the fault and the subject of a trial of ``qd chaos app``, for its ``begin`` mark. Files cannot set it.
+        cores_min: the cores that the experiment needs to meet its budgets. With fewer, it runs after a warning.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
@@ -382,6 +383,7 @@ class ExperimentSettings:
     proves: tuple[str, ...] = ()
     machines: int = 0
     app: Mapping[str, str] = field(default_factory=dict)
+    cores_min: int = 1
 
 
 def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
@@ -434,4 +436,5 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
         proves=proves,
         replicas_min=reader.whole(raw.get("replicas_min", 1), f"{where}.replicas_min", 1, 9),
         nodes_min=reader.whole(raw.get("nodes_min", 1), f"{where}.nodes_min", 0, 200),
+        cores_min=reader.whole(raw.get("cores_min", 1), f"{where}.cores_min", 1, 1024),
     )

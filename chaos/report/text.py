@@ -297,7 +297,7 @@ def targets_met(reports: Iterable[Report]) -> str:
     found = [one for _, one in measured_of_each(trials)]
     met, measured = sum(1 for one in found if one.met), sum(1 for one in found if one.met is not None)
     return (
-        "write gap, replaced, new leader: median / worst of the trials; VIP failed: requests of the Service that "
-        f"failed after one retry; verdict n/m: number of passed trials; target: for information only, {met} of "
-        f"{measured} met"
+        "write gap, replaced, new leader: median / worst of the trials; VIP failed: failed requests to the application "
+        "(the load http retries once; the loads paths, on test machines, and urls do not retry on new connections); "
+        f"verdict n/m: number of passed trials; target: for information only, {met} of {measured} met"
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from chaos.experiment.file import names, read
+from chaos.experiment.needs import titled
 from chaos.faults import REGISTRY
 from chaos.judge.targets import TARGETS
 from chaos.run.actions import ACTIONS, catalogue
@@ -31,7 +32,7 @@ def page() -> Iterator[str]:
     known = catalogue()
     yield table(
         ("experiment", "what happens", "expected times"),
-        ((code(name), prose(read(name, known).title), _targets(name)) for name in names()),
+        ((code(name), prose(titled(read(name, known))), _targets(name)) for name in names()),
     )
     yield "## Faults"
     yield "A fault is a function of the module `chaos.ctk.actions`. Write its name with underscores there."

@@ -133,6 +133,36 @@ async def test_several_experiments_as_json_are_one_array(
     assert json.loads(capsys.readouterr().out)["verdict"] == "PASS"
 
 
+@pytest.mark.parametrize("name", ["agent-storm", "relist-storm", "retry-storm", "weak-replicas"])
+def test_list_and_describe_name_the_cores_that_an_experiment_needs(tmp_path: Path, name: str) -> None:
+    lines = {line.split()[0]: line for line in qd(tmp_path, "list").stdout.splitlines()}
+    assert "(needs 4 cores)" in lines[name]
+    assert "needs" not in lines["leader-kill"]
+    cores = {row["name"]: row["cores_min"] for row in json.loads(qd(tmp_path, "list", "-o", "json").stdout)}
+    assert (cores[name], cores["leader-kill"]) == (4, 1)
+    assert "needs 4 cores" in qd(tmp_path, "describe", name).stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "cores", "warned"), [("agent-storm", 2.0, True), ("agent-storm", 4.0, False), ("leader-kill", 0.5, False)]
+)
+async def test_an_experiment_warns_of_too_few_cores_before_it_runs_with_its_usual_budgets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str, cores: float,
+    warned: bool,
+) -> None:  # fmt: skip
+    wanted = experiment.read(name, catalogue())
+
+    async def run(_cluster: object, chosen: list[experiment.Experiment], **_: object) -> RunResult:
+        assert (f"{name} needs 4 cores, and this machine offers {cores:g}" in capsys.readouterr().err) == warned
+        assert chosen == [wanted]
+        return RunResult(judge_history(played().history()), tmp_path, 7, "")
+
+    monkeypatch.setattr(cli_module, "run_experiments", run)
+    monkeypatch.setattr(cli_module, "usable_cores", lambda: cores)
+    cluster: Any = lambda *_: nullcontext()  # noqa: E731 - the fake runner does not use the cluster
+    assert await cli_module._play(cluster, [wanted], 7, 1, Rates(), "json") is Verdict.PASS
+
+
 def test_an_experiment_that_is_judged_with_slack_says_so_in_its_reports(capsys: pytest.CaptureFixture[str]) -> None:
     """Without such a note, the verdict would look like that of any other run."""
     made = experiment.read("leader-kill", catalogue())

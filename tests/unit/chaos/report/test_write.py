@@ -156,6 +156,10 @@ def test_the_matrix_fits_a_wide_terminal_and_its_note_counts_the_bars() -> None:
     assert "1 of 2 met" in targets_met([report])
 
 
+def test_the_note_of_the_matrix_says_that_requests_to_test_machines_are_not_retried() -> None:
+    assert "the loads paths, on test machines, and urls do not retry" in targets_met([])
+
+
 def _trials(name: str, gap_s: float, count: int) -> list[TrialReport]:
     (made,) = judge_history(tried().history()).trials
     served = replace(made.served, longest_write_gap_s=gap_s, http_requests=99_999)
