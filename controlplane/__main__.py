@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import click
 
+from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging, uncollected, version
 from controlplane.config import DEFAULTS, AuditConfig, ReplicaConfig, parse_dial, parse_initial_cluster
@@ -107,6 +108,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
     envvar="QUARTERDECK_CONTROLLERS",
     help="Controllers to run, as for kube-controller-manager: *,-job-controller.",
 )
+@autoscaler_options
 @_setting(
     "--disable-admission-plugins",
     envvar="QUARTERDECK_DISABLE_ADMISSION_PLUGINS",
@@ -192,6 +194,7 @@ def main(
     store_password_file: Path | None,
     await_start: bool,
     store_lease_s: int,
+    **pod_autoscaler: str,
 ) -> None:
     """Run one control-plane replica."""
     setup_logging(log_level)
@@ -257,6 +260,7 @@ def main(
             controllers=controllers,
             disable_admission_plugins=disable_admission_plugins,
             scheduler=scheduler,
+            pod_autoscaler=AutoscalerSettings.parse(pod_autoscaler),
         )
         config.validate()
         # gRPC's C core would say the same again, in its own words, before our message.

@@ -14,6 +14,7 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
@@ -123,6 +124,7 @@ class ReplicaConfig:
         controllers: the controllers that run, in the format of kube-controller-manager's flag.
         disable_admission_plugins: the admission plugins that do not run, in the format of kube-apiserver's flag.
         scheduler: whether the built-in scheduler assigns pods to nodes.
+        pod_autoscaler: the timers and the tolerance of HorizontalPodAutoscalers.
     """
 
     name: str
@@ -161,6 +163,7 @@ class ReplicaConfig:
     scheduler: bool = True
     non_voting: bool = False
     disable_admission_plugins: str = ""
+    pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
     disk_reserve_bytes: int = 0
 
     @property
@@ -171,7 +174,7 @@ class ReplicaConfig:
     def join_flags(self) -> list[str]:
         """Return flags for all shared settings that differ from the defaults. The leader uses its own settings, so a
         new replica needs the same ones. Certificate files are not included, because each replica has its own."""
-        flags = []
+        flags = self.pod_autoscaler.flags()
         for name in _SHARED:
             if (value := getattr(self, name)) != DEFAULTS[name]:
                 flags += [f"--{name.replace('_', '-')}", str(value)]

@@ -1,4 +1,4 @@
-"""Parses the values of settings: addresses, and the retention of history."""
+"""Parses the values of settings: addresses, durations, and the retention of history."""
 
 from __future__ import annotations
 
@@ -19,6 +19,21 @@ def split_address(address: str) -> tuple[str, int]:
     if not separator or not host or not (port.isascii() and port.isdigit()) or int(port) > 65535:
         raise ConfigError(f"address {address!r}: want HOST:PORT with a port of 0..65535, such as 127.0.0.1:7401")
     return host.strip("[]"), int(port)
+
+
+_DURATION_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3_600}
+_DURATION_PART: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{0,18})?|\.[0-9]{1,18})(ns|us|µs|μs|ms|s|m|h)")
+
+
+def parse_duration_s(text: str) -> float:
+    """Parse a duration in the format of Go, such as ``1m30s`` or ``0.5s``, to seconds.
+
+    Raises:
+        ValueError: the text is not a duration, or is negative.
+    """
+    if text != "0" and (not text or _DURATION_PART.sub("", text)):
+        raise ValueError(f"{text[:40]!r} is not a duration such as 30s or 1m30s")
+    return float(sum(float(number) * _DURATION_UNITS_S[unit] for number, unit in _DURATION_PART.findall(text)))
 
 
 #: The default of ``--auto-compaction-retention``.

@@ -23,6 +23,7 @@ import uvloop
 from prometheus_client import disable_created_metrics
 
 from controlplane.base import failpoints
+from controlplane.base.autoscaler_settings import AutoscalerSettings, autoscaler_options
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import QuarterdeckError
@@ -114,6 +115,7 @@ async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: M
 @click.option("--cloud-config", type=click.Path(path_type=Path), help="Same as the replica's option.")
 @click.option("--controllers", default="*", help="Same as the replica's option.")
 @click.option("--scheduler/--no-scheduler", default=True, help="Same as the replica's option.")
+@autoscaler_options
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(
     endpoints: str | None,
@@ -130,6 +132,7 @@ def main(
     controllers: str,
     scheduler: bool,
     log_level: str,
+    **pod_autoscaler: str,
 ) -> None:
     """Run controllers, scheduler and cloud provider for the cluster at --endpoints.
 
@@ -148,7 +151,9 @@ def main(
         failpoints.arm_from_file()
     try:
         choice = ControllerChoice.parse(controllers)
-        settings = ManagerSettings(name, cloud_provider, cloud_config, controllers=choice, scheduler=scheduler)
+        settings = ManagerSettings(
+            name, cloud_provider, cloud_config, choice, scheduler, AutoscalerSettings.parse(pod_autoscaler)
+        )
         if endpoints is not None:
             uvloop.run(_serve_alone(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), settings))
         elif descriptor is not None and marks is not None:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
+from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.exposition import metrics_text
@@ -45,7 +46,7 @@ class ManagerSettings:
 
     Attributes:
         name: name of the replica. Events contain it as their source.
-        cloud_provider, cloud_config, scheduler: see ``ReplicaConfig``.
+        cloud_provider, cloud_config, scheduler, pod_autoscaler: see ``ReplicaConfig``.
         controllers: the controllers that run.
     """
 
@@ -54,6 +55,7 @@ class ManagerSettings:
     cloud_config: Path | None = None
     controllers: ControllerChoice = ControllerChoice()  # noqa: RUF009 - it is frozen
     scheduler: bool = True
+    pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
 
 
 class Manager:
@@ -159,6 +161,7 @@ class Manager:
             marks=self._marks,
             choice=self._settings.controllers,
             schedules=self._settings.scheduler,
+            pod_autoscaler=self._settings.pod_autoscaler,
             name=self._settings.name,
             clock=self._clock,
             rand=self._rand,

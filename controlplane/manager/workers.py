@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from controlplane.api.ownership import managers
+from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.rand import Rand
@@ -55,6 +56,7 @@ class Workers:
             provider.
         marks, choice: see ControllerManager.
         schedules: whether the scheduler runs.
+        pod_autoscaler: the settings of that controller. None: the defaults.
         name: name of the replica. The Leases show it.
 
     Raises:
@@ -78,6 +80,7 @@ class Workers:
         marks: WorkMarks | None = None,
         choice: ControllerChoice | None = None,
         schedules: bool = True,
+        pod_autoscaler: AutoscalerSettings | None = None,
         name: str,
         clock: Clock,
         rand: Rand,
@@ -92,7 +95,7 @@ class Workers:
             *all_controllers(),
             lambda env: NodeLoadBalancer(env, for_services=balances),
             lambda env: RootCertificates(env, authorities),
-            lambda env: PodAutoscaler(env, usage, read_extension),
+            lambda env: PodAutoscaler(env, usage, read_extension, pod_autoscaler),
             lambda env: VolumeController(env, agents, cluster_id),
             lambda env: BackupController(env, agents, cluster_id),
             *([partial(Rebalancer, snapshot=scheduler.snapshot)] if scheduler is not None else []),

@@ -492,6 +492,7 @@ class App:
 
         options = ["--name", config.name, "--log-level", config.log_level, "--cloud-provider", config.cloud_provider]
         options += ["--controllers", config.controllers, "--scheduler" if config.scheduler else "--no-scheduler"]
+        options += config.pod_autoscaler.flags()
         if config.cloud_config is not None:
             options += ["--cloud-config", str(config.cloud_config)]
         self._manager = manager = later.ManagerProcess(
@@ -546,6 +547,7 @@ class App:
             cloud=(self._config.cloud_provider, self._config.cloud_config),
             choice=ControllerChoice.parse(self._config.controllers),
             schedules=self._config.scheduler,
+            pod_autoscaler=self._config.pod_autoscaler,
             name=self._config.name,
             clock=self._clock,
             rand=self._rand,

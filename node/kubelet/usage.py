@@ -26,8 +26,12 @@ from node.runtime.memory import used_bytes
 
 __all__ = ["UsageMeter", "machine_cpu_s", "process_families"]
 
-#: The interval at which processor time is recorded. The reported usage covers the last one or two intervals.
+#: The interval at which processor time is recorded. By default, usage covers the last one or two intervals.
 _PERIOD_S: Final = 15.0
+#: The shortest window. The kernel counts processor time in steps of 10 ms.
+_WINDOW_MIN_S: Final = 1.0
+#: Requests do not arrive at exact intervals, so a window may be shorter than requested by this factor.
+_SLACK: Final = 0.75
 _TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
 
 
@@ -60,6 +64,8 @@ class UsageMeter:
         self._clock = clock
         self._proc = proc
         self._looks = deque([_Look(clock.monotonic(), {}, machine_cpu_s())], maxlen=2)
+        #: The measurements for requests with a window. They are at least half a second apart.
+        self._requested: deque[_Look] = deque(maxlen=round(2 * _PERIOD_S / _WINDOW_MIN_S))
 
     async def run(self) -> None:
         """Record processor times regularly, until this call is cancelled."""
@@ -69,18 +75,30 @@ class UsageMeter:
             used_ns = {key: ns for key, (ns, _) in families.items()}
             self._looks.append(_Look(self._clock.monotonic(), used_ns, machine_cpu_s()))
 
-    async def usage(self, node: str) -> NodeUsage:
-        """The resources that each pod uses now, and all pods together. ``node`` is this node's name."""
+    async def usage(self, node: str, window_s: float = 0) -> NodeUsage:
+        """The resources that each pod uses now, and all pods together.
+
+        Args:
+            node: this node's name.
+            window_s: the time over which to average processor time, or 0 for the default. The window begins at an
+                earlier measurement, so it is longer unless the caller asks at this interval.
+        """
         running = self._running()
         families, memory = await asyncio.to_thread(_measure, self._proc, running)
         now_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
         since = self._looks[0]
+        if window_s:
+            latest_s = now_s - _SLACK * max(window_s, _WINDOW_MIN_S)
+            old_enough = (look for look in (*self._looks, *self._requested) if look.at_s <= latest_s)
+            since = max((since, *old_enough), key=lambda look: look.at_s)
+            if not self._requested or now_s - self._requested[-1].at_s >= _WINDOW_MIN_S / 2:
+                self._requested.append(_Look(now_s, {key: ns for key, (ns, _) in families.items()}, machine_cpu_s()))
         told = NodeUsage(node=node, at_ms=now_ms, window_ms=round((now_s - since.at_s) * 1000))
         for info in running:
             worker = self._pods.workers.get(info.pod_uid)
             if worker is None:
                 continue
-            cpu_nanocores = self.nanocores(info, families[info.id][0])
+            cpu_nanocores = self._nanocores_since(since, info, families[info.id][0])
             told.containers.add(
                 namespace=worker.pod.metadata.namespace,
                 pod=worker.pod.metadata.name,
@@ -94,13 +112,15 @@ class UsageMeter:
 
     def nanocores(self, info: ContainerInfo, used_ns: int) -> int:
         """Return the recent use of processors by a container whose processes have used ``used_ns`` until now."""
-        since = self._looks[0]
+        return self._nanocores_since(self._looks[0], info, used_ns)
+
+    def _nanocores_since(self, since: _Look, info: ContainerInfo, used_ns: int) -> int:
         passed_s = self._clock.monotonic() - since.at_s
         if info.id in since.used_ns:
             used_ns = max(used_ns - since.used_ns[info.id], 0)
         else:  # the container, or this agent, has started after the last measurement
-            passed_s = (self._clock.wall_ms() - info.started_at_ms) / 1000
-        return round(used_ns / max(passed_s, 1.0))
+            passed_s = max((self._clock.wall_ms() - info.started_at_ms) / 1000, _WINDOW_MIN_S)
+        return round(used_ns / max(passed_s, _SLACK * _WINDOW_MIN_S))
 
     def machine_nanocores(self, used_s: float) -> int:
         """Return the recent use of processors by the machine, from the result of :func:`machine_cpu_s`."""

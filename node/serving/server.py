@@ -185,7 +185,7 @@ class AgentServer(AgentServicer):
         """Return the resource usage of this node's pods."""
 
         async def measure() -> UsageResponse:
-            return UsageResponse(nodes=[await self._usage.usage(request.node)])
+            return UsageResponse(nodes=[await self._usage.usage(request.node, request.window_ms / 1000)])
 
         answer: UsageResponse = await self._serve("Usage", context, measure)
         return answer

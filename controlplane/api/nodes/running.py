@@ -110,7 +110,7 @@ class RunningPods:
         async def ask(node: Node) -> Any:
             async with turn:
                 try:
-                    one = api_pb2.UsageRequest(node=node.metadata.name)
+                    one = api_pb2.UsageRequest(node=node.metadata.name, window_ms=request.window_ms)
                     return (await self._calls_to(node, agents).ask(node, "Usage", one, timeout_s=_USAGE_S)).nodes
                 except ApiError:  # the agent cannot be reached, or its release lacks this method
                     return ()

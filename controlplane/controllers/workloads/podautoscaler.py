@@ -1,4 +1,4 @@
-"""The HorizontalPodAutoscaler controller. Every 15 s it adapts the number of replicas to their metrics;
+"""The HorizontalPodAutoscaler controller. In each period it adapts the number of replicas to their metrics;
 ``podautoscaler_decide`` makes the decisions.
 
 It scales by CPU time and memory, and by the metrics of extension servers. If an APIService serves ``metrics.k8s.io``,
@@ -8,19 +8,20 @@ recommendations only for one term, so a new leader does not scale down in its fi
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
+from controlplane.base.autoscaler_settings import SYNC_PERIOD_MAX_S, SYNC_PERIOD_MIN_S, AutoscalerSettings
+from controlplane.base.options import parse_duration_s
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_LABEL, label_key
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.controllers.workloads.podautoscaler_decide import Condition, PodUsage, ScaleHistory, decide
 from controlplane.controllers.workloads.podautoscaler_metrics import ExtensionMetrics, ReadExtension
-from controlplane.controllers.workloads.podautoscaler_usage import read_pod_usage
+from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, Usage, read_pod_usage
 from controlplane.controllers.workloads.scales import CurrentScale, NotScalableError, Scales
 from controlplane.kube.errors import ApiError, FencedError, NotFoundError, bad_request
 from controlplane.kube.selector_text import parse_label_selector
@@ -30,13 +31,8 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["PodAutoscaler", "Usage"]
 
-#: Returns the resource usage of the pods on a node, or on all nodes if the request names none.
-Usage = Callable[[api_pb2.UsageRequest], Awaitable[api_pb2.UsageResponse]]
-
-_EVERY_S: Final = 15.0
-#: Measurements are reused for this long, so that autoscalers that are due at the same time
-#: share one request to the agents.
-_FRESH_S: Final = 5.0
+#: The annotation with which an autoscaler chooses its own period.
+SYNC_PERIOD: Final = "quarterdeck.dev/sync-period"
 #: A term ``key=value`` of a selector, for which the cache of pods has an index.
 _EQUALITY: Final = re.compile(r"(?<![^,])([\w./-]+)=([\w.-]*)(?![^,])")
 
@@ -45,17 +41,17 @@ class PodAutoscaler(Controller):
     name = "podautoscaler"
     workers = 5  # a metrics server that hangs occupies a worker for seconds
 
-    def __init__(self, env: Environment, usage: Usage, read_extension: ReadExtension) -> None:
+    def __init__(
+        self, env: Environment, usage: Usage, read_extension: ReadExtension, settings: AutoscalerSettings | None = None
+    ) -> None:
         super().__init__(env)
+        self._settings = settings or AutoscalerSettings()
         self._metrics = ExtensionMetrics(read_extension, env.kinds)
         self._read_extension = read_extension
-        self._measuring = asyncio.Lock()
         self._autoscalers = WorkloadObjects(env, HorizontalPodAutoscaler, default_pod_autoscaler)
         self._pods = env.caches.of(Pod)
         self._scales = Scales(env)
-        self._usage = usage
-        self._use: Mapping[tuple[str, str], PodUsage] = {}
-        self._asked_at = -_FRESH_S
+        self._agents = AgentUsage(usage, env.clock)
         self._history: defaultdict[str, ScaleHistory] = defaultdict(ScaleHistory)
         self._autoscalers.cache.on_change(self._changed)
 
@@ -69,13 +65,18 @@ class PodAutoscaler(Controller):
         if new is None:
             if old is not None:
                 self._history.pop(old.metadata.uid, None)
-        elif old is None or old.metadata.generation != new.metadata.generation:
+        elif (
+            old is None
+            or old.metadata.generation != new.metadata.generation
+            or old.metadata.annotations.get(SYNC_PERIOD) != new.metadata.annotations.get(SYNC_PERIOD)
+        ):
             self.enqueue(f"{new.metadata.namespace}/{new.metadata.name}")
 
     async def reconcile(self, key: str) -> float | None:
         autoscaler = self._autoscalers.get(key)
         if autoscaler is None or autoscaler.metadata.HasField("deletionTimestamp"):
             return None
+        period_s = self._period_s(autoscaler)
         before, reference = autoscaler.status.SerializeToString(deterministic=True), autoscaler.spec.scaleTargetRef
         try:
             namespace = autoscaler.metadata.namespace
@@ -86,18 +87,34 @@ class PodAutoscaler(Controller):
             why = f"the HPA controller was unable to get the target's current scale: {error}"
             self._fail(autoscaler, "AbleToScale", "FailedGetScale", why)
         else:
-            await self._scale(autoscaler, target)
+            await self._scale(autoscaler, target, period_s)
         autoscaler.status.observedGeneration = autoscaler.metadata.generation
         if autoscaler.status.SerializeToString(deterministic=True) != before:
             await self._autoscalers.write_status(autoscaler)
-        return _EVERY_S
+        return period_s
+
+    def _period_s(self, autoscaler: HorizontalPodAutoscaler) -> float:
+        """Return the time between two decisions. An invalid annotation causes an Event, and the setting applies."""
+        text = autoscaler.metadata.annotations.get(SYNC_PERIOD)
+        if text is None:
+            return self._settings.sync_period_s
+        try:
+            period_s = parse_duration_s(text)
+        except ValueError:
+            period_s = 0
+        if SYNC_PERIOD_MIN_S <= period_s <= SYNC_PERIOD_MAX_S:
+            return period_s
+        allowed = f"a duration from {SYNC_PERIOD_MIN_S}s to {SYNC_PERIOD_MAX_S}s"
+        message = f"the annotation {SYNC_PERIOD} is ignored: {text[:40]!r} is not {allowed}"
+        self.env.events.event(autoscaler, "Warning", "InvalidSyncPeriod", message)
+        return self._settings.sync_period_s
 
     def _fail(self, autoscaler: HorizontalPodAutoscaler, condition: str, reason: str, message: str) -> None:
         self.env.events.event(autoscaler, "Warning", reason, message)
         autoscaler.status.desiredReplicas = autoscaler.status.desiredReplicas  # a required field, even if it is 0
         self._say(autoscaler, [Condition(condition, False, reason, message)])
 
-    async def _scale(self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale) -> None:
+    async def _scale(self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale, period_s: float) -> None:
         now_s, current = self.env.clock.wall_ms() / 1000, target.replicas
         namespace = autoscaler.metadata.namespace
         try:
@@ -107,10 +124,10 @@ class PodAutoscaler(Controller):
             self._say(autoscaler, [Condition("AbleToScale", True, "SucceededGetScale", "the target has a scale")])
             self._fail(autoscaler, "ScalingActive", "InvalidSelector", f"the HPA target's scale is unusable: {error}")
             return
-        use = await self._usage_of(autoscaler, target.selector)
+        use = await self._usage_of(autoscaler, target.selector, pods, period_s)
         readings = await self._metrics.of(autoscaler, target.selector)
         history = self._history[autoscaler.metadata.uid]
-        made = decide(autoscaler, current, pods, use, history, now_s, readings)
+        made = decide(autoscaler, current, pods, use, history, now_s, readings, self._settings)
         able = Condition("AbleToScale", True, "ReadyForNewScale", "recommended size matches current size")
         if made.replicas != current:
             try:
@@ -154,36 +171,20 @@ class PodAutoscaler(Controller):
             if pod.metadata.namespace == namespace and selects(pod.metadata.labels)
         ]
 
-    async def _usage_of(self, autoscaler: HorizontalPodAutoscaler, selector: str) -> Mapping[tuple[str, str], PodUsage]:
+    async def _usage_of(
+        self, autoscaler: HorizontalPodAutoscaler, selector: str, pods: list[Pod], period_s: float
+    ) -> Mapping[tuple[str, str], PodUsage]:
         """Return the usage of the target's pods. It is empty if the autoscaler needs none, or its server fails."""
         if not any(one.type in ("Resource", "ContainerResource") for one in autoscaler.spec.metrics):
             return {}
         try:
             return await read_pod_usage(self._read_extension, autoscaler.metadata.namespace, selector)
         except NotFoundError:
-            async with self._measuring:
-                await self._measure()
-            return self._use
+            return await self._agents.of(pods, period_s)
         except ApiError as error:
             said = f"unable to fetch metrics from resource metrics API: {error.message}"
             self.env.events.event(autoscaler, "Warning", "FailedGetResourceMetric", said)
             return {}
-
-    async def _measure(self) -> None:
-        now = self.env.clock.monotonic()
-        if now - self._asked_at < _FRESH_S:
-            return
-        answer = await self._usage(api_pb2.UsageRequest())
-        found: dict[tuple[str, str], dict[str, dict[str, int]]] = {}
-        times: dict[tuple[str, str], tuple[float, float]] = {}
-        for node in answer.nodes:
-            for one in node.containers:
-                pod = one.namespace, one.pod
-                used = {"cpu": one.cpu_nanocores, "memory": one.memory_bytes * 10**9}
-                found.setdefault(pod, {})[one.container] = used
-                times[pod] = node.at_ms / 1000, node.window_ms / 1000
-        self._use = {pod: PodUsage(containers, *times[pod]) for pod, containers in found.items()}
-        self._asked_at = now
 
     def _say(self, autoscaler: HorizontalPodAutoscaler, conditions: Iterable[Condition]) -> None:
         """Set these conditions. The transition time of a condition changes only with its status."""

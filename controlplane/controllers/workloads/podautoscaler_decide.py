@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Self
 
+from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.quantity import canonical, to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import (
@@ -27,12 +28,6 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["Condition", "MetricReading", "PodUsage", "ScaleDecision", "ScaleHistory", "decide"]
 
-#: Deviations from the target up to this fraction are ignored.
-_TOLERANCE: Final = 0.1
-#: The CPU usage of a pod is ignored for this long after its start, unless it was measured after the pod became ready.
-_CPU_INITIALIZATION_S: Final = 300
-#: A pod that has not become ready within this time after its start counts as still starting.
-_INITIAL_READINESS_S: Final = 30
 #: Retention time of the history. It is the longest stabilization window and policy period that validation accepts.
 _HISTORY_S: Final = 3600
 
@@ -45,7 +40,6 @@ _UP: Final = HPAScalingRules(
     ],
 )
 _DOWN: Final = HPAScalingRules(
-    stabilizationWindowSeconds=300,
     selectPolicy="Max",
     policies=[HPAScalingPolicy(type="Percent", value=100, periodSeconds=15)],
 )
@@ -126,6 +120,7 @@ def decide(
     history: ScaleHistory,
     now_s: float,
     readings: Mapping[int, MetricReading] | None = None,
+    settings: AutoscalerSettings = AutoscalerSettings(),  # noqa: B008 - it is frozen
 ) -> ScaleDecision:
     """Decide the number of replicas.
 
@@ -146,9 +141,9 @@ def decide(
         return ScaleDecision(spec.maxReplicas, "Current number of replicas above Spec.MaxReplicas")
     if current < least:
         return ScaleDecision(least, "Current number of replicas below Spec.MinReplicas")
-    made = _by_metrics(spec.metrics, current, pods, use, readings or {}, now_s, _Tolerance.of(spec.behavior))
+    made = _by_metrics(spec.metrics, current, pods, use, readings or {}, now_s, _Tolerance.of(spec.behavior, settings))
     if made.conditions[0].status:
-        _limit(made, autoscaler, current, least, history, now_s)
+        _limit(made, autoscaler, current, least, history, now_s, settings)
     return made
 
 
@@ -211,7 +206,7 @@ def _propose(
             raise _UnmeasuredError(f"FailedGet{other}Metric", f"the metric of type {other} was not read")
     if resource not in ("cpu", "memory"):
         raise _UnmeasuredError(reason, f"the resource {resource} is not measured; use cpu or memory")
-    groups = _Groups.of(pods, use, resource, container, now_s)
+    groups = _Groups.of(pods, use, resource, container, now_s, tolerance.settings)
     if not groups.known:
         raise _UnmeasuredError(reason, "did not receive metrics for targeted pods (pods might be unready)")
     replicas = _wanted(groups, current, _ratio(target, groups, container, resource, measured, reason), tolerance)
@@ -236,7 +231,7 @@ def _propose_by_reading(
             for pod in pods
             if pod.metadata.name in reading.values
         }
-        groups = _Groups.of(pods, use, "", "", now_s)
+        groups = _Groups.of(pods, use, "", "", now_s, tolerance.settings)
         if not groups.known:
             raise _UnmeasuredError(reason, "did not receive metrics for targeted pods (pods might be unready)")
         replicas = _wanted(groups, current, _ratio(source.target, groups, "", "", shown.current, reason), tolerance)
@@ -285,7 +280,13 @@ class _Groups:
 
     @classmethod
     def of(
-        cls, pods: Sequence[Pod], use: Mapping[tuple[str, str], PodUsage], resource: str, container: str, now_s: float
+        cls,
+        pods: Sequence[Pod],
+        use: Mapping[tuple[str, str], PodUsage],
+        resource: str,
+        container: str,
+        now_s: float,
+        settings: AutoscalerSettings,
     ) -> _Groups:
         known: dict[str, int] = {}
         missing: list[str] = []
@@ -298,7 +299,7 @@ class _Groups:
                 starting.append(name)
             elif used is None or (container and container not in used.containers):
                 missing.append(name)
-            elif resource == "cpu" and _starts(pod, used, now_s):
+            elif resource == "cpu" and _starts(pod, used, now_s, settings):
                 starting.append(name)
             else:
                 counted = [used.containers[container]] if container else used.containers.values()
@@ -306,15 +307,15 @@ class _Groups:
         return cls(known, missing, starting, {pod.metadata.name: pod for pod in alive})
 
 
-def _starts(pod: Pod, used: PodUsage, now_s: float) -> bool:
+def _starts(pod: Pod, used: PodUsage, now_s: float, settings: AutoscalerSettings) -> bool:
     """Whether the measured CPU usage comes from the start of the pod."""
     since = next((c.lastTransitionTime.seconds for c in pod.status.conditions if c.type == "Ready"), None)
     if since is None or not pod.status.HasField("startTime"):
         return True
     started = pod.status.startTime.seconds
-    if started + _CPU_INITIALIZATION_S > now_s:
+    if started + settings.cpu_initialization_period_s > now_s:
         return not pod_is_ready(pod) or used.at_s < since + used.window_s
-    return not pod_is_ready(pod) and started + _INITIAL_READINESS_S > since
+    return not pod_is_ready(pod) and started + settings.initial_readiness_delay_s > since
 
 
 #: Two functions. The first returns the ratio of the pods' usage to the target. The second returns the usage of a
@@ -370,12 +371,16 @@ class _Tolerance(NamedTuple):
 
     below: float
     above: float
+    settings: AutoscalerSettings
 
     @classmethod
-    def of(cls, behavior: HorizontalPodAutoscalerBehavior) -> Self:
+    def of(cls, behavior: HorizontalPodAutoscalerBehavior, settings: AutoscalerSettings) -> Self:
         """The tolerances of an autoscaler's behavior, or the defaults."""
         rules = (behavior.scaleDown, behavior.scaleUp)
-        return cls(*(to_nano(r.tolerance.string) / 1e9 if r.HasField("tolerance") else _TOLERANCE for r in rules))
+        below, above = (
+            to_nano(r.tolerance.string) / 1e9 if r.HasField("tolerance") else settings.tolerance for r in rules
+        )
+        return cls(below, above, settings)
 
     def covers(self, ratio: float) -> bool:
         return 1 - self.below <= ratio <= 1 + self.above
@@ -420,10 +425,13 @@ def _limit(
     least: int,
     history: ScaleHistory,
     now_s: float,
+    settings: AutoscalerSettings,
 ) -> None:
     """Limit the decision by recent recommendations, by the allowed rate, and by the minimum and maximum."""
     up = _rules(autoscaler.spec.behavior.scaleUp, _UP)
     down = _rules(autoscaler.spec.behavior.scaleDown, _DOWN)
+    if not autoscaler.spec.behavior.scaleDown.HasField("stabilizationWindowSeconds"):
+        down.stabilizationWindowSeconds = int(settings.downscale_stabilization_s)
     wanted, most = made.replicas, autoscaler.spec.maxReplicas
     history.forget(now_s)
     history.recommended.append((now_s, wanted))

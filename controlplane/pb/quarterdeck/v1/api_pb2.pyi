@@ -1287,16 +1287,22 @@ class UsageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_FIELD_NUMBER: _builtins.int
+    WINDOW_MS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """Empty: every node."""
+    window_ms: _builtins.int
+    """The time over which CPU usage is averaged, from 1 to 15 s. An agent keeps to it if it is asked at that interval;
+    otherwise, and by default, it averages over 15 to 30 s. `NodeUsage.window_ms` has the actual time.
+    """
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
+        window_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "window_ms", b"window_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

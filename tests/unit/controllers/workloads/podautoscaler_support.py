@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from controlplane.api.registry import built_in
+from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.errors import Code
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler
@@ -29,8 +30,8 @@ MANIFEST: dict[str, Any] = {
 class Scaled(Replica):
     """A replica with an autoscaler. Every pod uses ``millicores`` and requests 100."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        super().__init__(cluster, [lambda env: PodAutoscaler(env, self.usage, self.read_extension)])
+    def __init__(self, cluster: Cluster, settings: AutoscalerSettings | None = None) -> None:
+        super().__init__(cluster, [lambda env: PodAutoscaler(env, self.usage, self.read_extension, settings)])
         #: The documents of extension servers, by path.
         self.documents: dict[str, Any] = {}
         self.millicores = 80
@@ -38,7 +39,7 @@ class Scaled(Replica):
 
     async def usage(self, request: api_pb2.UsageRequest) -> api_pb2.UsageResponse:
         self.questions += 1
-        node = api_pb2.NodeUsage(node="node-0", at_ms=self.clock.wall_ms(), window_ms=15_000)
+        node = api_pb2.NodeUsage(node="node-0", at_ms=self.clock.wall_ms(), window_ms=request.window_ms)
         for pod in (await self.client.list(Pod)).items:
             meta = pod.metadata
             node.containers.add(

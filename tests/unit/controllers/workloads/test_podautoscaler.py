@@ -50,6 +50,28 @@ async def test_a_deployment_grows_with_what_its_pods_use_and_shrinks_later(site:
     assert await site.row() == ["Deployment/web", "cpu: 20%/80%", "1", 9, 1]
 
 
+async def test_an_annotation_shortens_the_period_and_the_window_of_cpu_usage(site: Scaled) -> None:
+    deployment = web("default")
+    deployment.spec.replicas = 2
+    await site.client.create(deployment)
+    await site.client.apply(MANIFEST)
+    await site.pass_time(3)
+    annotations = {"quarterdeck.dev/sync-period": "2s"}
+    await site.client.apply({**MANIFEST, "metadata": {**MANIFEST["metadata"], "annotations": annotations}})
+    await site.pass_time(1)
+    site.millicores = 160
+    await site.pass_time(3)
+    assert await site.replicas() == 4
+
+
+@pytest.mark.parametrize("text", ["soon", "", "500ms", "2h", "-5s", "5"])
+async def test_an_invalid_period_is_reported_and_ignored(site: Scaled, text: str) -> None:
+    annotations = {"quarterdeck.dev/sync-period": text}
+    await site.client.apply({**MANIFEST, "metadata": {**MANIFEST["metadata"], "annotations": annotations}})
+    await site.pass_time(8)
+    assert site.events.reasons().count("InvalidSyncPeriod") == 1
+
+
 async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) -> None:
     await site.client.apply(MANIFEST)
     await site.pass_time(2)

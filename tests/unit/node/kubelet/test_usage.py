@@ -84,6 +84,19 @@ async def test_processor_time_is_that_of_the_last_while_and_not_of_a_whole_life(
     running.cancel()
 
 
+async def test_a_caller_that_asks_every_two_seconds_gets_the_usage_of_these_seconds(machine: Machine) -> None:
+    machine.run("main", 10)
+    seen = []
+    for used_s in (0, 0, 0, 2, 2):
+        machine.clock.advance(2)
+        machine.process(10, 1, user_s=used_s)
+        await machine.meter.usage("n1", 15)  # the request of another autoscaler changes nothing
+        told = await machine.meter.usage("n1", 2)
+        seen.append((told.window_ms, told.cpu_nanocores // 10**6))
+    assert seen == [(2000, 0), (2000, 0), (2000, 0), (2000, 1000), (2000, 0)]
+    assert await machine.used() == {"main": (200, 0)}
+
+
 async def test_a_process_that_ends_meanwhile_is_no_failure(machine: Machine) -> None:
     machine.run("main", 10)
     (machine.root / "10").mkdir()
