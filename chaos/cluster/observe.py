@@ -298,17 +298,6 @@ class ReplicaConnections:
             raise StatusError(Code.NOT_FOUND, f"no replica {name!r}")
         return await client.cut_snapshot()
 
-    async def until_leader(self, *, other_than: str | None, timeout_s: float) -> tuple[str, int] | None:
-        """Wait until a majority names a leader that is not ``other_than``. Return the leader and its term, or None on
-        timeout."""
-        deadline_s = self._clock.monotonic() + timeout_s
-        while self._clock.monotonic() < deadline_s:
-            name, term = await self.leader()
-            if name is not None and name != other_than:
-                return name, term
-            await self._clock.sleep(POLL_S)
-        return None
-
     async def until_caught_up(self, timeout_s: float, check: Callable[[], None]) -> bool:
         """Wait until all replicas serve and have applied the entries that were committed when they were first seen
         serving. Return False on timeout. ``check`` is called repeatedly and may raise."""

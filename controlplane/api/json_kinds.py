@@ -19,23 +19,13 @@ from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
 from controlplane.kube.encoding.messages import read_message
-from controlplane.kube.encoding.presence import keep_form, leave_out_empty, same
+from controlplane.kube.encoding.presence import keep_form, leave_out_empty
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.unstructured import by_schema, fields_of, set_fields
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
-__all__ = ["immutable_spec", "stored_as_json"]
-
-
-def immutable_spec(message: type[Any]) -> Callable[[Unstructured, Unstructured, FieldErrors], None]:
-    """Return the function ``validate_update`` for a kind whose spec never changes and whose rules read JSON."""
-
-    def validate_update(new: Unstructured, old: Unstructured, faults: FieldErrors) -> None:
-        if not same(read_message(new, message)[0].spec, read_message(old, message)[0].spec):
-            faults.invalid("spec", "<value omitted>", "field is immutable")
-
-    return validate_update
+__all__ = ["stored_as_json"]
 
 
 def stored_as_json(row: Kind) -> Kind:
@@ -46,7 +36,7 @@ def stored_as_json(row: Kind) -> Kind:
     """
     schema = partial(published, row.api_version, row.kind)
     complete, check = by_schema(schema)
-    by_message = row.model is not None and not row.rules_read_json
+    by_message = row.model is not None
     rules = _MessageRules(row).declaration() if by_message else row
 
     def default(obj: Unstructured) -> None:

@@ -186,7 +186,6 @@ class Kind:
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
         model: Kubernetes' message of the kind. All rules then get this message in place of the object.
-        rules_read_json: whether the rules get the ``Unstructured`` object in spite of a ``model``.
         fill: fills in defaults in an object's plain values, in place. Answers get these defaults too, because earlier
             releases stored objects without them.
     """
@@ -246,7 +245,6 @@ class Kind:
     schema: Callable[[], Any] | None = None
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     model: type[Any] | None = None
-    rules_read_json: bool = False
     fill: Callable[[dict[str, Any]], None] | None = None
 
     @cached_property
