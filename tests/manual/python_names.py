@@ -35,8 +35,8 @@ asyncio.run(main())
 def page() -> Iterator[str]:
     yield "# Python names"
     yield (
-        "Programs can rely on the names on this page, on the messages in `controlplane.pb`, and on the "
-        "[actions and probes](experiments.md) in `chaos.ctk`. Python's `help()` shows the types and the full texts."
+        "These are Quarterdeck's public Python names, which [stay compatible](releases.md#what-stays-compatible). "
+        "Python's `help()` shows the types and the full texts."
     )
     yield "This program lists the pods of `make cluster`. The client moves to another replica when one fails:"
     yield _EXAMPLE
