@@ -7,22 +7,8 @@ import tomllib
 
 from controlplane.api.stored import encryption_at_rest
 from controlplane.testing import cluster
+from tests.manual.pages import page, rows
 from tests.tidy.sources import ROOT
-
-
-def page(name: str) -> str:
-    (path,) = (ROOT / "docs").glob(f"*/{name}.md")
-    return path.read_text()
-
-
-def rows(text: str, first_header: str) -> list[list[str]]:
-    """The cells of each row in the tables whose first column has this header."""
-    found = []
-    for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
-        header, _, *lines = [[cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines()]
-        if header[0] == first_header:
-            found += lines
-    return found
 
 
 def test_the_page_of_dependencies_lists_all_libraries_and_no_others() -> None:

@@ -1,0 +1,51 @@
+"""The figures in the README are those of the pages that report the measurements."""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+
+from tests.manual.pages import page, rows
+from tests.tidy.sources import ROOT
+
+#: A row of the README → the results on the benchmark page. The first one has our figure, and each has a competitor's.
+RESULTS = {
+    "**pause for an application's users when a machine loses power**": (
+        "gap, beside keepalived with its defaults",
+        "gap, beside keepalived with adverts every 100 ms",
+    ),
+    "pause of writes when the leader goes silent": ("longest write gap, SIGSTOP of the leader",),
+    "pause of writes when the leader is killed": ("longest write gap, kill -9 of the leader",),
+    "writes of 500 clients": ("writes, 500 clients: throughput",),
+    "writes of one client": ("writes, 1 client: throughput",),
+    "restart of a replica with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
+}
+CONFORMANCE = "Kubernetes' conformance behaviours that pass on containerd"
+
+
+def figures(text: str) -> list[tuple[Decimal, str]]:
+    """The times and rates in a text, with their units. Rates get the unit of the benchmark page."""
+    found = re.findall(r"(\d[\d,.]*) (m?s|/s)\b", text.replace("a second", "/s"))
+    return [(Decimal(number.replace(",", "")), unit) for number, unit in found]
+
+
+def table() -> dict[str, str]:
+    return {name: " ".join(cells) for name, *cells in rows((ROOT / "README.md").read_text(), "")}
+
+
+def test_every_row_of_figures_is_checked() -> None:
+    assert list(table()) == [*RESULTS, CONFORMANCE]
+
+
+def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None:
+    results = {name: cells for name, *cells in rows(page("benchmarks"), "result")}
+    for row, names in RESULTS.items():
+        shown = figures(table()[row])
+        measured = figures(" ".join((results[names[0]][0], *(results[name][1] for name in names))))
+        rounded = [(value.quantize(like), unit) for (value, unit), (like, _) in zip(measured, shown, strict=True)]
+        assert shown == rounded, f"copy the figures for '{row}' from docs/reference/benchmarks.md into README.md"
+
+
+def test_the_number_of_passed_behaviours_is_that_of_the_conformance_page() -> None:
+    ((total, on_containerd),) = re.findall(r"^\| all \| (\d+) \| (\d+) \|", page("conformance"), re.MULTILINE)
+    assert table()[CONFORMANCE].startswith(f"{on_containerd} of {total} ")
