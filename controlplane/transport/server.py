@@ -1,6 +1,6 @@
 """Create gRPC servers with explicit options, bind their ports, and add the health and reflection services.
 
-No other module creates a ``grpc.aio.Server``. There are two implementations: ``h2`` is our own, and ``grpcio`` is the
+Replicas and node agents get their servers here. There are two implementations: ``h2`` is our own, and ``grpcio`` is the
 reference. All tests of the server run with both.
 """
 
