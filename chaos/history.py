@@ -201,6 +201,7 @@ class Mark:
       victims are machines that it takes away.
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
     - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
+    - ``rate``, ``size``: see ``chaos.judge.autoscaling``.
     - ``impossible``: reason.
     - ``deviated``: what, text.
     - ``proved``: what, seen. If ``seen`` is empty, no evidence was found.

@@ -347,7 +347,7 @@ BUDGETS: Final = (
     "requests_failed", "operations_failed", "operations_unknown", "leases_failed", "pods_restarted", "elections",
     "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
     "address_gap_s", "service_failed", "ingress_failed", "paths_failed", "failing_s", "reset_s", "address_settled_s",
-    "kept_pods_ended", "urls_failed", "urls_failing_s", "urls_downtime_s",
+    "kept_pods_ended", "urls_failed", "urls_failing_s", "urls_downtime_s", "demand_latency_s", "demand_recovered_s",
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",

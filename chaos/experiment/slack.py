@@ -14,7 +14,10 @@ __all__ = ["eased"]
 #: The actions that overload a cluster, each with its arguments that are sizes.
 _SIZES: Final = {"tenant": ("pods", "keys"), "flood": ("clients",), "dns_flood": ("clients",), "crowd": ("clients",)}
 #: The probes that give a budget its time. Their limits grow with the budgets.
-_WAITS: Final = frozenset({"connections_ended", "one_address_holder", "urls_answer", "check_passes"})
+_WAITS: Final = frozenset({
+    "connections_ended", "one_address_holder", "urls_answer", "check_passes", "pods_wait_for_nodes", "latency_recovers",
+    "first_size_again",
+})  # fmt: skip
 #: A fight needs two clients.
 _SIZE_MIN: Final = 2
 
@@ -42,9 +45,10 @@ def eased(experiment: Experiment, slack: float) -> Experiment:
 
 
 def _patient(activity: Activity, slack: float) -> Activity:
-    if activity.func not in _WAITS or "within_s" not in activity.arguments:
+    if activity.func not in _WAITS:
         return activity
-    return replace(activity, arguments={**activity.arguments, "within_s": slack * activity.arguments["within_s"]})
+    longer = {name: slack * value for name, value in activity.arguments.items() if name in {"within_s", "latency_s"}}
+    return replace(activity, arguments={**activity.arguments, **longer})
 
 
 def _shrunk(activity: Activity, slack: float) -> Activity:

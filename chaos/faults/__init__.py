@@ -5,7 +5,7 @@ Start with ``fault``, which has their base class.
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
 - Test machines: ``machines``, ``machine_pods``.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``.
-- The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``.
+- The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
 from chaos.faults import (
+    autoscaling,
     clocks,
     disks,
     floods,
@@ -59,6 +60,7 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         machines,
         machine_pods,
         namespaces,
+        autoscaling,
     )
     for fault in module.FAULTS
 }
@@ -83,7 +85,7 @@ _NOT_BY_AGENTS: Final[Mapping[str, str]] = {
         ("clock-step", "clock-skew", "monotonic-jump", "member-replace", "member-remove", "member-add", "node-add"),
         _START,
     ),
-    **dict.fromkeys(("kubelet-add", "kubelet-kill", "kubelet-cut-off"), _START),
+    **dict.fromkeys(("kubelet-add", "kubelet-kill", "kubelet-cut-off", "autoscaled-app"), _START),
     **dict.fromkeys(("tenant", "flood", "dns-flood", "crowd", "disconnect"), "chaos agents do not generate load"),
     "lose-control-plane": "chaos agents do not destroy data",
     **dict.fromkeys(

@@ -42,6 +42,8 @@ class TrialBudgets:
         urls_failed, urls_failing_s, urls_downtime_s: failed requests to each URL, the time from the first to the last
             of them, and the time in which the URL gave no good answer at all. An experiment that names none of them
             and expects no downtime gets ``urls_downtime_s`` 0.
+        demand_latency_s, demand_recovered_s: the latency that counts as recovered for the load ``demand`` (1 s if it is
+            None), and the time from the rise of the requests until then.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -77,6 +79,8 @@ class TrialBudgets:
     urls_failed: int | None = None
     urls_failing_s: float | None = None
     urls_downtime_s: float | None = None
+    demand_latency_s: float | None = None
+    demand_recovered_s: float | None = None
 
     @classmethod
     def of(cls, given: Mapping[str, Any], workload: Collection[str] = ()) -> Self:

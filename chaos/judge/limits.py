@@ -38,6 +38,7 @@ _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "blocked": {"pods": _LIST, "budgets": _LIST},
     "left-out": {"items": _LIST},
     "seen": {"roles": (dict,), "term": (int,)},
+    "rate": {"per_s": (int, float)},
     "settled": {"settled_s": _TIME},
     "restored": dict.fromkeys(("snapshot_revision", "revision", "snapshot_began_ns"), (int,)),
     "wanted": dict.fromkeys(("replicas", "surge"), (int,)),

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from chaos.history import KEYED, History, Mark, Op
+from chaos.judge.autoscaling import DEMAND, Surge
 from chaos.judge.availability import AvailabilitySecond, ClientResults, Timeline, Window, per_second, served
 from chaos.judge.budgets import TrialBudgets, budgets_of_old
 from chaos.judge.checks import check_all
@@ -136,8 +137,8 @@ def _whole(history: History) -> Finding:
 
 
 def _without_urls(ops: Sequence[Op]) -> list[Op]:
-    """Leave out the requests to URLs, which have their own rules."""
-    return [op for op in ops if op.part not in URL_PARTS]
+    """Leave out the requests to URLs and to the autoscaled application, which have their own rules."""
+    return [op for op in ops if op.part not in URL_PARTS and op.part != DEMAND]
 
 
 def _gap_finding(rule: str, seen: int, gap_s: float, stalled_s: float, budget_s: float) -> Finding:
@@ -183,6 +184,7 @@ class _Trial:
         ops, stalls = self._timeline.touching(self.window), self._history.stalls
         found = served(ops, self.window, stalls)
         observed = self._last["observed"].detail if "observed" in self._last else {}
+        observed = {name: value for name, value in observed.items() if name != "autoscaling"}  # computed below
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
         if only_requests_urls(self._workload):  # without writes and reads, the whole trial would show as a gap
@@ -213,6 +215,10 @@ class _Trial:
         findings += self._claimed()
         if "api" in self._workload and self._faults:
             observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}
+        if DEMAND in self._workload and "impossible" not in self._first:
+            surge = Surge(ops, self._marks, self._budgets)
+            findings += surge.findings(stalls)
+            observed = {**observed, "autoscaling": surge.figures()} if surge.happened else observed
         detail = self._begin.detail
         return TrialReport(
             self._experiment, self._n, (self.window.end_ns - self.window.begin_ns) / 1e9, found, observed, findings,

@@ -135,12 +135,14 @@ def _answer(report: Report) -> Element:
         tiles.append(("Longest pause", _seconds(gap_s), why, "bad" if over else ""))
     led = [(float(trial.observed["leader_s"]), trial) for trial in report.trials if trial.observed.get("leader_s")]
     asked = sum(trial.served.http_requests for trial in report.trials)
+    scaled = next((trial.observed["autoscaling"] for trial in report.trials if "autoscaling" in trial.observed), None)
     if led:
         took_s, trial = max(led, key=lambda one: one[0])
         tiles.append(("New leader after", _seconds(took_s), f"Another replica took over.{_where(trial, report)}", ""))
     elif asked:
         failed = sum(trial.served.http_requests_failed for trial in report.trials)
-        tiles.append(("Requests failed", str(failed), f"Of {asked:,} to the web service, after one retry.", ""))
+        tiles.append(("Requests failed", str(failed), f"Of {asked:,} to the application.", ""))
+    tiles += _scaling_tiles(scaled) if scaled else []
     parts = [
         element(
             "div", element("dt", what), element("dd", figure, class_="figure"), element("dd", why, class_="why"),
@@ -149,6 +151,24 @@ def _answer(report: Report) -> Element:
         for what, figure, why, state in tiles
     ]  # fmt: skip
     return element("dl", *parts, class_="tiles")
+
+
+def _scaling_tiles(figures: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+    """Return the tiles of a trial with the load ``demand``."""
+    pods, nodes = (
+        " → ".join(str(figures[f"{what}_{when}"]) for when in ("first", "peak", "last")) for what in ("pods", "nodes")
+    )
+    took_s, failed = figures["recovered_s"], figures["requests_failed"]
+    before, worst, after = (_seconds(figures[f"latency_{when}_s"] or 0) for when in ("before", "worst", "after"))
+    latencies = f"95th percentile: {before} before the rise, {worst} at its worst, {after} at the end of the high load."
+    rates = f"At {figures['rate_first']:g} and {figures['rate_peak']:g} requests per second, and at the end."
+    asked = f"Of {figures['requests']:,} to the autoscaled application, without retries."
+    return [
+        ("Pods", pods, rates, ""),
+        ("Nodes", nodes, rates, ""),
+        ("Latency recovered", *(("never", latencies, "bad") if took_s is None else (f"{took_s:g} s", latencies, ""))),
+        ("Requests failed", str(failed), asked, "bad" if failed else "good"),
+    ]
 
 
 def _where(trial: TrialReport, report: Report) -> str:
@@ -253,7 +273,9 @@ def _steps(marks: Iterable[Mark], window: Window) -> dict[tuple[str, int], list[
         if mark.name == "fault":
             said = str(detail.get("says") or detail.get("fault") or mark.act)
             faults[str(detail.get("id"))] = said
-            mine.append((at_s, f"broken: {said}", False))
+            mine.append((at_s, f"{'prepared' if detail.get('prepares') else 'broken'}: {said}", False))
+        elif mark.name == "rate":
+            mine.append((at_s, f"{detail.get('per_s', 0):g} requests per second to the application", False))
         elif mark.name == "healed":
             mine.append((at_s, f"undone: {faults.get(str(detail.get('id')), 'what was broken')}", False))
         elif mark.name == "recovered":
@@ -515,7 +537,7 @@ def numbers(trial: TrialReport) -> list[TrialNumber]:
         ("operations of unknown outcome", served.operations_unknown, budgets.operations_unknown, ""),
         ("lease operations failed", served.leases_failed if served.leases_asked else None, leases, ""),
         ("requests of the Service", served.http_requests, None, ""),
-        ("requests failed after one retry", served.http_requests_failed, budgets.requests_failed, ""),
+        ("requests of the Service that failed", served.http_requests_failed, budgets.requests_failed, ""),
         ("first attempts failed", served.http_attempts_failed, None, ""),
         ("pods restarted or replaced without need", pods_restarted(trial), budgets.pods_restarted, ""),
     ]

@@ -11,6 +11,7 @@ from xml.etree.ElementTree import Element
 
 from chaos.history import KEYED, History, Mark, Op
 from chaos.judge.availability import AvailabilitySecond, Window, per_second
+from chaos.report.autoscaling import demand_charts
 from chaos.report.chart import AxisScale, Chart, Point
 
 __all__ = ["FaultSpan", "charts", "fault_spans", "whole_s"]
@@ -39,6 +40,8 @@ class FaultSpan:
     #: The trial in which the fault was injected.
     experiment: str = ""
     n: int = 1
+    #: The fault only sets the scene.
+    prepares: bool = False
 
 
 def fault_spans(history: History, begin_ns: int) -> list[FaultSpan]:
@@ -68,7 +71,8 @@ def fault_spans(history: History, begin_ns: int) -> list[FaultSpan]:
         ]
         name = str(mark.detail.get("fault", mark.act))
         said = _label(f"{name} {', '.join(map(str, victims))}".strip())
-        spans.append(FaultSpan(said, (mark.at_ns - begin_ns) / 1e9, (end_ns - begin_ns) / 1e9, mark.act, mark.n))
+        begin_s, end_s = (mark.at_ns - begin_ns) / 1e9, (end_ns - begin_ns) / 1e9
+        spans.append(FaultSpan(said, begin_s, end_s, mark.act, mark.n, bool(mark.detail.get("prepares"))))
     return spans
 
 
@@ -80,10 +84,11 @@ def whole_s(window: Window) -> float:
 def charts(history: History, window: Window) -> list[Element]:
     """Return all charts, from top to bottom."""
     spans = fault_spans(history, window.begin_ns)
-    broken = [(span.begin_s, span.end_s) for span in spans]
+    broken = [(span.begin_s, span.end_s) for span in spans if not span.prepares]
     step_s = int(window.seconds) // _BARS_MAX + 1
     seconds = per_second(history.ops, window, step_s=step_s)
     drawn = [
+        *demand_charts(history, window, whole_s(window)),
         _leaders(history, window, broken),
         _faults(spans, window),
         _writes(seconds, step_s, window, broken),

@@ -19,6 +19,7 @@ from chaos.experiment.schedule import FaultChoice, FaultSchedule, ScheduledFault
 from chaos.faults import REGISTRY
 from chaos.faults import missing as missing_here
 from chaos.faults.state import restore
+from chaos.run.autoscaling import request_rate
 from chaos.run.overload import delete_noisy_account
 from chaos.run.probes import PROBES, store_leader
 from chaos.run.steady_state import SteadyState
@@ -189,6 +190,11 @@ ACTIONS: Final[Mapping[str, Action]] = {
         },
     ),
     "delete_noisy_account": Action("delete the service account of a flood during the flood", delete_noisy_account, {}),
+    "request_rate": Action(
+        "send requests to the application of autoscaled_app; needs the workload `demand`",
+        request_rate,
+        {"per_s": "requests per second, at most 200; 0 ends them"},
+    ),
     "restore": Action("restore the lost control plane from the saved snapshot", _restore, {}),
 }
 

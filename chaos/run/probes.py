@@ -21,6 +21,7 @@ from chaos.experiment.tolerance import within
 from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.app_probes import check_passes, urls_answer
+from chaos.run.autoscaling import first_size_again, latency_recovers, pods_wait_for_nodes
 from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
@@ -439,6 +440,12 @@ PROBES: Final[Mapping[str, Probe]] = {
         "wait until crowds are connected and bystanders are served quickly; measures load_recovered_s", load_recovers,
         _WITHIN,
     ),
+    "pods_wait_for_nodes": Probe("wait until a pod of autoscaled_app fits on no node", pods_wait_for_nodes, _WITHIN),
+    "latency_recovers": Probe(
+        "wait until autoscaled_app has answered quickly for some seconds", latency_recovers,
+        {**_WITHIN, "latency_s": "longest time of a quick answer, 1 by default"},
+    ),
+    "first_size_again": Probe("wait until the added pods and nodes are gone", first_size_again, _WITHIN),
     "writes_go_on": Probe("wait for an acknowledged write", _writes_go_on, _WITHIN),
     "connections_kept": Probe("wait until the connections of the workload `kept` are open", connections_kept, _WITHIN),
     "connections_ended": Probe("wait until kept connections to lost machines have ended", connections_ended, _WITHIN),

@@ -14,6 +14,7 @@ from chaos.history import Listing, Recorder, Stalled
 from chaos.judge.urls import only_requests_urls
 from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, Writer
 from chaos.workload.bystanders import BYSTANDER_PARTS, Bystanders
+from chaos.workload.demand import Demand
 from chaos.workload.deploy import Rollouts
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
@@ -36,7 +37,7 @@ __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetecto
 #: All parts that a load can have, and the default parts.
 PARTS: Final = (
     "kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept", "urls",
-    "objects",
+    "objects", "demand",
 )  # fmt: skip
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 #: The parts that work on test machines.
@@ -56,7 +57,7 @@ class Rates:
     ``writes`` and ``reads`` are operations per second of each writer and each reader. ``requests`` is the total per
     second of all HTTP clients. ``answer_s`` is how long a client of the key-value API waits, including all its
     attempts, before a call counts as failed. ``path_timeout_s`` is the same for a request to a URL, or on a path to
-    test machines.
+    test machines. A request of the part ``demand`` waits one and a half times ``answer_s``.
     """
 
     writes: float = 40.0
@@ -169,6 +170,11 @@ class Load:
             if api is None:
                 raise ConfigError("the workload objects needs a cluster")
             self._objects = ObjectRecorder(api, {one.namespace for one in target.workloads}, recorder, clock, rand)
+        self.demand: Demand | None = None
+        if "demand" in self._parts:
+            if api is None:
+                raise ConfigError("the workload demand needs a cluster")
+            self.demand = Demand(api, recorder, clock, rand, 1.5 * rates.answer_s)
 
     def _client(self, endpoints: Sequence[str], first: str) -> EtcdClient:
         client = EtcdClient(
@@ -246,6 +252,8 @@ class Load:
             await self.bystanders.close()
         if self.urls is not None:
             self.urls.close()
+        if self.demand is not None:
+            await self.demand.close()
         await asyncio.gather(*(client.close() for client in self._clients))
 
     def _running(self) -> list[asyncio.Task[None]]:
@@ -253,6 +261,7 @@ class Load:
         beside += self._rollouts.looking if self._rollouts is not None else []
         beside += self._stateful.looking if self._stateful is not None else []
         beside += self._objects.tasks if self._objects is not None else []
+        beside += self.demand.tasks if self.demand is not None else []
         return [*self._tasks, *beside, *([self._watching] if self._watching is not None else [])]
 
     async def __aenter__(self) -> Self:
