@@ -116,7 +116,7 @@ class PlaceUpkeep:
         message = VolumeJob(id=term.env.rand.token(8).hex(), read=ReadBackups(volumes=map(saved_volume, self._tried)))
         self._job = job = term.agents.start(self._some_agent(), message)
         if not term.catalog.backups:
-            job.status.done, job.status.progress = True, "there are no volumes"
+            job.status.done = True
         elif not job.node:
             job.fail("no node is ready")
 
@@ -134,9 +134,10 @@ class PlaceUpkeep:
         unreadable = {one.volume: status.unreadable[one.handle][:200] for one in bad[:_UNREADABLE_MAX]}
         if job.is_given_up:  # the job says nothing about the repository
             intact, unreadable = not self._trial.found_damage, self._trial.unreadable
+        result = "; ".join(faults) or (status.progress if self._tried else "there is no volume to restore")
         self._trial = RestoreTrial(
-            clock.wall_ms(), round(1000 * (clock.monotonic() - job.began_s)), not faults,
-            "; ".join(faults) or status.progress, self._trial_request, intact=intact, unreadable=unreadable,
+            clock.wall_ms(), round(1000 * (clock.monotonic() - job.began_s)), not faults, result, self._trial_request,
+            skipped=not (faults or self._tried), intact=intact, unreadable=unreadable,
         )  # fmt: skip
         await write_status(term.env.client, "volumes-trial", self._trial)
         self._end(job)

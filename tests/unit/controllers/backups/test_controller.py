@@ -235,6 +235,19 @@ async def test_a_requested_backup_that_fails_is_reported() -> None:
         assert causes == ["backup_failed", "backup_trial_failed"]
 
 
+async def test_a_trial_without_volumes_is_skipped() -> None:
+    """Regression: it "passed" after it had read 0 B of 0 volumes."""
+    async with database() as rig:
+        for request, outcome in ((1, "passed"), (2, "skipped")):
+            await stored.write_status(rig.f.client, "requests", BackupRequests(trial=request))
+            await rig.f.pass_time(3)
+            trial = (await rig.status()).volumes_trial
+            assert (trial.request, trial.outcome, trial.passed) == (request, outcome, True)
+            await rig.mark(EXCLUDE)
+            await rig.f.pass_time(2)
+        assert trial.result == "there is no volume to restore"
+
+
 async def test_a_volume_over_its_pause_limit_is_not_paused_again_until_its_pod_changes_the_limit() -> None:
     async with database(every_s=5) as rig:
         rig.failing, rig.saves = {"save", "pause"}, 0
