@@ -120,6 +120,11 @@ class Browser:
         command = {"cmd": "Emulation.setEmulatedMedia", "params": {"features": features}}
         self.call("POST", "/goog/cdp/execute", command)
 
+    def resize(self, width: int, height: int) -> None:
+        """Set the size of the visible part of the page."""
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics})
+
     def picture(self) -> bytes:
         """A screenshot of the window as PNG."""
         return base64.b64decode(self.call("GET", "/screenshot"))

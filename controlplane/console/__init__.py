@@ -5,6 +5,8 @@ these parts:
 
 - ``replicas``, ``workload``, ``pod``, ``problems`` and ``forecast`` are the sections of the page. ``objects`` caches
   the objects that they show.
+- ``workload`` takes its ``rows`` from ``controllers``, ``autoscalers`` and ``services``. ``pod_health`` judges the
+  pods, and ``applications`` decides whether the applications serve.
 - ``writer`` writes regularly, and ``history`` measures from these writes how well the cluster has served.
 - ``machine`` adds the processes, links and chaos runs of a local cluster.
 """

@@ -58,7 +58,9 @@ class ForecastMonitor:
                 async with asyncio.timeout(_COMPUTE_S_MAX):
                     found = await predict_cooperatively(objects, control_plane, now_ms, with_zones=False)
             except TimeoutError:
-                found = Forecast((), (f"the forecast takes more than {_COMPUTE_S_MAX:g} s; run qd forecast NODE",), ())
+                found = Forecast(
+                    (), (f"the forecast takes more than {_COMPUTE_S_MAX:g} s; run `qd forecast NODE`",), ()
+                )
             except StatusError as error:
                 found = Forecast((), (error.message,), ())
             except Exception as error:  # a bug of the forecast must not end the console

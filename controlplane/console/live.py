@@ -7,7 +7,7 @@ when one fails. All requests use the credentials of the user who started the con
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -16,12 +16,13 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient
+from controlplane.console.applications import unknown
 from controlplane.console.forecast import ForecastMonitor
 from controlplane.console.history import WINDOW_S, ConsoleHistory
 from controlplane.console.objects import ReadableObjects
 from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.replicas import ReplicaMonitor
-from controlplane.console.workload import EVERYTHING, KINDS, Selection, workload_view
+from controlplane.console.workload import EVERYTHING, KINDS, JudgedObjects, Selection, workload_view
 from controlplane.console.writer import PERIOD_S, SteadyWriter
 from controlplane.diagnosis import backups
 from controlplane.diagnosis.cluster import LocalFacts
@@ -62,6 +63,7 @@ class _View:
     changes: int
     not_before_s: float
     not_after_s: float
+    is_loading: bool
 
 
 class LiveSections:
@@ -184,12 +186,15 @@ class LiveSections:
         local = None if machine is None else LocalFacts(machine["processes"], machine["broken"])
         answers, leader = self._replicas.latest, self._replicas.view.get("leader")
         problems = replace(workload.problems, findings=[*workload.problems.findings, *self._ingress_findings])
+        access, serving = self._access(), self._serving()
+        doubt = self._doubt(access, serving)
         return {
             **workload.sections,
+            **({"applications": unknown(doubt)} if doubt else {}),
             # Until the replicas have been asked, a stopped replica would look like any other process.
             "problems": problems_view(answers, leader, problems, local if answers else None),
-            "access": self._access(),
-            "serving": self._serving(),
+            "access": access,
+            "serving": serving,
             "replicas": self._replicas.view,
             **({"backups": self._backups} if self._backups is not None else {}),
             **({"forecast": self._forecast.view} if self._forecast else {}),
@@ -197,18 +202,34 @@ class LiveSections:
             "machine": self._processes,
         }
 
+    def _doubt(self, access: Mapping[str, Any], serving: Mapping[str, Any]) -> str:
+        """The reason why the cached objects do not show whether applications serve now. Empty if they do."""
+        trouble, never_current = self._replicas.view.get("trouble"), self._current_at_s is None
+        if trouble and trouble["kind"] == "refused" and not serving["serves"]:
+            return "The cluster denies access."
+        is_silent = serving["serves"] is False or (self._replicas.view and not self._replicas.view["leader"])
+        if access["as_of_ms"] is not None or (never_current and is_silent):
+            return "The cluster does not answer. Pods may still serve, but this page cannot tell."
+        return "The objects are not read yet." if access["loading"] or never_current else ""
+
     def _workload(self, selection: Selection) -> _View:
         began_s = self._clock.monotonic()
         view = self._views.get(selection)
-        if view is None or (
-            began_s >= view.not_before_s and (view.changes != self._changes or began_s >= view.not_after_s)
+        if (
+            view is None
+            or (view.is_loading and not self._objects.loading())
+            or (began_s >= view.not_before_s and (view.changes != self._changes or began_s >= view.not_after_s))
         ):
-            changes, found, now_ms = self._changes, workload_view(self._objects, selection), self._clock.wall_ms()
+            changes, now_ms, is_loading = self._changes, self._clock.wall_ms(), self._objects.loading()
+            judged = JudgedObjects.of(self._objects, now_ms, self._objects.refused)
+            found = workload_view(self._objects, selection, judged)
             onsets = self._onsets.update(self._objects.list(Pod), now_ms)
-            problems = WorkloadProblems.find(self._objects, selection, now_ms, onsets)
+            # A Service seems to be down while its endpoints are not read yet.
+            problems = WorkloadProblems.find(self._objects, selection, now_ms, onsets, None if is_loading else judged)
             ended_s = self._clock.monotonic()
             # Limit how often the view is computed, because thousands of pods would otherwise delay the regular write.
-            view = _View(found, problems, changes, ended_s + _SHARE * (ended_s - began_s), ended_s + _JUDGE_AGAIN_S)
+            not_before_s = ended_s + _SHARE * (ended_s - began_s)
+            view = _View(found, problems, changes, not_before_s, ended_s + _JUDGE_AGAIN_S, is_loading)
             self._views.pop(selection, None)
             while len(self._views) >= _VIEWS_MAX:
                 del self._views[next(iter(self._views))]

@@ -11,8 +11,10 @@ from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, ApiError, Informer, UnavailableError
+from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["ReadableObjects"]
 
@@ -53,6 +55,8 @@ class ReadableObjects:
         self._rand = rand
         #: (kind, namespace) → informer. An empty namespace means all namespaces.
         self._informers: dict[tuple[type[Any], str], Informer[Any]] = {}
+        #: Kind → (uid, resource version) → message, for the kinds that arrive as JSON.
+        self._converted: dict[type[Any], dict[tuple[str, str], Any]] = {}
         self._look_again = asyncio.Event()
         self.refused: dict[str, str] = {}
 
@@ -64,7 +68,15 @@ class ReadableObjects:
 
     def list(self, kind: type[Any]) -> Sequence[Any]:
         """The cached objects of a kind. They are shared and must not be modified."""
-        return [one for (of, _), informer in self._informers.items() if of is kind for one in informer.list()]
+        found = [one for (of, _), informer in self._informers.items() if of is kind for one in informer.list()]
+        if info_of(kind).message is not Unstructured:
+            return found
+        known, versions = self._converted.get(kind, {}), {}
+        for one in found:
+            version = one.metadata.uid, one.metadata.resourceVersion
+            versions[version] = known[version] if version in known else read_message(one, kind)[0]
+        self._converted[kind] = versions
+        return [*versions.values()]
 
     def namespaces(self) -> Sequence[str]:
         """The namespaces in which the user may read objects, as far as they are known."""
@@ -107,7 +119,8 @@ class ReadableObjects:
     def _informer(self, kind: type[Any], namespace: str) -> Informer[Any]:
         informer = self._informers.get((kind, namespace))
         if informer is None:
-            informer = Informer(self._client, kind, namespace=namespace, clock=self._clock, rand=self._rand)
+            watched = info_of(kind).as_type
+            informer = Informer(self._client, watched, namespace=namespace, clock=self._clock, rand=self._rand)
             informer.on_change(lambda _old, _new: self._changed())
             self._informers[kind, namespace] = informer
         return informer
@@ -135,7 +148,7 @@ class ReadableObjects:
         """The reason why the user may not read a kind in a namespace, or an empty string if the user may. Raises
         UnavailableError."""
         try:
-            await self._client.list(kind, namespace=namespace, limit=1)
+            await self._client.list(info_of(kind).as_type, namespace=namespace, limit=1)
         except UnavailableError:
             raise
         except ApiError as error:

@@ -12,6 +12,7 @@ from controlplane.client import OperatorClient
 from controlplane.client.operator_client import disk_problem, leader_of
 from controlplane.console.history import ConsoleHistory
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
+from controlplane.diagnosis.workload import natural
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
 from controlplane.transport.channel import Credentials
 
@@ -189,7 +190,7 @@ def replicas_view(
         else:
             behind = max(0, newest_before - answer.applied_index)
             rows.append({**row, "name": answer.name, "role": answer.role, "term": answer.term, "behind": behind})
-    rows.sort(key=lambda row: str(row["name"]))
+    rows.sort(key=lambda row: natural(row["name"]))
     needed = 1 if external else voters // 2 + 1
     answering = sum(answer.name not in learners for answer in heard)
     spare = answering - needed

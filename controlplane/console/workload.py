@@ -1,35 +1,44 @@
-"""The workload of the cluster for the page: nodes with their pods, Services with their endpoints, and events.
+"""The objects of the cluster for the page: nodes with their pods, workloads, autoscalers, Services and events.
 
 All functions are pure. Names and messages were written by users, so the page shows them as plain text. Lists have
-limits, because nobody can read thousands of pods, and the omitted rows are counted. Problems come first in each list.
+limits, because nobody can read thousands of pods. They omit healthy rows first, and count the omitted rows.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, Self
 
 from controlplane.api.columns import node_status, pod_status
+from controlplane.console.applications import applications_view
+from controlplane.console.autoscalers import autoscaler_row
+from controlplane.console.controllers import job_row, server_row
+from controlplane.console.pod_health import PodHealth
+from controlplane.console.rows import BAD, GOOD, IDLE, MESSAGE_CHARS_MAX, UNSURE, URGENCY, Row, limited
+from controlplane.console.services import service_rows
 from controlplane.diagnosis.workload import natural
-from controlplane.kube.objects import node_serves, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.objects import node_serves, pod_is_finished, pod_is_ready, queue_key, split_key
+from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
+from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
-__all__ = ["EVERYTHING", "KINDS", "KnownObjects", "Selection", "event_rows", "workload_view"]
+__all__ = ["EVERYTHING", "KINDS", "JudgedObjects", "KnownObjects", "Selection", "event_rows", "workload_view"]
 
+_SERVERS: Final = (Deployment, StatefulSet, DaemonSet)
 #: The kinds to list and watch.
-KINDS: Final = (Node, Pod, Service, EndpointSlice, Event)
+KINDS: Final = (Node, Pod, Service, EndpointSlice, Event, *_SERVERS, Job, HorizontalPodAutoscaler)
+#: The resources that show whether applications serve.
+_EVIDENCE: Final = ("services", "endpointslices", "deployments", "statefulsets", "daemonsets")
 
 _NODES_MAX: Final = 50
 _PODS_MAX: Final = 60
-_SERVICES_MAX: Final = 50
-_TARGETS_MAX: Final = 20
+#: The limit of workloads, of autoscalers, and of Services.
+_ROWS_MAX: Final = 50
 _EVENTS_MAX: Final = 40
-_MESSAGE_CHARS_MAX: Final = 300
-#: The label of an EndpointSlice that contains the name of its Service.
-_SERVICE_LABEL: Final = "kubernetes.io/service-name"
 
 
 class KnownObjects(Protocol):
@@ -50,6 +59,10 @@ class Selection:
         wanted = self.search.lower()
         return self.namespace in ("", namespace) and (not wanted or any(wanted in text.lower() for text in texts))
 
+    def rows(self, rows: Iterable[Row]) -> list[Row]:
+        """The selected rows of workloads, autoscalers or Services."""
+        return [row for row in rows if self.takes(split_key(row["name"])[0], row["name"], row["status"])]
+
     def pods(self, pods: Sequence[Pod]) -> Sequence[Pod]:
         """The selected pods."""
         if self == EVERYTHING:
@@ -60,103 +73,125 @@ class Selection:
 EVERYTHING: Final = Selection()
 
 
-def workload_view(objects: KnownObjects, selection: Selection = EVERYTHING) -> dict[str, Any]:
-    """The sections of the page, by name."""
-    pods = selection.pods(objects.list(Pod))
-    nodes = objects.list(Node)
-    slices: defaultdict[str, list[EndpointSlice]] = defaultdict(list)
-    for one in objects.list(EndpointSlice):
-        slices[f"{one.metadata.namespace}/{one.metadata.labels.get(_SERVICE_LABEL, '')}"].append(one)
-    services = [
-        _service(service, slices[queue_key(service)])
-        for service in objects.list(Service)
-        if selection.takes(service.metadata.namespace, queue_key(service))
-    ]
-    services.sort(key=lambda row: (bool(row["targets"]), row["name"]))
+@dataclass(frozen=True, slots=True)
+class JudgedObjects:
+    """The states of all pods, and the rows of all workloads, autoscalers and Services."""
+
+    health: PodHealth
+    workloads: Sequence[Row]
+    autoscalers: Sequence[Row]
+    services: Sequence[Row]
+    unread: Sequence[str]
+
+    @classmethod
+    def of(cls, objects: KnownObjects, now_ms: int, refused: Collection[str] = ()) -> Self:
+        """Judge the cached objects. ``refused``: the resources that the user may not read."""
+        health = PodHealth(objects.list(Pod), objects.list(Node), now_ms)
+        servers = [one for kind in _SERVERS for one in objects.list(kind)]
+        slices = None if "endpointslices" in refused else objects.list(EndpointSlice)
+        return cls(
+            health,
+            [*(server_row(one, health) for one in servers), *(job_row(one, health) for one in objects.list(Job))],
+            [autoscaler_row(one, now_ms) for one in objects.list(HorizontalPodAutoscaler)],
+            service_rows(objects.list(Service), slices, servers, health),
+            [resource for resource in _EVIDENCE if resource in refused],
+        )
+
+
+def workload_view(
+    objects: KnownObjects, selection: Selection = EVERYTHING, judged: JudgedObjects | None = None
+) -> dict[str, Any]:
+    """The sections of the page, by name. Without ``judged``, no object counts as a problem just because it is late."""
+    judged = judged or JudgedObjects.of(objects, 0)
+    services, workloads = selection.rows(judged.services), selection.rows(judged.workloads)
     events = [
         event
         for event in objects.list(Event)
         if selection.takes(event.metadata.namespace, _about(event), event.reason, event.message)
     ]
     return {
-        "nodes": _nodes(nodes, pods, selection),
-        "services": {"rows": services[:_SERVICES_MAX], "more": max(0, len(services) - _SERVICES_MAX)},
+        "applications": applications_view(services, workloads, judged.unread),
+        "nodes": _nodes(objects.list(Node), selection.pods(objects.list(Pod)), selection, judged.health),
+        "workloads": limited(workloads, _ROWS_MAX),
+        "autoscalers": limited(selection.rows(judged.autoscalers), _ROWS_MAX),
+        "services": limited(services, _ROWS_MAX),
         "events": event_rows(events),
+        "event_counts": {"all": len(events), "warnings": sum(event.type == "Warning" for event in events)},
     }
 
 
 # -- nodes and their pods ---------------------------------------------------------------------------------------------
 
 
-def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection) -> dict[str, Any]:
+def _nodes(nodes: Sequence[Node], pods: Sequence[Pod], selection: Selection, health: PodHealth) -> dict[str, Any]:
     on_node: defaultdict[str, list[Pod]] = defaultdict(list)
     for pod in pods:
         on_node[pod.spec.nodeName].append(pod)
-    rows: list[dict[str, Any]] = [
-        {
-            "name": node.metadata.name,
-            "status": node_status(node),
-            "serves": node_serves(node),
-            "pods": _pods(on_node[node.metadata.name]),
-        }
+    rows: list[Row] = [
+        {"name": node.metadata.name, "status": node_status(node), "serves": node_serves(node)}
         for node in nodes
-        if selection.search.lower() in node.metadata.name.lower() or on_node[node.metadata.name]
+        if selection.search.lower() in node.metadata.name.lower() or node.metadata.name in on_node
     ]
     # Also show pods whose node was deleted, or may not be read by the user.
     known = {"", *(node.metadata.name for node in nodes)}
-    rows += [
-        {"name": name, "status": "", "serves": None, "pods": _pods(here)}
-        for name, here in on_node.items()
-        if name not in known
-    ]
-    waiting = _pods(on_node[""])
-    rows.sort(key=lambda row: (row["serves"] is not False, not row["pods"]["wrong"], natural(row["name"])))
+    rows += [{"name": name, "status": "", "serves": None} for name in on_node if name not in known]
+    for row in rows:
+        has_bad_pod = any(health.states[queue_key(pod)] == BAD for pod in on_node[row["name"]])
+        row["state"] = BAD if row["serves"] is False else UNSURE if has_bad_pod else GOOD
+    shown = limited(rows, _NODES_MAX)
+    for row in shown["rows"]:
+        row["pods"] = _pods(on_node[row["name"]], health)
     return {
-        "rows": rows[:_NODES_MAX],
-        "more": max(0, len(rows) - _NODES_MAX),
-        "waiting": waiting,
+        **shown,
+        "count": len(rows),
+        "down": sum(row["serves"] is False for row in rows),
+        "waiting": _pods(on_node[""], health),
         "pods": sum(not pod_is_finished(pod) for pod in pods),
-        "ready": sum(row["pods"]["ready"] for row in rows) + waiting["ready"],
+        "ready": sum(map(pod_is_ready, pods)),
+        "states": _states(pods, health),
     }
 
 
-def _pods(pods: Iterable[Pod]) -> dict[str, Any]:
-    """Summarize pods. ``wrong`` is the number of pods that are neither ready nor finished."""
-    found = sorted(
-        ((pod_is_ready(pod), pod_is_finished(pod), queue_key(pod), pod) for pod in pods),
-        key=lambda row: (row[0] or row[1], row[2]),
+def _pods(pods: Sequence[Pod], health: PodHealth) -> dict[str, Any]:
+    """Summarize pods, with the failing ones first. ``wrong`` is the number of pods that are neither ready nor
+    finished."""
+    named = sorted(
+        ((queue_key(pod), pod) for pod in pods), key=lambda one: (URGENCY[health.states[one[0]]], natural(one[0]))
     )
     return {
         "rows": [
-            {"name": name, "status": pod_status(pod), "ready": ready, "finished": finished}
-            for ready, finished, name, pod in found[:_PODS_MAX]
+            {
+                "name": name,
+                "status": pod_status(pod),
+                "ready": pod_is_ready(pod),
+                "finished": pod_is_finished(pod),
+                "state": health.states[name],
+                "says": health.says(pod),
+            }
+            for name, pod in named[:_PODS_MAX]
         ],
-        "more": max(0, len(found) - _PODS_MAX),
-        "ready": sum(ready for ready, *_ in found),
-        "wrong": sum(not (ready or finished) for ready, finished, *_ in found),
+        "more": len(named[_PODS_MAX:]),
+        "ready": sum(map(pod_is_ready, pods)),
+        "wrong": sum(not (pod_is_ready(pod) or pod_is_finished(pod)) for pod in pods),
+        "states": _states(pods, health),
     }
 
 
-# -- Services and events ----------------------------------------------------------------------------------------------
+def _states(pods: Iterable[Pod], health: PodHealth) -> dict[str, int]:
+    """Count the pods in each state. ``idle`` pods have finished."""
+    found = Counter(health.states[queue_key(pod)] for pod in pods)
+    return {state or "idle": found[state] for state in (BAD, UNSURE, GOOD, IDLE)}
 
 
-def _service(service: Service, slices: Iterable[EndpointSlice]) -> dict[str, Any]:
-    endpoints = [endpoint for one in slices for endpoint in one.endpoints]
-    ready = sorted({e.targetRef.name or ", ".join(e.addresses) for e in endpoints if e.conditions.ready})
-    if service.spec.type == "ExternalName":
-        ready = [service.spec.externalName]
-    ports = ", ".join(str(port.port) for port in service.spec.ports)
-    return {
-        "name": queue_key(service),
-        "address": f"{service.spec.clusterIP or service.spec.externalName or '-'}{f':{ports}' if ports else ''}",
-        "targets": ready[:_TARGETS_MAX],
-        "more": max(0, len(ready) - _TARGETS_MAX),
-    }
+# -- events -----------------------------------------------------------------------------------------------------------
 
 
 def event_rows(events: Iterable[Event]) -> list[dict[str, Any]]:
-    """The newest events, sorted by time with the newest first."""
-    newest = sorted(events, key=_last_ms, reverse=True)[:_EVENTS_MAX]
+    """The newest events, sorted by time with the newest first. Half of the rows are reserved for warnings."""
+    by_time = sorted(events, key=_last_ms, reverse=True)
+    reserved = {queue_key(one) for one in [one for one in by_time if one.type == "Warning"][: _EVENTS_MAX // 2]}
+    kept = sorted(by_time, key=lambda one: queue_key(one) not in reserved)[:_EVENTS_MAX]
+    newest = sorted(kept, key=_last_ms, reverse=True)
     return [
         {
             "id": queue_key(event),
@@ -164,7 +199,7 @@ def event_rows(events: Iterable[Event]) -> list[dict[str, Any]]:
             "warning": event.type == "Warning",
             "about": _about(event),
             "reason": event.reason,
-            "message": event.message[:_MESSAGE_CHARS_MAX],
+            "message": event.message[:MESSAGE_CHARS_MAX],
             "count": max(1, event.count, event.series.count),
         }
         for event in newest

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
@@ -22,6 +23,8 @@ from controlplane.pb.k8s.core_v1_pb2 import ContainerStatus, Node, NodeCondition
 
 __all__ = ["CrashOnsets", "natural", "needs_attention", "of_nodes", "of_pods", "trouble_of"]
 
+_NUMBER: Final = re.compile("[0-9]+")
+_NUMBER_DIGITS: Final = 20
 _REASON_CHARS_MAX: Final = 1_000
 #: A pod may take this long to start, or to end after its grace period, before it counts as a problem.
 _PATIENCE_MS: Final = 20_000
@@ -44,10 +47,9 @@ _CONDITIONS: Final = {
 }
 
 
-def natural(name: str) -> tuple[str, int]:
-    """A sort key with which node-2 comes before node-10."""
-    head = name.rstrip("0123456789")
-    return head, int(name[len(head) :] or 0)
+def natural(name: str) -> tuple[str, str]:
+    """A sort key with which node-2 comes before node-10, and node-2.lan before node-10.lan."""
+    return _NUMBER.sub(lambda number: number[0].zfill(_NUMBER_DIGITS), name), name
 
 
 def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:

@@ -18,8 +18,8 @@ __all__ = ["PORT_BASE", "console"]
 PORT_BASE = 26000
 #: The time before and after the leader's death, so that the curves have something to show.
 _BEFORE_S, _AFTER_S = 80.0, 25.0
-_SIZE = (1100, 1330)
-#: Workloads with problems, to show in the picture how the page reports them.
+_SIZE, _CONSOLE_SIZE = (1100, 1330), (1280, 860)
+#: An autoscaler, and a workload that fails, to show in the picture how the page reports them.
 _PROBLEMS = """
 apiVersion: apps/v1
 kind: Deployment
@@ -35,12 +35,14 @@ spec:
           image: host
           command: [sh, -c, "echo cannot reach smtp.example.com; sleep 1; exit 3"]
 ---
-apiVersion: v1
-kind: Pod
-metadata: {name: training}
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata: {name: web}
 spec:
-  containers:
-    - {name: training, image: host, command: [sleep, "3600"], resources: {requests: {cpu: "640"}}}
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}
+  minReplicas: 6
+  maxReplicas: 12
+  metrics: [{type: Resource, resource: {name: cpu, target: {type: Utilization, averageUtilization: 60}}}]
 """
 #: Moves the slider of a report to the moment after the first fault.
 _POINT = """
@@ -76,8 +78,9 @@ def _take_pictures(target: Path, folder: Path) -> None:
         with console(qd, nodes=3) as address, browser(folder / "profile", size=_SIZE) as window:
             (folder / "problems.yaml").write_text(_PROBLEMS)
             qd.ok("apply", "-f", str(folder / "problems.yaml"))
+            window.resize(*_CONSOLE_SIZE)
             window.open(address)
-            window.until("return document.querySelectorAll('#nodes .pods [data-state=good]').length === 6")
+            window.until("return document.querySelectorAll('#nodes .pods [data-state=good]').length >= 6")
             time.sleep(_BEFORE_S)
             window.click("#kill-leader")
             time.sleep(_AFTER_S)
@@ -87,6 +90,7 @@ def _take_pictures(target: Path, folder: Path) -> None:
             window.until("return document.querySelector('#done').textContent.includes('runs again')")
             qd.ok("chaos", "run", "leader-kill", "--seed", "7", timeout_s=120.0)
             (report,) = (qd.root / "chaos").glob("*-leader-kill/report.html")
+            window.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.clearDeviceMetricsOverride", "params": {}})
             window.open(report.as_uri())
             window.run(_POINT)
             (target / "report.png").write_bytes(window.picture())

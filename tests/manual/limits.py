@@ -12,6 +12,7 @@ from controlplane.api.stored import conversion
 from controlplane.base import http, limits, paced_port
 from controlplane.cli import manifests
 from controlplane.console import server as console
+from controlplane.console import workload as console_lists
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import documents, structural
@@ -150,7 +151,13 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "images in an archive": archive._IMAGES_MAX,
         "archives in the folder of images": store._ARCHIVES_MAX,
     },
-    "Console": {"open pages": console._PAGES_MAX},
+    "Console": {
+        "open pages": console._PAGES_MAX,
+        "nodes on a page": console_lists._NODES_MAX,
+        "named pods of a node": console_lists._PODS_MAX,
+        "workloads, autoscalers or Services on a page": console_lists._ROWS_MAX,
+        "Events on a page": console_lists._EVENTS_MAX,
+    },
 }
 
 

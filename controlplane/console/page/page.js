@@ -3,8 +3,10 @@
 
 import { timeAxis } from "./axis.js";
 import { curve } from "./curve.js";
-import { make, say, sync } from "./dom.js";
-import { openPod, showEvents } from "./pod.js";
+import { at, counted, make, more, say, sayCode, sayMessage, saySum, sync } from "./dom.js";
+import { nodesSection } from "./nodes.js";
+import { podButton, showEvents } from "./pod.js";
+import { isSelected, none, showAutoscalers, showServices, showWorkloads } from "./tables.js";
 import { clock } from "./time.js";
 
 const AGAIN_MS = 1000;
@@ -12,9 +14,8 @@ const AGAIN_MS = 1000;
 const OLD_MS = 3000;
 /** After this time without a line, the page opens a new stream. */
 const DEAD_MS = 10000;
-const ENDED = "The console has ended. Start it again with qd console, and open its new address.";
+const ENDED = "The console has ended. Start it again with `qd console`, and open its new address.";
 const headers = { Authorization: `Bearer ${location.hash.slice(1)}` };
-const at = (id) => document.getElementById(id);
 
 /** The latest version of each section, by name. */
 const seen = {};
@@ -26,7 +27,7 @@ const heard = { at: 0, ms: 0, isOld: false };
 function tile(id, figure, why, state = "") {
   const [first, second] = at(id).querySelectorAll("dd");
   say(first, figure);
-  say(second, heard.isOld ? `As of ${clock(heard.ms)}. ${why}` : why);
+  sayCode(second, heard.isOld ? `As of ${clock(heard.ms)}. ${why}` : why);
   at(id).dataset.state = state;
 }
 
@@ -39,13 +40,13 @@ const TROUBLE = { refused: "Access denied", certificate: "Wrong certificate", un
 /** A warning if too few replicas answer, or if the loss of one more replica would stop writes. */
 function risk({ answering, voters, needed, spare, external }) {
   if (answering < needed) return ` Only ${answering} of ${voters} replicas answer this console.`;
-  if (voters === 1 && !external) return " There is one replica; without it there are no writes.";
+  if (voters === 1 && !external) return " Its loss stops writes.";
   return spare === 0 ? " One more loss stops writes." : "";
 }
 
 function showServing({ serving, replicas }) {
   const { trouble, answering, voters, needed, leader, spare } = replicas;
-  const count = `${answering} of ${voters} replicas answer`;
+  const count = `${answering} of ${counted(voters, "replica")} ${answering === 1 ? "answers" : "answer"}`;
   const state = spare > 0 || voters === 1 ? "good" : "unsure";
   if (replicas.rows === undefined) {
     tile("serving", "…", "The replicas are being asked.");
@@ -82,45 +83,54 @@ function showLeader({ rows, leader, term, trouble, answering, voters, needed }) 
   else tile("leader", "Nobody", "No majority of the replicas agrees on one.", "bad");
 }
 
+const SERVE = { yes: "Yes", partly: "Partly", no: "No", none: "None yet", unknown: "Unknown" };
+
+function showApplications({ applications: { serve, state, why, evidence }, access }) {
+  const scope = isSelected() ? "Only those that match." : access.limited ? "Only your namespaces." : "";
+  if (heard.isOld) tile("applications", "Unknown", "This page gets no updates.");
+  else if (serve === "none" && isSelected()) tile("applications", "None", "No Service or workload matches.");
+  else tile("applications", SERVE[serve], [evidence && scope, why, evidence].filter(Boolean).join(" "), state);
+}
+
+/** A new problem is unfolded if it is the first one, or if fewer than this many are. Its heading is always visible. */
+const UNFOLDED = 3;
+const PODS_NAMED = 2;
+
 /** Show all problems with their reason, remedy and start time. */
-function showProblems({ problems, access }) {
-  const { rows } = problems;
+function showProblems({ problems: { rows, elsewhere }, access, applications, replicas }) {
   const asOf = access.as_of_ms;
-  at("problems").hidden = rows.length === 0 && problems.elsewhere === 0;
+  const isBlind = heard.isOld || applications.serve === "unknown" || replicas.trouble !== null;
+  at("problems").dataset.state = rows.length + elsewhere > 0 ? "bad" : "";
+  if (rows.length) saySum(at("problems-sum"), counted(rows.length, "problem"));
+  else if (isBlind) saySum(at("problems-sum"), "Unknown.");
+  else saySum(at("problems-sum"), elsewhere ? "Nothing that matches." : ["Nothing.", "good"]);
   sync(at("problems").querySelector("ul"), rows, {
     key: (row) => row.id,
-    create: () => make(
-      "li", {}, make("b"), " ", make("span"), " ", make("time"), " ", make("span", { class: "who" }),
-      make("div", { class: "remedy" }),
-    ),
+    create: (row) => make("li", {}, make(
+      "details", row === rows[0] || at("problems").querySelectorAll("[open]").length < UNFOLDED ? { open: "" } : {},
+      make("summary", {}, make("b"), " ", make("time")),
+      make("p"), make("p", { class: "remedy" }), make("p", { class: "who" }),
+    )),
     update: (item, row) => {
       const count = row.pods.length + row.more;
       const isOld = asOf !== null && row.cached;
       item.toggleAttribute("data-old", isOld);
-      const was = isOld ? `at ${clock(asOf)} ` : "";
-      const heading = `${count > 1 ? `${count} pods of ` : ""}${row.about}: ${was}${row.status}`;
-      say(item.querySelector("b"), row.about ? heading : "");
-      say(item.querySelector("span"), row.reason);
+      const status = (isOld ? `at ${clock(asOf)} ` : "") + row.status;
+      const heading = [`${count > 1 ? `${count} pods of ` : ""}${row.about}`, status].filter(Boolean).join(": ");
+      const [reason, remedy, who] = item.querySelectorAll("p");
+      sayCode(item.querySelector("b"), row.about ? heading : row.reason);
+      (row.cached ? sayMessage : sayCode)(reason, row.about ? row.reason : "");
       say(item.querySelector("time"), row.since_ms ? `since ${clock(row.since_ms)}` : "");
-      say(item.querySelector(".remedy"), row.remedy);
-      const who = item.querySelector(".who");
-      sync(who, row.pods, {
+      sayCode(remedy, row.remedy);
+      sync(who, row.pods.slice(0, PODS_NAMED), {
         key: (pod) => pod,
-        create: (pod) => podButton(pod, `Events and log of ${pod}`),
+        create: (pod) => podButton(pod, headers, "Events and log of "),
         update: () => {},
       });
-      who.dataset.more = more(row.more);
+      who.dataset.more = more(count - who.children.length);
     },
   });
-  const { elsewhere } = problems;
-  say(at("problems").lastElementChild, elsewhere ? `${elsewhere} more outside this namespace or search.` : "");
-}
-
-/** A button that opens the details of a pod. */
-function podButton(pod, text) {
-  const button = make("button", { type: "button", class: "plain" }, text);
-  button.addEventListener("click", () => openPod(pod, headers));
-  return button;
+  say(at("problems-elsewhere"), elsewhere ? `${elsewhere} more outside this namespace or search.` : "");
 }
 
 /** Show which objects the user may read, and whether they are up to date. */
@@ -137,16 +147,7 @@ function showAccess({ access }) {
     create: (name) => make("option", { value: name }),
     update: () => {},
   });
-  for (const [id, resource] of [["nodes", "nodes"], ["services", "services"], ["events", "events"]]) {
-    at(id).dataset.none = none(access, resource);
-  }
-}
-
-/** The reason why a list is empty. */
-function none(access, resource) {
-  if (access.refused[resource]) return `Access denied: ${access.refused[resource]}`;
-  if (access.loading) return "Not read yet.";
-  return at("namespace").value || at("search").value ? "None that match." : "None.";
+  for (const id of ["nodes", "events"]) at(id).dataset.none = none(access, id);
 }
 
 /** The last killed leader, with its term and the time. The button is disabled until there is a new leader. */
@@ -159,7 +160,7 @@ function mayKill({ leader, term }) {
 }
 
 function showActions({ machine, replicas }) {
-  at("actions").hidden = machine === null;
+  at("faults").hidden = machine === null;
   const stopped = Object.values(machine?.processes ?? {}).filter((state) => state === "stopped");
   at("kill-leader").disabled = !mayKill(replicas);
   at("restore").disabled = stopped.length + (machine?.links.cut.length ?? 0) === 0;
@@ -167,8 +168,8 @@ function showActions({ machine, replicas }) {
   at("broken").hidden = broken.length === 0;
   sync(at("broken").querySelector("ul"), broken, {
     key: (line) => line,
-    create: (line) => make("li", {}, line),
-    update: () => {},
+    create: () => make("li"),
+    update: sayCode,
   });
 }
 
@@ -177,7 +178,7 @@ function showLinks({ machine }) {
   const { missing, cut } = machine?.links ?? { missing: "", cut: [] };
   at("links").hidden = machine === null || missing !== "";
   at("no-links").hidden = missing === "";
-  say(at("no-links"), missing);
+  sayCode(at("no-links"), missing);
   for (const id of ["one", "other"]) {
     sync(at(id), Object.keys(machine?.processes ?? {}), {
       key: (name) => name,
@@ -219,7 +220,7 @@ function showRun({ machine }) {
     update: (item, [, check]) => {
       item.dataset.state = check.state;
       say(item.querySelector("b"), { good: "holds", bad: "broken" }[check.state] ?? "not judged");
-      say(item.querySelector("span"), check.says);
+      sayMessage(item.querySelector("span"), check.says);
     },
   });
   say(at("report"), run.report && `The whole report: ${run.report}`);
@@ -279,7 +280,7 @@ function showBreaker(button, name, machine) {
   say(button, state === "stopped" ? `Put ${name} back` : `Kill ${name}`);
 }
 
-const ALONE = "Each holds the whole state. One leads; a write counts once a majority has it on disk.";
+const ALONE = "Each holds the whole state. A write counts once a majority has it on disk.";
 const OVER_ETCD = "The state is in an etcd cluster. Any of these serves it; the one that leads runs the controllers.";
 
 function showReplicas({ replicas, machine }) {
@@ -304,7 +305,9 @@ function showReplicas({ replicas, machine }) {
 /** Show the callers with the most refused requests, then those with the highest load. */
 function showCallers({ replicas }) {
   const callers = replicas.callers ?? [];
-  at("busiest").hidden = callers.length === 0;
+  const limited = new Set(callers.filter((one) => one.refused).map((one) => one.caller));
+  if (limited.size) saySum(at("callers-sum"), [`Requests of ${counted(limited.size, "caller")} are refused.`, "bad"]);
+  else saySum(at("callers-sum"), replicas.trouble === null ? "None is refused." : "Unknown.");
   sync(at("callers"), [...callers.entries()], {
     key: ([n]) => `${n}`,
     create: () => make("tr", {}, ...["", "", "number", "number", "number"].map((name) => make("td", { class: name }))),
@@ -322,18 +325,22 @@ function showBackups({ backups = {} }) {
   sync(at("backups").querySelector("ul"), facts, {
     key: ([heading]) => heading,
     create: ([heading]) => make("li", {}, make("b", {}, `${heading}:`), " ", make("span")),
-    update: (item, [, text]) => say(item.querySelector("span"), text),
+    update: (item, [, text]) => sayMessage(item.querySelector("span"), text),
   });
 }
 
 /** Show the other local processes: members of etcd if it is the store, and processes that have not joined yet. */
-function showOthers({ machine, replicas, nodes }) {
+function showOthers({ machine, replicas, nodes, access }) {
   const shown = new Set([...(replicas.rows ?? []), ...nodes.rows].map((row) => row.name));
-  const others = Object.entries(machine?.processes ?? {}).filter(([name]) => replicas.rows && !shown.has(name));
+  const isComplete = !access.loading && nodes.more === 0 && !isSelected(); // otherwise it may be an omitted node
+  const others = Object.entries(machine?.processes ?? {})
+    .filter(([name, state]) => replicas.rows && !shown.has(name) && (isComplete || state !== "runs"));
   at("others").hidden = others.length === 0;
   sync(at("others").querySelector("ul"), others, {
     key: ([name]) => name,
-    create: ([name]) => make("li", {}, make("h3", {}, name, " ", make("span", { class: "status" })), breaker(name)),
+    create: ([name]) => make(
+      "li", {}, make("div", { class: "head" }, make("h3", {}, name, " ", make("span", { class: "status" })), breaker(name)),
+    ),
     update: (card, [name, state]) => {
       say(card.querySelector(".status"), state);
       card.dataset.state = state === "runs" ? "good" : "bad";
@@ -342,53 +349,7 @@ function showOthers({ machine, replicas, nodes }) {
   });
 }
 
-function showPods(list, pods, was) {
-  sync(list, pods.rows, {
-    key: (pod) => pod.name,
-    create: (pod) => make("li", {}, podButton(pod.name, pod.name), " ", make("span", { class: "status" })),
-    update: (item, pod) => {
-      const status = pod.ready ? "ready" : pod.status === "Running" ? "not ready" : pod.status;
-      say(item.querySelector(".status"), was + status);
-      item.dataset.state = pod.ready ? "good" : pod.finished && pod.status === "Completed" ? "" : "bad";
-    },
-  });
-}
-
-function more(count) {
-  return count ? `and ${count} more` : "";
-}
-
-function podsText({ nodes, access }) {
-  const some = access.limited ? ` You may read only the namespaces ${access.namespaces.join(", ")}.` : "";
-  if (access.refused.pods) return `Access denied: ${access.refused.pods}. If you may read another namespace, name it above.`;
-  if (access.loading) return "The pods are not read yet.";
-  const match = at("namespace").value || at("search").value ? " that match" : "";
-  const are = access.as_of_ms === null ? "are" : "were";
-  return (nodes.pods ? `${nodes.ready} of ${nodes.pods} pods${match} ${are} ready.` : `There are no pods${match}.`) + some;
-}
-
-function showNodes({ nodes, machine, access }) {
-  say(at("pods"), podsText({ nodes, access }));
-  const was = access.as_of_ms === null ? "" : "was ";
-  const waiting = { name: "", status: "no node yet", serves: false, pods: nodes.waiting };
-  sync(at("nodes"), nodes.waiting.rows.length ? [waiting, ...nodes.rows] : nodes.rows, {
-    key: (node) => node.name,
-    create: (node) => {
-      const title = make("h3", {}, node.name || "Waiting pods", " ", make("span", { class: "status" }));
-      const foot = node.name ? [breaker(node.name)] : [];
-      return make("li", {}, title, make("ul", { class: "pods" }), make("p", { class: "quiet" }), ...foot);
-    },
-    update: (card, node) => {
-      const unread = access.refused.nodes ? "its state is unknown: you may not read nodes" : "no node of this name";
-      say(card.querySelector("h3 .status"), node.serves === null ? unread : (node.name && was) + node.status);
-      card.dataset.state = node.serves === null ? "" : node.serves ? "good" : "bad";
-      showPods(card.querySelector(".pods"), node.pods, was);
-      say(card.querySelector("p"), node.pods.rows.length ? more(node.pods.more) : access.refused.pods ? "" : "no pods");
-      if (node.name) showBreaker(card.querySelector("button.breaker"), node.name, machine);
-    },
-  });
-  say(at("nodes-more"), more(nodes.more));
-}
+const showNodes = nodesSection({ podButton: (pod) => podButton(pod, headers), breaker, showBreaker });
 
 const FAULTS = { failure: "Failure:", drain: "Drain:", both: "Failure or drain:" };
 const SEVERITIES = { lasting: "bad", temporary: "unsure", note: "" };
@@ -400,8 +361,18 @@ function showForecast({ forecast }) {
   if (!forecast) return;
   const [about, rest] = at("forecast").querySelectorAll(":scope > p");
   const remarks = [...forecast.unread.map((text) => `Incomplete: ${text}.`), ...forecast.notes.map((text) => `Note: ${text}.`)];
-  say(about, [`The forecast of ${clock(forecast.at_ms)}, for all namespaces.`, ...remarks].join(" "));
+  sayMessage(about, [`The forecast of ${clock(forecast.at_ms)}, for all namespaces.`, ...remarks].join(" "));
   const troubled = forecast.nodes.filter((node) => node.rows.length);
+  const [lasting, temporary] = ["lasting", "temporary"]
+    .map((severity) => troubled.filter((node) => node.rows.some((row) => row.severity === severity)).length);
+  const machines = counted(forecast.nodes.length, "machine");
+  saySum(
+    at("forecast-sum"),
+    lasting && [`${lasting} of ${machines} would cause lasting harm.`, "bad"],
+    temporary && [`${temporary} of ${machines} would cause temporary harm.`, "unsure"],
+    forecast.unread.length ? ["The forecast is incomplete.", "unsure"] : lasting + temporary === 0 && "No harm was found.",
+    `As of ${clock(forecast.at_ms)}.`,
+  );
   sync(at("forecast").querySelector("ul"), troubled.slice(0, FORECASTS_MAX), {
     key: (node) => node.name,
     create: (node) => make("li", {}, make("h3", {}, node.name), make("ul", { class: "effects" }), make("p", { class: "quiet" })),
@@ -409,11 +380,11 @@ function showForecast({ forecast }) {
       sync(card.querySelector("ul"), node.rows, {
         key: (row) => `${row.fault} ${row.text}`,
         create: (row) => make(
-          "li", { "data-state": SEVERITIES[row.severity] }, make("b", { class: "status" }, FAULTS[row.fault]), " ", row.text,
+          "li", { "data-state": SEVERITIES[row.severity] }, make("b", { class: "status" }, FAULTS[row.fault]), " ", make("span"),
         ),
-        update: () => {},
+        update: (item, row) => sayMessage(item.lastElementChild, row.text),
       });
-      say(card.querySelector("p"), node.more ? `${more(node.more)}: qd forecast ${node.name}` : "");
+      sayCode(card.querySelector("p"), node.more ? `${more(node.more)}: \`qd forecast ${node.name}\`` : "");
     },
   });
   const calm = forecast.nodes.filter((node) => !node.rows.length).map((node) => node.name);
@@ -422,29 +393,22 @@ function showForecast({ forecast }) {
   say(rest, [hidden, calm.length ? clear : ""].filter(Boolean).join(". "));
 }
 
-function showServices({ services, access }) {
-  sync(at("services"), services.rows, {
-    key: (service) => service.name,
-    create: (service) => {
-      const paragraphs = ["address", "quiet"].map((name) => make("p", { class: name }));
-      return make("li", {}, make("h3", {}, service.name), ...paragraphs);
-    },
-    update: (card, service) => {
-      const [address, targets] = card.querySelectorAll("p");
-      const names = [...service.targets, ...(service.more ? [more(service.more)] : [])];
-      const unread = access.refused.endpointslices;
-      say(address, service.address);
-      if (names.length) say(targets, `leads to ${names.join(", ")}`);
-      else say(targets, unread ? `its targets are unknown: ${unread}` : "no pod is ready");
-      card.dataset.state = names.length ? "good" : unread ? "" : "bad";
-    },
-  });
-  say(at("services-more"), more(services.more));
+/** Show the Events, and the newest warning in the line that is visible while they are folded. */
+function showRecent({ events, event_counts: { all, warnings }, access }) {
+  const newest = events.find((event) => event.warning);
+  saySum(
+    at("events-sum"),
+    all ? `${all} in all${warnings ? "," : ", no warning."}` : none(access, "events"),
+    warnings && [`${counted(warnings, "warning")}.`, "unsure"],
+    newest && `The newest, at ${clock(newest.at_ms)}: ${newest.reason} for ${newest.about}.`,
+  );
+  showEvents(at("events"), events);
+  sayCode(at("events-more"), all > events.length ? `${more(all - events.length)}: \`kubectl events -A\`` : "");
 }
 
 const SECTIONS = [
-  showServing, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas, showCallers, showOthers,
-  showBackups, showNodes, showForecast, showServices, ({ events }) => showEvents(at("events"), events),
+  showServing, showApplications, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas,
+  showCallers, showOthers, showBackups, showNodes, showWorkloads, showAutoscalers, showServices, showForecast, showRecent,
 ];
 
 function draw() {
@@ -457,12 +421,12 @@ function show({ now_ms: ms, ...news }) {
   Object.assign(heard, { at: Date.now(), ms, isOld: false });
   draw();
   document.querySelector("main").hidden = false;
-  say(at("connection"), "Live");
+  sayCode(at("connection"), "Live");
 }
 
 /** Show the reason why there are no updates, and mark the content as outdated. */
 function age(why) {
-  say(at("connection"), heard.at ? `As of ${clock(heard.ms)}. ${why}` : why);
+  sayCode(at("connection"), heard.at ? `As of ${clock(heard.ms)}. ${why}` : why);
   if (heard.at && !heard.isOld) {
     heard.isOld = true;
     draw();
@@ -486,7 +450,7 @@ async function act(button, actions) {
       answers.push("the console does not answer, so it is unknown whether this was done");
     }
   }
-  say(at("done"), `${answers.join("; ")}.`);
+  sayCode(at("done"), `${answers.join("; ")}.`);
   button.removeAttribute("aria-busy");
   return !isRefused;
 }

@@ -1,11 +1,10 @@
 // A dialog with the details of a pod: its status, its events and the last lines of its logs. The details are updated
 // while the dialog is open.
 
-import { make, say, sync } from "./dom.js";
+import { at, make, say, sayMessage, sync } from "./dom.js";
 import { clock } from "./time.js";
 
 const AGAIN_MS = 3000;
-const at = (id) => document.getElementById(id);
 
 /** Show events in a list, the newest first. */
 export function showEvents(list, events) {
@@ -15,7 +14,7 @@ export function showEvents(list, events) {
     update: (item, event) => {
       say(item.querySelector("time"), clock(event.at_ms));
       say(item.querySelector("b"), `${event.about}: ${event.reason}`);
-      say(item.querySelector("span"), event.message + (event.count > 1 ? ` (${event.count} times)` : ""));
+      sayMessage(item.querySelector("span"), event.message + (event.count > 1 ? ` (${event.count} times)` : ""));
       item.dataset.state = event.warning ? "bad" : "";
     },
   });
@@ -57,8 +56,15 @@ function draw(pod) {
   showEvents(at("pod-events"), pod.events);
 }
 
+/** A button that opens the details of a pod. Its text leaves out the namespace "default". */
+export function podButton(key, headers, prefix = "") {
+  const button = make("button", { type: "button", class: "plain", title: key }, prefix + key.replace(/^default\//, ""));
+  button.addEventListener("click", () => openPod(key, headers));
+  return button;
+}
+
 /** Show the pod with the key NAMESPACE/NAME until the dialog is closed. */
-export async function openPod(key, headers) {
+async function openPod(key, headers) {
   const [namespace, name] = key.split("/");
   const dialog = at("pod");
   say(at("pod-title"), `Pod ${key}`);

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 from controlplane.base.clock import SystemClock
@@ -14,14 +15,31 @@ from controlplane.base.rand import SeededRand
 from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.server import ConsoleServer
+from controlplane.console.workload import KINDS
 from controlplane.diagnosis.replicas import ReplicaAnswer
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from tests.fakes.api import FakeApi
 
-__all__ = ["MARKUP", "FakeMachine", "Rig", "console", "crashing", "event", "node", "pod", "service"]
+__all__ = [
+    "MARKUP",
+    "FakeMachine",
+    "Rig",
+    "autoscaler",
+    "console",
+    "crashing",
+    "deployment",
+    "event",
+    "node",
+    "pod",
+    "service",
+]
 
 #: Text that would execute a script if the page treated it as markup.
 MARKUP = "<img src=x onerror=\"document.title='taken'\"><script>document.title='taken'</script>"
@@ -96,8 +114,24 @@ class FakeMachine:
         return f"the link between {one} and {other} is mended"
 
 
+_SENT_AS_JSON = {info_of(kind).as_type: kind for kind in KINDS if info_of(kind).as_type is not kind}
+
+
+def _as_sent(kind: Any, obj: Any) -> Any:
+    return as_unstructured(obj, kind.api_version) if kind in _SENT_AS_JSON else obj
+
+
 class ApiWithLogs(FakeApi):
-    """An API whose logs contain the container's name and mark the logs of the previous run."""
+    """An API whose logs contain the container's name and mark the logs of the previous run. It sends the
+    same kinds as JSON as the real API does."""
+
+    async def list(self, kind: Any, **said: Any) -> Any:
+        found = await super().list(_SENT_AS_JSON.get(kind, kind), **said)
+        return replace(found, items=[_as_sent(kind, one) for one in found.items])
+
+    async def _events(self, kind: Any, *said: Any) -> AsyncIterator[Any]:
+        async for one in super()._events(_SENT_AS_JSON.get(kind, kind), *said):
+            yield one if one.object is None else replace(one, object=_as_sent(kind, one.object))
 
     async def logs(self, request: LogsRequest) -> AsyncIterator[bytes]:
         yield f"{request.container}{' before' if request.previous else ''} {MARKUP}\n".encode()
@@ -185,6 +219,33 @@ def service(name: str, *pods: str) -> tuple[Service, EndpointSlice]:
         endpoint.targetRef.name = each
         endpoint.conditions.ready = each != "late"
     return made, leads
+
+
+def deployment(name: str, wanted: int, on: str = "node-1") -> tuple[Deployment, *tuple[Pod, ...]]:
+    """A Deployment and its pods, which are ready and are named NAME-1, NAME-2 and so on."""
+    made = Deployment()
+    made.metadata.name, made.metadata.namespace = name, "default"
+    made.spec.replicas = made.status.readyReplicas = made.status.updatedReplicas = wanted
+    made.spec.template.metadata.labels["app"] = name
+    pods = [pod(f"{name}-{n + 1}", on) for n in range(wanted)]
+    for one in pods:
+        one.metadata.labels["pod-template-hash"] = "abc"
+        one.metadata.ownerReferences.add(kind="ReplicaSet", name=f"{name}-abc", controller=True)
+    return made, *pods
+
+
+def autoscaler(name: str, *conditions: tuple[str, str, str]) -> HorizontalPodAutoscaler:
+    """An autoscaler with 2 of 1 to 5 pods, at 40 % of a target of 50 %. A condition has a type, status and reason."""
+    made = HorizontalPodAutoscaler()
+    made.metadata.name, made.metadata.namespace = name, "default"
+    made.spec.scaleTargetRef.kind, made.spec.scaleTargetRef.name, made.spec.maxReplicas = "Deployment", name, 5
+    wanted, found = made.spec.metrics.add(type="Resource"), made.status.currentMetrics.add(type="Resource")
+    wanted.resource.name = found.resource.name = "cpu"
+    wanted.resource.target.averageUtilization, found.resource.current.averageUtilization = 50, 40
+    made.status.currentReplicas = made.status.desiredReplicas = 2
+    for kind, status, reason in conditions or [("ScalingActive", "True", "ValidMetricFound")]:
+        made.status.conditions.add(type=kind, status=status, reason=reason, message=MARKUP)
+    return made
 
 
 def event(name: str, message: str, at_s: int = 1_700_000_000) -> Event:

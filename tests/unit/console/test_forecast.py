@@ -55,4 +55,4 @@ async def test_a_forecast_that_takes_too_long_is_reported_as_missing(monkeypatch
         await clock.sleep(0.001)
     task.cancel()
     await asyncio.wait([task])
-    assert (view["nodes"], view["unread"]) == ([], ["the forecast takes more than 0.05 s; run qd forecast NODE"])
+    assert (view["nodes"], view["unread"]) == ([], ["the forecast takes more than 0.05 s; run `qd forecast NODE`"])

@@ -22,7 +22,7 @@ from controlplane.console.writer import LEASE, NAME
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import ObjT
 from tests.fakes.api import FakeApi
-from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod
+from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod, service
 
 
 class Cluster:
@@ -212,15 +212,19 @@ async def test_objects_do_not_stay_old_when_the_replica_that_is_watched_is_cut_o
 
 async def test_without_a_majority_objects_are_as_of_the_last_write(cluster: Cluster) -> None:
     """Regression: a node that had died since the last write was shown as Ready."""
-    cluster.api.put(node("node-1"))
+    for one in (node("node-1"), *service("web", "web-1")):
+        cluster.api.put(one)
+    assert cluster.live.sections()["applications"]["serve"] == "unknown"
     with cluster.live.watched():
         await cluster.pass_s(1)
         assert cluster.live.sections()["access"]["as_of_ms"] is None
+        assert cluster.live.sections()["applications"]["serve"] == "yes"
         last_ms = cluster.clock.wall_ms()
         cluster.replicas.answer("r1", leader=None)
         cluster.api.fail_next("patch", UnavailableError(Code.UNAVAILABLE, "no leader"), times=40)
         await cluster.pass_s(3.5)
         assert abs(cluster.live.sections()["access"]["as_of_ms"] - last_ms) <= 2_000
+        assert cluster.live.sections()["applications"]["serve"] == "unknown"
         await cluster.pass_s(2)
         assert cluster.live.sections()["access"]["as_of_ms"] is None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,7 +13,19 @@ from controlplane.base.errors import Code
 from controlplane.client import UnavailableError
 from tests.browser import FAINT_TEXTS, Browser, browser
 from tests.e2e.support import wait_until
-from tests.unit.console.rig import MARKUP, FakeMachine, Rig, console, crashing, event, node, pod, service
+from tests.unit.console.rig import (
+    MARKUP,
+    FakeMachine,
+    Rig,
+    autoscaler,
+    console,
+    crashing,
+    deployment,
+    event,
+    node,
+    pod,
+    service,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("chromedriver", "chromium-driver")]
 
@@ -35,12 +48,14 @@ def _look(rig: Rig, machine: FakeMachine, folder: Path) -> None:
         assert window.run("return document.querySelector('#leader .figure').textContent") == "r2"
         assert "leads to web-1" in window.run("return document.querySelector('#services').innerText")
 
+        window.until("return document.querySelector('#forecast-sum').textContent.includes('lasting harm')")
+        window.click("#forecast summary")
         forecast = window.until("return document.querySelector('#forecast .effects')?.innerText")
         assert "nothing replaces pods default/db-1 and 2 more" in forecast
 
         # Only processes on this machine have a button.
         buttons = "return [...document.querySelectorAll('#nodes button.breaker')].map((b) => !b.hidden)"
-        assert window.run(buttons) == [True, False]
+        assert window.run(buttons) == [False, True]
 
         # Text from users is shown as text, not as markup.
         assert MARKUP in window.until("return document.querySelector('#events li')?.textContent")
@@ -49,6 +64,7 @@ def _look(rig: Rig, machine: FakeMachine, folder: Path) -> None:
         ]  # fmt: skip
 
         _check_problems(window)
+        window.run("for (const fold of document.querySelectorAll('details')) fold.open = true")
         for scheme in ("light", "dark"):
             window.prefer(scheme)
             assert window.run(FAINT_TEXTS) == []
@@ -85,14 +101,72 @@ def _look(rig: Rig, machine: FakeMachine, folder: Path) -> None:
         _check_secret(window, rig)
 
 
+async def test_the_first_screen_shows_the_cluster_and_updates_keep_the_users_place(tmp_path: Path) -> None:
+    async with console(FakeMachine()) as rig:
+        web, *pods = deployment("web", 8)
+        for n, one in enumerate(pods):
+            one.spec.nodeName = f"node-{n % 3 + 1}"
+        broken = autoscaler("web", ("ScalingActive", "False", "FailedGetResourceMetric"))
+        for one in (*(node(f"node-{n}") for n in (3, 1, 2)), web, *pods, *service("web", "web-1"), broken):
+            rig.api.put(one)
+        for n in range(40):
+            rig.api.put(event(f"e{n}", "a `user` wrote this"))
+        await asyncio.to_thread(_look_at_sizes, rig, tmp_path)
+
+
+def _look_at_sizes(rig: Rig, folder: Path) -> None:
+    def put(*objects: Any) -> None:
+        rig.loop.call_soon_threadsafe(lambda: [rig.api.put(one) for one in objects])
+
+    def bottom(selector: str) -> float:
+        return float(window.run(f"return document.querySelector('{selector}').getBoundingClientRect().bottom"))
+
+    with browser(folder) as window:
+        window.resize(1366, 640)  # a screen of 1366 x 768 without the browser's bars
+        window.open(rig.server.address)
+        window.until("return document.querySelector('#applications .figure').textContent === 'Yes'")
+        assert window.run("return document.querySelectorAll('.pods li').length") == 8
+        assert bottom("#nodes") < 640
+        row = window.run("return document.querySelector('#autoscalers').innerText")
+        assert "cpu: unknown, target 50 %" in row
+        assert MARKUP in row
+        assert window.run("return document.querySelectorAll('#folds details[open], main img').length") == 0
+        assert "a `user` wrote this" in window.run("return document.querySelector('#events').textContent")
+
+        # The cluster grows to 800 pods while the user reads the Events, with the focus on a pod that will move.
+        window.click("#recent summary")
+        focused = "#nodes [data-key='default/web-7'] button"
+        window.run("document.querySelector(arguments[0]).focus(); scrollTo(0, document.body.scrollHeight)", focused)
+        before = bottom("#events")
+        put(*(node(f"node-{n}") for n in range(4, 10)), crashing("web-7", "node-1"))
+        put(*(one for n in range(36) for one in deployment(f"app-{n}", 22, f"node-{n % 9 + 1}")))
+        window.until("return document.querySelector('#pods').textContent.startsWith('799 of 800 pods')")
+        assert window.run("return document.activeElement.matches(arguments[0])", focused)
+        assert window.run("return document.querySelector('#recent').open")
+        assert abs(bottom("#events") - before) < 3
+
+        # Pods and healthy workloads are counted, until the user asks for their names.
+        assert window.run("return document.querySelectorAll('.pods li').length") == 1
+        window.click("#recent summary")
+        assert window.run("return document.documentElement.scrollHeight") < 1_800
+        window.click("#nodes [data-key=node-2] button.all")
+        window.click("#workloads-all")
+        counts = "return ['.pods li', '#workloads tr'].map((all) => document.querySelectorAll(all).length)"
+        assert window.run(counts) == [60, 37]
+        assert window.complaints() == []
+        _check_phone(window)
+
+
 def _check_problems(window: Browser) -> None:
     """Problems are shown with their reasons, and a click shows the pod and its logs."""
     problems = window.run("return document.querySelector('#problems').innerText")
     assert "Pod db-1 in default: CrashLoopBackOff" in problems
     assert "ended with exit code 3" in problems
     assert " since " in problems
-    assert "`qd logs db-1 -n default --previous` shows why it ended" in problems
+    assert "qd logs db-1 -n default --previous shows why it ended" in problems
     window.until("return document.querySelector('#backups').innerText.includes('qd backup enable PLACE')")
+    assert "`" not in window.run("return document.querySelector('main').textContent")
+    assert "1 caller are refused" in window.run("return document.querySelector('#busiest').innerText")
     callers = "return [...document.querySelectorAll('#callers td')].map((cell) => cell.textContent)"
     assert window.run(callers) == [MARKUP, "list pods", "9", "5", "7 %"]
     window.click("#problems [data-key='default/db-1']")
@@ -134,6 +208,7 @@ def _check_trouble(window: Browser, rig: Rig) -> None:
         assert window.run("return document.querySelector('#serving .why').textContent") == f"it is {kind}"
     window.until("return document.querySelector('#nodes').closest('section').hasAttribute('data-old')")
     window.until("return document.querySelector('#nodes [data-key=node-1] .status').textContent === 'was Ready'")
+    assert window.run("return document.querySelector('#applications .figure').textContent") == "Unknown"
     rig.api._faults["patch"].clear()
     rig.replicas.answer("r1", "r2", "r3")
     window.until(f"return {figure} === 'Yes'")

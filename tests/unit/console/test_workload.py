@@ -44,7 +44,7 @@ def test_pods_of_one_controller_that_fail_alike_share_a_row() -> None:
     assert row["since_ms"] == (NOW_S - 29) * 1000
 
 
-def test_a_node_that_does_not_serve_is_a_problem_and_stands_first() -> None:
+def test_a_node_that_does_not_serve_is_a_problem_and_keeps_its_place() -> None:
     lost = node("node-2")
     lost.status.conditions[0].status = "Unknown"
     lost.status.conditions[0].message = "the agent does not answer"
@@ -52,7 +52,30 @@ def test_a_node_that_does_not_serve_is_a_problem_and_stands_first() -> None:
     found = view(node("node-1"), lost)
     (row,) = found["problems"]["rows"]
     assert (row["about"], row["reason"], row["since_ms"]) == ("Node node-2", "the agent does not answer", 50_000)
-    assert [row["name"] for row in found["nodes"]["rows"]] == ["node-2", "node-1"]
+    assert [row["name"] for row in found["nodes"]["rows"]] == ["node-1", "node-2"]
+
+
+def test_nodes_are_sorted_by_their_numbers_whatever_their_pods_do() -> None:
+    """Regression: the nodes were shown as 3, 1, 2 while a pod of the third one failed."""
+    names = ["m1.rack2.lan", "m1.rack10.lan", "m2.rack1.lan", "m10.rack1.lan"]
+    found = view(*map(node, reversed(names)), crashing("db", names[2]))
+    assert [row["name"] for row in found["nodes"]["rows"]] == names
+
+
+def test_the_limit_of_nodes_omits_healthy_nodes_first() -> None:
+    nodes = [node(f"node-{n}") for n in range(200)]
+    nodes[150].status.conditions[0].status = "Unknown"
+    found = view(*nodes, crashing("db", "node-199"))["nodes"]
+    assert [row["name"] for row in found["rows"][-3:]] == ["node-47", "node-150", "node-199"]
+    assert (found["count"], found["down"], found["more"], found["more_bad"]) == (200, 1, 150, 0)
+
+
+def test_many_normal_events_do_not_hide_a_warning() -> None:
+    warning = event("warning", "the disk is full", 1)
+    warning.type = "Warning"
+    found = view(warning, *(event(f"e{n}", "", 100 + n) for n in range(100)))
+    assert [row["id"] for row in found["events"][-2:]] == ["default/e61", "default/warning"]
+    assert found["event_counts"] == {"all": 101, "warnings": 1}
 
 
 def test_a_pod_that_starts_is_no_problem_until_it_takes_long() -> None:
@@ -112,17 +135,17 @@ def test_pods_stand_at_their_node_and_those_without_one_wait() -> None:
         "nodes"
     ]
     assert [row["name"] for row in nodes["rows"]] == ["node-2", "node-10"]
-    assert nodes["rows"][0]["pods"]["rows"] == [
-        {"name": "default/b", "status": "Running", "ready": False, "finished": False},
-        {"name": "default/a", "status": "Running", "ready": True, "finished": False},
-    ]
+    unready, ready = nodes["rows"][0]["pods"]["rows"]
+    assert unready.items() >= {"name": "default/b", "status": "Running", "ready": False, "finished": False}.items()
+    assert ready.items() >= {"name": "default/a", "status": "Running", "ready": True, "finished": False}.items()
     assert [row["name"] for row in nodes["waiting"]["rows"]] == ["default/c"]
     assert (nodes["pods"], nodes["ready"]) == (3, 2)
 
 
 def test_a_service_leads_to_its_ready_pods() -> None:
     (row,) = view(*service("web", "web-2", "web-1"))["services"]["rows"]
-    assert row == {"name": "default/web", "address": "127.64.0.9:80", "targets": ["web-1", "web-2"], "more": 0}
+    assert (row["name"], row["address"]) == ("default/web", "127.64.0.9:80")
+    assert (row["targets"], row["more"]) == (["web-1", "web-2"], 0)
 
 
 def test_events_come_newest_first_and_long_messages_are_cut() -> None:
