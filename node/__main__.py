@@ -63,6 +63,7 @@ async def _serve(config: AgentConfig) -> None:
     help="Resources that pods can use. Default: all of the machine's.",
 )
 @click.option("--taint", "taints", multiple=True, metavar="KEY[=VALUE]:EFFECT", help="A taint; repeatable.")
+@click.option("--provider-id", default="", metavar="ID", help="The machine's id in its cloud, such as hcloud://123.")
 @click.option(
     "--pod-manifest-path", "manifests", type=click.Path(path_type=Path), help="A directory of static pods' manifests."
 )
@@ -214,6 +215,7 @@ def main(
     labels: tuple[str, ...],
     capacity: str,
     taints: tuple[str, ...],
+    provider_id: str,
     manifests: Path | None,
     leave_pods: bool,
     proxy: bool,
@@ -263,6 +265,7 @@ def main(
             labels=parse_labels(labels),
             capacity=parse_capacity(capacity),
             taints=tuple(parse_taint(text) for text in taints),
+            provider_id=provider_id,
             manifests=manifests,
             leave_pods=leave_pods,
             proxy=proxy,

@@ -10,7 +10,7 @@ from pathlib import Path
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
-from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain
+from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain, check_provider_id
 from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
 from controlplane.transport.tls import TlsFiles
@@ -50,6 +50,7 @@ class AgentConfig:
         labels: added to the Node's labels.
         capacity: quantities by resource name, which replace those of the machine.
         taints: set when the Node object is created.
+        provider_id: the Node's ``spec.providerID``, unless it has one already.
         leave_pods: keep the pods running after SIGTERM. The next agent with this state directory adopts them.
         proxy: serve Service addresses.
         proxy_mode: ``userspace``: this process forwards connections to Services; ``nftables``: the kernel does, which
@@ -127,6 +128,7 @@ class AgentConfig:
     tls: TlsFiles | None = None
     reserved: tuple[str, ...] = RESERVED
     own_signals: frozenset[str] = frozenset()
+    provider_id: str = ""
 
     @property
     def host_ip(self) -> str:
@@ -147,6 +149,8 @@ class AgentConfig:
             )
         if len({(taint.key, taint.effect) for taint in self.taints}) < len(self.taints):
             raise ConfigError("--taint: two taints have the same key and effect; remove one")
+        if self.provider_id and (why := check_provider_id(self.provider_id)):
+            raise ConfigError(f"--provider-id {self.provider_id[:80]!r}: {why}")
         if not self.endpoints:
             raise ConfigError("--endpoints: want at least one HOST:PORT of a replica")
         for address in (*self.endpoints, self.listen, self.metrics_listen, *filter(None, [self.api_listen])):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import greet, log_what_matters, machine_options, read_machine_settings, run, until_stopped
 from controlplane.doctor.checkup import warn_about_machine
+from controlplane.kube.names import check_provider_id
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
@@ -42,6 +44,7 @@ __all__ = ["continue_as", "join", "survives"]
 @click.option(
     "--non-voting", is_flag=True, help="The replica serves the API, but never votes. A cluster may have four."
 )
+@click.option("--provider-id", default="", metavar="ID", help="The machine's id in its cloud, such as hcloud://123.")
 @machine_options
 @coroutine
 async def join(
@@ -50,6 +53,7 @@ async def join(
     only: bool | None,
     kubelet: bool,
     non_voting: bool,
+    provider_id: str,
     config: Path | None,
     installs: bool,
     **options: Any,
@@ -64,6 +68,10 @@ async def join(
         raise ConfigError("give either --kubelet or --no-node")
     if non_voting and (kubelet or only):
         raise ConfigError("--non-voting is for a replica, and a machine with --node or --kubelet has none")
+    if provider_id:
+        if kubelet or only is False:
+            raise ConfigError("--provider-id is for an agent, and a machine with --no-node or --kubelet has none")
+        words["node_args"] = _with_provider_id(provider_id, words.get("node_args"), folder)
     if installs:
         check_unit(folder)
     shown = JoinToken.parse(token) if token is not None else None
@@ -187,3 +195,13 @@ def survives(replicas: int) -> str:
     if replicas % 2 == 0:
         text += f", as with {replicas - 1}. With one more replica, it survives the loss of {lost + 1}"
     return text
+
+
+def _with_provider_id(provider_id: str, given: Sequence[str] | None, folder: Path) -> tuple[str, ...]:
+    """Return the agent's given or saved arguments with the provider id. Raises ConfigError."""
+    if why := check_provider_id(provider_id):
+        raise ConfigError(f"--provider-id {provider_id[:80]!r}: {why}")
+    if given is None:
+        saved = MachineSettings.load(folder)
+        given = saved.node_args if saved is not None else ()
+    return (*(one for one in given if not one.startswith("--provider-id=")), f"--provider-id={provider_id}")

@@ -21,6 +21,7 @@ __all__ = [
     "check_name_subdomain",
     "check_path_segment",
     "check_port_name",
+    "check_provider_id",
     "check_signer_name",
 ]
 
@@ -46,6 +47,14 @@ def check_name_label(name: str) -> str | None:
             "a lowercase RFC 1123 label must consist of lower case letters, digits and '-', and must start and end "
             "with a letter or digit (e.g. 'my-name' or '123-abc')"
         )
+    return None
+
+
+def check_provider_id(text: str) -> str | None:
+    """Check the id of a machine in its cloud. It can never change, so the result of a failed look-up in a script, such
+    as ``hcloud://``, is refused."""
+    if len(text) > 1024 or not re.fullmatch(r"[!-~]+", text) or text.endswith(("/", ":")):
+        return "want the whole id of the machine, such as hcloud://123, in at most 1024 characters without blanks"
     return None
 
 

@@ -38,6 +38,8 @@ def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, press
         }
     )
     node.spec.taints.extend(Taint(key=t.key, value=t.value, effect=t.effect) for t in config.taints)
+    if config.provider_id:
+        node.spec.providerID = config.provider_id
     status = node.status
     for name, quantity in resources_of(config).items():
         status.capacity[name].CopyFrom(Quantity(string=quantity))

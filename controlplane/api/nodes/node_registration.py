@@ -31,7 +31,7 @@ from controlplane.kube.errors import (
     NotFoundError,
     UnreadableError,
 )
-from controlplane.kube.names import check_name_subdomain
+from controlplane.kube.names import check_name_subdomain, check_provider_id
 from controlplane.kube.network_condition import set_network_condition
 from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.k8s import core_v1_pb2
@@ -165,6 +165,12 @@ def _describe(node: core_v1_pb2.Node, said: core_v1_pb2.Node) -> None:
     for key in said.metadata.labels.keys() - given.keys():
         log.warning("event=label_refused node=%s label=%r: only administrators give it", node.metadata.name, key)
     node.metadata.labels.update(given)
+    if (wanted := said.spec.providerID) and not (node.spec.providerID or check_provider_id(wanted)):
+        node.spec.providerID = wanted
+    elif wanted and wanted != node.spec.providerID:
+        log.warning(
+            "event=provider_id_refused node=%s id=%r: delete the Node to change it", node.metadata.name, wanted[:300]
+        )
     node.metadata.annotations.pop(STOPPED_ANNOTATION, None)
     for key, value in said.metadata.annotations.items():
         if key != LAST_APPLIED:

@@ -24,6 +24,8 @@ def test_a_good_one_passes(tmp_path: Path) -> None:
     ("changed", "named"),
     [
         ({"name": "Node_1"}, "--name 'Node_1'"),
+        ({"provider_id": "hcloud://"}, "--provider-id 'hcloud://': want the whole id"),
+        ({"provider_id": "aws:// i-1"}, "--provider-id"),
         ({"endpoints": ()}, "--endpoints"),
         ({"endpoints": ("nowhere",)}, "nowhere"),
         ({"listen": "127.0.0.1:99999"}, "99999"),
