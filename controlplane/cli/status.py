@@ -22,6 +22,7 @@ from controlplane.cli.tables import table
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.operator_client import disk_problem, leader_of
 from controlplane.diagnosis import backups, workload
+from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
@@ -250,6 +251,7 @@ async def _workload(
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)
         of_ingresses = await read_ingress_findings(client)
+        of_cloud = await read_cloud_findings(client)
         # This read needs a majority.
         backed_up = await backups.read_backups(client, SystemClock().wall_ms()) if has_leader else None
     except StatusError as error:
@@ -258,7 +260,7 @@ async def _workload(
     finally:
         await client.close()
     found = _summary(nodes.items, pods.items, local, is_current=has_leader)
-    return replace(found, findings=[*found.findings, *of_ingresses], backups=backed_up)
+    return replace(found, findings=[*found.findings, *of_ingresses, *of_cloud], backups=backed_up)
 
 
 def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | None, *, is_current: bool) -> _Workload:

@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 from controlplane.base.errors import QuarterdeckError
 from controlplane.client.interface import ApiClient, FencedError, ListResult
 from controlplane.kube.objects import ObjT
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["LEADER_KEY", "MANAGER_KEY", "FencedClient", "NotLeadingError"]
@@ -166,6 +167,10 @@ class FencedClient:
         except FencedError:
             self._fenced_off(fence)
             raise
+
+    async def evict(self, name: str, *, namespace: str, uid: str = "") -> Pod:
+        """Delete a pod if its disruption budget allows it. Raises NotFoundError, ConflictError, ApiError."""
+        return await self.write(lambda fence: self._client.evict(name, namespace=namespace, uid=uid, fence=fence))
 
     async def bind(self, bindings: Sequence[api_pb2.Binding]) -> Sequence[api_pb2.BindResult]:
         """Bind pods to nodes in one transaction. Each binding succeeds or fails on its own."""

@@ -183,7 +183,15 @@ class ApiClient(Protocol):
         """Assign pods to nodes, and return one result for each binding. Raises ApiError if the whole request fails."""
         ...
 
-    async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod:
+    async def evict(
+        self,
+        name: str,
+        *,
+        namespace: str,
+        grace_period_s: int | None = None,
+        uid: str = "",
+        fence: api_pb2.Fence | None = None,
+    ) -> Pod:
         """Delete a pod if its disruption budget allows it, and return its last state. Raises NotFoundError or
         ApiError."""
         ...

@@ -201,11 +201,20 @@ class TypedClient:
         request = api_pb2.BindRequest(bindings=bindings, options=self._options(fence))
         return (await self._calls.bind(request)).results
 
-    async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod:
+    async def evict(
+        self,
+        name: str,
+        *,
+        namespace: str,
+        grace_period_s: int | None = None,
+        uid: str = "",
+        fence: api_pb2.Fence | None = None,
+    ) -> Pod:
         """Delete a pod if its PodDisruptionBudget allows it, and return its last state. Raises NotFoundError, or
-        ApiError with the reason TooManyRequests if the budget allows no disruption now."""
+        ApiError with the reason TooManyRequests if the budget allows no disruption now. If ``uid`` is given, it must
+        match."""
         request = api_pb2.EvictRequest(
-            namespace=namespace, name=name, grace_period_seconds=grace_period_s, options=self._options()
+            namespace=namespace, name=name, grace_period_seconds=grace_period_s, uid=uid, options=self._options(fence)
         )
         return unwrap(Pod, await self._calls.evict(request))
 

@@ -64,9 +64,7 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, provider: Callabl
 @click.option("--provider", required=True, help="local, or MODULE:CLASS of a CloudProvider.")
 @click.option("--config", type=click.Path(path_type=Path), help="File with the provider's settings.")
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
-@click.option(
-    "--tls-cert", type=click.Path(path_type=Path), help="Certificate of a user that may write nodes and services."
-)
+@click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of an administrator of the cluster.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(

@@ -9,6 +9,7 @@ The settings file (``--cloud-config``) is read again at each use. All settings a
     loadBalancers: 127.16.0.0/24      # any IPv4 network that belongs to this machine
     instances: cluster.json           # plan of a local cluster, in the same folder; other instances do not exist
     nodes: {min: 1, max: 5}           # scale the number of nodes with demand; the default is no scaling
+                                      # docs/operating/cloud.md lists the timers that ``nodes`` may also have
     region: local
     zones: [zone-1, zone-2]           # assigned to the instances in turn; the default is one for each replica
 """
@@ -20,11 +21,12 @@ import ipaddress
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, ClassVar, Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import parse_duration_s
 from controlplane.base.programs import run_program
 from controlplane.cloud.provider import (
     CloudError,
@@ -43,6 +45,21 @@ __all__ = ["LocalProvider"]
 _ADDRESSES: Final = "127.16.0.0/24"
 _REGION: Final = "local"
 _ZONES: Final = 3
+_CALLS_AT_ONCE: Final = 4
+#: The keys of the timers, each with its field of ``NodeGroup`` and its least value.
+_TIMERS: Final = {
+    "scanInterval": ("scan_interval_s", 1),
+    "newPodScaleUpDelay": ("new_pod_scale_up_delay_s", 0),
+    "scaleDownUnneededTime": ("scale_down_unneeded_time_s", 0),
+    "scaleDownDelayAfterAdd": ("scale_down_delay_after_add_s", 0),
+    "maxNodeProvisionTime": ("max_node_provision_time_s", 1),
+    "maxPodEvictionTime": ("max_pod_eviction_time_s", 1),
+}
+#: The scans also notice changes of the file, so they must not be rare.
+_SCAN_S_MAX: Final = 600
+_THRESHOLD: Final = "scaleDownUtilizationThreshold"
+#: A cancelled call kills only this shell. The command runs to its end, and leaves no agent half added or half removed.
+_TO_THE_END: Final = ("/bin/sh", "-c", '"$@"; exit $?', "sh")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,8 +69,8 @@ class _Settings:
     zones: tuple[str, ...]
     #: Names of the existing instances in order. None means that every node is an instance.
     instances: tuple[str, ...] | None
-    #: Minimum and maximum number of instances, or None if the number is fixed.
-    sizes: tuple[int, int] | None
+    #: The group, without its machines. None if the number of instances is fixed.
+    group: NodeGroup | None
 
 
 class LocalProvider(CloudProvider):
@@ -137,9 +154,10 @@ class _Agents:
     async def list(self) -> Sequence[NodeGroup]:
         """The node group, or an empty list if the settings do not allow scaling."""
         settings = await asyncio.to_thread(_read, self._file)
-        if settings.sizes is None or settings.instances is None:
+        if settings.group is None or settings.instances is None:
             return []
-        return [NodeGroup("nodes", settings.instances, *settings.sizes)]
+        # A new agent has none of the labels and taints that users have given to the other nodes.
+        return [replace(settings.group, nodes=settings.instances, zones=settings.zones, template=Node())]
 
     async def grow(self, group: str) -> None:
         """Add an agent to the cluster."""
@@ -152,7 +170,7 @@ class _Agents:
     async def _run(self, *command: str) -> None:
         assert self._file is not None  # without a file there is no group
         environment = {**os.environ, "QD_FOLDER": str(self._file.parent)}
-        code, errors = await run_program([*self._qd, "local", *command], env=environment)
+        code, errors = await run_program([*_TO_THE_END, *self._qd, "local", *command], env=environment)
         if code != 0:
             raise CloudError(f"qd local {command[0]}: {errors[-500:]}")
 
@@ -191,19 +209,38 @@ def _settings(top: Section, folder: Path) -> _Settings:
         except (LookupError, TypeError) as error:
             raise top.invalid(f"{folder / name} is not the plan of a local cluster", "instances") from error
     zones = tuple(top.texts("zones")) if "zones" in top.values else _numbered_zones(zone_count)
-    sizes = _sizes(top.section("nodes")) if "nodes" in top.values else None
-    return _Settings(network, top.text("region", _REGION), zones, instances, sizes)
+    group = _group(top.section("nodes")) if "nodes" in top.values else None
+    return _Settings(network, top.text("region", _REGION), zones, instances, group)
 
 
 def _numbered_zones(count: int) -> tuple[str, ...]:
     return tuple(f"zone-{number + 1}" for number in range(count))
 
 
-def _sizes(nodes: Section) -> tuple[int, int]:
-    nodes.only("min", "max").require("min", "max")
+def _group(nodes: Section) -> NodeGroup:
+    nodes.only("min", "max", _THRESHOLD, *_TIMERS).require("min", "max")
     least, most = nodes.integer("min"), nodes.integer("max")
     if least < 0:
         raise nodes.invalid("must not be negative", "min")
     if least > most:
         raise nodes.invalid(f"min ({least}) must not be greater than max ({most})")
-    return least, most
+    given: dict[str, Any] = {
+        field: _duration_s(nodes, key, least_s) for key, (field, least_s) in _TIMERS.items() if key in nodes.values
+    }
+    group = NodeGroup("nodes", (), least, most, calls_at_once=_CALLS_AT_ONCE, **given)
+    if group.scan_interval_s > _SCAN_S_MAX:
+        raise nodes.invalid(f"must be at most {_SCAN_S_MAX}s", "scanInterval")
+    threshold = nodes.number(_THRESHOLD, group.scale_down_utilization_threshold)
+    if not 0 <= threshold <= 1:
+        raise nodes.invalid("must be a share from 0 to 1, such as 0.5", _THRESHOLD)
+    return replace(group, scale_down_utilization_threshold=threshold)
+
+
+def _duration_s(nodes: Section, key: str, least_s: int) -> float:
+    try:
+        seconds = parse_duration_s(nodes.text(key).strip())
+    except ValueError as error:
+        raise nodes.invalid("must be a duration with its unit, such as 30s or 10m", key) from error
+    if seconds < least_s:
+        raise nodes.invalid(f"must be at least {least_s}s", key)
+    return seconds

@@ -6,7 +6,7 @@
   provider id of this cloud are never deleted, because the cloud does not know them.
 - A Service of type LoadBalancer without a load balancer class gets an address in its status.
 - If the provider supports routes, each node gets a route to its pods.
-- If the provider supports node groups, they are scaled with the demand of the pods (``node_groups``).
+- If the provider supports node groups, they are scaled with the demand of the pods (``scaler``).
 
 Like all controllers, these are level-triggered: a reconcile compares the current state with the desired state and does
 not depend on the event that caused it. Changes in the cloud cause no events, so everything that depends only on the
@@ -18,30 +18,19 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import NotFoundError, UnavailableError
-from controlplane.client.storage_objects import StorageObjects
 from controlplane.client.workqueue import WorkQueue
-from controlplane.cloud.node_groups import (
-    COMING_S,
-    IDLE_S,
-    REMOVAL_TAINT,
-    WAITED_S,
-    StableSince,
-    absent,
-    decide,
-    needs_kubelet,
-    nodes_with_data,
-    occupies,
-    waits,
-)
-from controlplane.cloud.provider import CloudError, CloudProvider, NodeGroup, NodeGroups
-from controlplane.kube.objects import ObjT, node_is_ready, queue_key, split_key
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
+from controlplane.cloud.client import CloudClient
+from controlplane.cloud.provider import CALL_S, CloudError, CloudProvider
+from controlplane.cloud.scaler import GroupScaler, ScalerCaches
+from controlplane.cloud.status import CloudStatus
+from controlplane.kube.objects import node_is_ready, queue_key, split_key
+from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 
 __all__ = ["CloudControllers"]
 
@@ -54,8 +43,6 @@ _RETRY_S: Final = 1.0
 _RETRY_S_MAX: Final = 60.0
 #: Maximum number of concurrent requests about nodes. Services are processed one at a time.
 _NODES_AT_ONCE: Final = 8
-#: Timeout for a call to the provider.
-_CALL_S: Final = 60.0
 #: Special keys in the queue of nodes. No node can have such a name.
 _ROUTES: Final = "routes/"
 _GROUPS: Final = "groups/"
@@ -64,16 +51,6 @@ _NOT_BALANCED: Final = "node.kubernetes.io/exclude-from-external-load-balancers"
 _FINALIZER: Final = "service.kubernetes.io/load-balancer-cleanup"
 
 _T = TypeVar("_T", Node, Service)
-
-
-class ObjectWriter(Protocol):
-    """The client that the controllers write with. It belongs to a leader or to a separate process."""
-
-    async def update(self, obj: ObjT) -> ObjT: ...
-
-    async def update_status(self, obj: ObjT) -> ObjT: ...
-
-    async def delete(self, kind: type[ObjT], name: str, *, uid: str = "", resource_version: str = "") -> ObjT: ...
 
 
 class CloudControllers:
@@ -88,7 +65,7 @@ class CloudControllers:
     def __init__(
         self,
         provider: Callable[[], CloudProvider],
-        client: ObjectWriter,
+        client: CloudClient,
         caches: Caches,
         *,
         events: EventSink,
@@ -100,9 +77,7 @@ class CloudControllers:
         self._clock = clock
         self._nodes = caches.of(Node)
         self._services = caches.of(Service)
-        self._pods = caches.of(Pod)
-        self._storage = StorageObjects(caches)
-        self._storage.follow(lambda _old, _new: None)
+        self._scaler_caches = ScalerCaches(caches)
         self._at_work = False
         self._forget()
         self._nodes.on_change(self._node_changed)
@@ -111,7 +86,25 @@ class CloudControllers:
     async def run(self) -> None:
         """Run the controllers until cancelled. The caches must be filled before. If the provider cannot be created, its
         exception is raised."""
-        provider = self._make()
+        status = CloudStatus(self._client, self._events)
+        try:
+            provider = self._make()
+        except QuarterdeckError as error:
+            await status.report(str(error))
+            raise
+        groups, caches = provider.node_groups, self._scaler_caches
+        scaler = None
+        if groups is not None:
+            scaler = GroupScaler(groups, self._client, caches, status, events=self._events, clock=self._clock)
+
+        async def work(key: str) -> float | None:
+            if key != _GROUPS:
+                return await self._node(provider, key)
+            if scaler is not None:
+                return await scaler.scan()
+            await status.report("")
+            return None
+
         self._forget()
         self._at_work = True
         try:
@@ -123,10 +116,9 @@ class CloudControllers:
                     self._service_keys.add(queue_key(service))
             if provider.routes is not None:
                 self._node_keys.add(_ROUTES)
-            if provider.node_groups is not None:
-                self._node_keys.add(_GROUPS)
+            self._node_keys.add(_GROUPS)
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._node_keys.run_workers(lambda key: self._node(provider, key), _NODES_AT_ONCE))
+                group.create_task(self._node_keys.run_workers(work, _NODES_AT_ONCE))
                 group.create_task(self._service_keys.run_workers(lambda key: self._service(provider, key), 1))
         finally:
             self._at_work = False
@@ -134,7 +126,6 @@ class CloudControllers:
     def _forget(self) -> None:
         """Discard the state of an earlier term. Otherwise keys that were waiting then would be processed before the
         Services that have an address."""
-        self._waiting, self._idle, self._away = StableSince(), StableSince(), StableSince()
         delays = {"base_delay_s": _RETRY_S, "max_delay_s": _RETRY_S_MAX}
         self._node_keys = WorkQueue[str]("cloud-nodes", self._clock, **delays)
         self._service_keys = WorkQueue[str]("cloud-services", self._clock, **delays)
@@ -169,13 +160,11 @@ class CloudControllers:
     async def _node(self, provider: CloudProvider, key: str) -> float | None:
         if key == _ROUTES:
             return await self._keep_routes(provider)
-        if key == _GROUPS:
-            return await self._fit_groups(provider)
         node = self._nodes.get(key)
         if node is None:
             return None
         try:
-            async with asyncio.timeout(_CALL_S):
+            async with asyncio.timeout(CALL_S):
                 instance = await provider.instance(node)
         except (CloudError, TimeoutError) as error:
             log.warning(
@@ -224,7 +213,7 @@ class CloudControllers:
         routes = provider.routes
         assert routes is not None
         try:
-            async with asyncio.timeout(_CALL_S):
+            async with asyncio.timeout(CALL_S):
                 there = dict(await routes.list())
                 wanted = {node.metadata.name: node for node in self._nodes.list() if node.spec.podCIDR}
                 for name, cidr in there.items():
@@ -236,43 +225,6 @@ class CloudControllers:
         except (CloudError, TimeoutError) as error:
             log.warning("event=routes_failed reason=%s", str(error) or "the cloud provider does not respond")
         return _LOOK_S
-
-    async def _fit_groups(self, provider: CloudProvider) -> float:
-        groups = provider.node_groups
-        assert groups is not None
-        try:
-            async with asyncio.timeout(_CALL_S):
-                if found := await groups.list():
-                    await self._scale_groups(groups, found)
-                else:  # nothing is observed meanwhile
-                    self._waiting, self._idle, self._away = StableSince(), StableSince(), StableSince()
-        except (CloudError, TimeoutError) as error:
-            log.warning("event=groups_failed reason=%s", str(error) or "the cloud provider does not respond")
-        return _LOOK_S
-
-    async def _scale_groups(self, groups: NodeGroups, found: Sequence[NodeGroup]) -> None:
-        """Add and remove machines. This examines all pods and nodes."""
-        now_s = self._clock.monotonic()
-        pods, nodes = self._pods.list(), {node.metadata.name: node for node in self._nodes.list()}
-        lasting = self._waiting.at_least(now_s, [pod.metadata.uid for pod in pods if waits(pod)], WAITED_S)
-        busy = frozenset(pod.spec.nodeName for pod in pods if pod.spec.nodeName and occupies(pod))
-        busy |= nodes_with_data(self._storage.volumes.values(), nodes)
-        idle = self._idle.at_least(now_s, [name for name in nodes if name not in busy], IDLE_S)
-        waiting = [pod for pod in pods if pod.metadata.uid in lasting]
-        for_kubelets = frozenset(pod.metadata.uid for pod in waiting if needs_kubelet(pod, self._storage))
-        away = [name for group in found for name in absent(group, nodes)]
-        lost = frozenset(self._away.at_least(now_s, away, COMING_S))
-        for group in found:
-            plan = decide(group, nodes, waiting, busy=busy, idle=frozenset(idle), lost=lost, for_kubelets=for_kubelets)
-            for name in (*plan.close, *plan.open):
-                await self._client.update(_marked(nodes[name], removal=name in plan.close))
-            for name in plan.remove:
-                log.info("event=group_shrinks group=%s node=%s", group.name, name)
-                await groups.remove(group.name, nodes[name])
-            if plan.grow:
-                log.info("event=group_grows group=%s waiting_pods=%d", group.name, len(waiting))
-                await groups.grow(group.name)
-                break  # one new machine may be enough for all waiting pods
 
     # -- Services ----------------------------------------------------------------------------------------------------
 
@@ -287,7 +239,7 @@ class CloudControllers:
                 self._events.event(service, "Warning", "NoLoadBalancers", why)
             return None
         try:
-            async with asyncio.timeout(_CALL_S):
+            async with asyncio.timeout(CALL_S):
                 for gone in [one for one in self._gone.values() if queue_key(one) == key]:
                     await balancers.remove(gone)
                     del self._gone[gone.metadata.uid]
@@ -334,17 +286,6 @@ def _concerns_balancers(service: Service) -> bool:
         return False
     mark = _FINALIZER in service.metadata.finalizers
     return service.spec.type == "LoadBalancer" or bool(service.status.loadBalancer.ingress) or mark
-
-
-def _marked(node: Node, *, removal: bool) -> Node:
-    """A copy of the node with or without the taint that keeps pods away before its removal."""
-    changed = _copy(node)
-    taints = [taint for taint in changed.spec.taints if taint.key != REMOVAL_TAINT]
-    del changed.spec.taints[:]
-    changed.spec.taints.extend(taints)
-    if removal:
-        changed.spec.taints.add(key=REMOVAL_TAINT, effect="NoSchedule")
-    return changed
 
 
 def _asked_about(node: Node) -> tuple[object, ...]:

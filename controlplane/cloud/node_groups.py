@@ -1,12 +1,6 @@
-"""Scale groups of cloud machines: add machines while pods wait for room, and remove idle ones.
+"""The public rules for node groups of release 0.5.0, for the programs that import them. ``scaler`` scales the groups.
 
-This is a simple form of the cluster autoscaler for Kubernetes. A group gets one new machine at a time. The condition is
-that a pod has found no node for :data:`WAITED_S`, and that it would fit an empty machine of the group. The next machine
-is added only when the previous one is ready, or after :data:`COMING_S`.
-
-A machine that has been idle for :data:`IDLE_S` first gets a taint that keeps new pods away. It is removed at the next
-check if it is still empty. So no pod loses its node, and no claim loses its data. The taint is stored in the Node
-object, so a new leader can continue.
+:func:`decide` adds one machine at a time, and removes only empty machines.
 """
 
 from __future__ import annotations
@@ -20,7 +14,7 @@ from controlplane.cloud.provider import NodeGroup
 from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_pod, unsupported_in_volume
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.node_selection import selects_node
-from controlplane.kube.objects import node_is_ready, pod_is_finished
+from controlplane.kube.objects import REMOVAL_TAINT, node_is_ready, pod_is_finished
 from controlplane.kube.pod_amounts import amounts, of_pod
 from controlplane.kube.volumes import LOCAL_PROVISIONER, claims_of, class_of, volume_allows
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
@@ -43,8 +37,6 @@ __all__ = [
 WAITED_S: Final = 10.0
 COMING_S: Final = 120.0
 IDLE_S: Final = 600.0
-#: The taint that the cluster autoscaler uses. Other programs recognize it.
-REMOVAL_TAINT: Final = "ToBeDeletedByClusterAutoscaler"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """The interface that a cloud provider implements. docs/operating/cloud.md explains how to write one.
 
 Only :meth:`CloudProvider.instance` is required. It is called for several nodes concurrently; all other methods are
-called one at a time. Each term of a leader creates a new provider. So a provider must be able to restore its state from
-the cloud or from the objects.
+called one at a time, unless a :class:`NodeGroup` allows more. Each term of a leader creates a new provider. So a
+provider must be able to restore its state from the cloud or from the objects.
 
 All failures must be raised as :class:`CloudError`. They are reported in an Event and retried with back-off.
 """
@@ -12,9 +12,9 @@ from __future__ import annotations
 import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import ClassVar, Protocol
+from typing import ClassVar, Final, Protocol
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.pb.k8s.core_v1_pb2 import LoadBalancerIngress, Node, Service
@@ -29,6 +29,9 @@ __all__ = [
     "Routes",
     "load_provider",
 ]
+
+#: The time limit of each call of a provider.
+CALL_S: Final = 60.0
 
 
 class CloudError(QuarterdeckError):
@@ -98,27 +101,51 @@ class NodeGroup:
     Attributes:
         nodes: the Node names of the machines, the oldest first. Machines that have not registered yet are included.
         size_min, size_max: the minimum and maximum number of machines.
+        scan_interval_s: the time between two decisions.
+        new_pod_scale_up_delay_s: younger pods cause no growth.
+        scale_down_unneeded_time_s: how long a node must be unneeded before it is drained.
+        scale_down_delay_after_add_s: no drain begins for this time after the group has grown.
+        scale_down_utilization_threshold: a node may be unneeded if its pods request less than this share of its
+            processors, and of its memory.
+        max_node_provision_time_s: a new machine that has not registered after this time is removed.
+        max_pod_eviction_time_s: a drain that cannot evict any pod for this time gives the node back.
+        template: the labels and taints of a new machine's Node, and optionally its ``status.allocatable``. Without it,
+            a new machine is expected to be like the group's nodes.
+        zones: the zones that the machines get in turn, by their position in ``nodes``. Without it, new machines are
+            expected in the zones that have the fewest.
+        calls_at_once: how many calls of ``grow``, or of ``remove``, may run concurrently.
     """
 
     name: str
     nodes: tuple[str, ...]
     size_min: int
     size_max: int
+    scan_interval_s: float = 5.0
+    new_pod_scale_up_delay_s: float = 10.0
+    scale_down_unneeded_time_s: float = 600.0
+    scale_down_delay_after_add_s: float = 600.0
+    scale_down_utilization_threshold: float = 0.5
+    max_node_provision_time_s: float = 900.0
+    max_pod_eviction_time_s: float = 120.0
+    template: Node | None = field(default=None, compare=False)
+    zones: tuple[str, ...] = field(default=(), compare=False)
+    calls_at_once: int = field(default=1, compare=False)
 
 
 class NodeGroups(Protocol):
-    """Groups of machines that are scaled with the demand of the pods. See ``node_groups``."""
+    """Groups of machines that are scaled with the demand of the pods."""
 
     async def list(self) -> Sequence[NodeGroup]:
         """Return all groups."""
         ...
 
     async def grow(self, group: str) -> None:
-        """Add a machine to the group. Its agent registers the Node itself."""
+        """Add a machine to the group. Its agent registers the Node itself. This is called once for each machine."""
         ...
 
     async def remove(self, group: str, node: Node) -> None:
-        """Remove the machine of this Node, which has no pods."""
+        """Remove the machine of this Node, which is drained. If the machine has never registered, the Node has only its
+        name. After a change of the leader, this may be called again."""
         ...
 
 

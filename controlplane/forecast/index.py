@@ -23,7 +23,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, P
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 from controlplane.scheduler.preemption import DisruptionBudgets
-from controlplane.scheduler.simulation import Simulation
+from controlplane.scheduler.simulation import Simulation, replacement_of
 from controlplane.scheduler.snapshot import Group
 
 __all__ = ["ClusterIndex", "belongs_to_node", "owner_uid"]
@@ -139,13 +139,10 @@ class ClusterIndex:
         """The pending pod that a controller creates in place of a pod. It has the same name and uid."""
         if uid not in self._replacements:
             pod = self.pods[uid]
-            new = self._replacements[uid] = Pod(metadata=pod.metadata, spec=pod.spec)
-            new.spec.ClearField("nodeName")
-            new.metadata.ClearField("annotations")
-            # An ephemeral volume is created again. Unknown claims would look like missing ones.
-            kept = [one for one in pod.spec.volumes if not one.volumeSource.HasField("ephemeral")]
-            new.spec.ClearField("volumes")
-            new.spec.volumes.extend(one for one in kept if self._knows_storage or not claim_name(pod, one))
+            new = self._replacements[uid] = replacement_of(pod)
+            if not self._knows_storage:  # unknown claims would look like missing ones
+                new.spec.ClearField("volumes")
+                new.spec.volumes.extend(one for one in pod.spec.volumes if not claim_name(pod, one))
         return self._replacements[uid]
 
     def is_pinned(self, uid: str) -> bool:

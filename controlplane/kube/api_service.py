@@ -7,16 +7,31 @@ kubectl shows it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
-__all__ = ["LABELS", "NAME", "NAMESPACE", "api_address"]
+__all__ = ["LABELS", "NAME", "NAMESPACE", "REPLICA_HOSTS", "api_address", "replica_hosts"]
 
 NAMESPACE: Final = "default"
 NAME: Final = "kubernetes"
 #: The labels that Kubernetes sets. A Service of that name without these labels belongs to a user and is not changed.
 LABELS: Final = {"component": "apiserver", "provider": "kubernetes"}
+#: This annotation of the Service's first EndpointSlice lists the names and addresses of all replicas, separated by
+#: commas. Unlike the endpoints, it includes the replicas that are down or still joining.
+REPLICA_HOSTS: Final = "quarterdeck.dev/replica-hosts"
+
+
+def replica_hosts(slices: Iterable[EndpointSlice]) -> set[str]:
+    """The names and addresses of the machines that have a replica. Slices of other Services are ignored."""
+    found = set[str]()
+    for one in slices:
+        if (one.metadata.namespace, one.metadata.labels.get("kubernetes.io/service-name")) == (NAMESPACE, NAME):
+            found.update(address for endpoint in one.endpoints for address in endpoint.addresses)
+            found.update(filter(None, one.metadata.annotations.get(REPLICA_HOSTS, "").split(",")))
+    return found
 
 
 def api_address(service: Service) -> tuple[str, int] | None:

@@ -22,6 +22,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 __all__ = [
     "MIRROR_ANNOTATION",
     "OUT_OF_SERVICE",
+    "REMOVAL_TAINT",
     "SHUTTING_DOWN",
     "STOPPED_ANNOTATION",
     "SUSPECT_CONDITION",
@@ -54,6 +55,8 @@ TaintKey = tuple[str, str, str]
 SUSPECT_CONDITION: Final = "Suspect"
 #: Key and effect of the taint of a Suspect node.
 SUSPECT_TAINT: Final = ("quarterdeck.dev/suspect", "NoSchedule")
+#: Key of the taint of a node that an autoscaler drains in order to remove its machine.
+REMOVAL_TAINT: Final = "ToBeDeletedByClusterAutoscaler"
 #: Key of the taint by which a user confirms that the machine of a node is off.
 OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
 #: Message of the Ready condition (False) of a node that is shutting down. Such a node stops its pods in several groups.

@@ -25,12 +25,13 @@ the processes are in ``programs`` and ``etcd``.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -555,10 +556,22 @@ class LocalCluster:
 
     def add_node(self) -> NodeSpec:
         """Add a node to the cluster and start its agent."""
-        self.spec, node = self.spec.with_node()
-        self.spec.save(self.root / "cluster.json")
-        self.start(node.name)
+        with self._changing_nodes():
+            self.spec, node = self.spec.with_node()
+            self.spec.save(self.root / "cluster.json")
+            self.start(node.name)
         return node
+
+    @contextlib.contextmanager
+    def _changing_nodes(self) -> Iterator[None]:
+        """Lock the folder, and read the specification again. The cloud provider adds and removes nodes concurrently."""
+        folder = os.open(self.root, os.O_RDONLY)
+        try:
+            fcntl.flock(folder, fcntl.LOCK_EX)
+            self.spec = ClusterSpec.load(self.root / "cluster.json")
+            yield
+        finally:
+            os.close(folder)
 
     def add_replica(self) -> ReplicaSpec:
         """Add a replica to the specification. The caller must add it as a member, and then start it."""
@@ -590,10 +603,10 @@ class LocalCluster:
         if self.spec.has_images:
             self.containerd.remove_pods(self.node_dir(name))
             unmount_below(self.node_dir(name))
-        self.spec = self.spec.without_node(name)
-        self.spec.save(self.root / "cluster.json")
-        with contextlib.suppress(OSError):  # files that cannot be removed do no harm
-            remove_tree(self.node_dir(name))
+        with self._changing_nodes():
+            self.become(self.spec.without_node(name))
+            with contextlib.suppress(OSError):  # files that cannot be removed do no harm
+                remove_tree(self.node_dir(name))
 
 
 def _close(root: Path) -> None:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final
 
 from controlplane.base.cooperative import let_others_run
@@ -34,12 +34,35 @@ from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preem
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
 from controlplane.scheduler.table import NodeTable
 
-__all__ = ["SimulatedPlacement", "Simulation"]
+__all__ = ["SimulatedPlacement", "Simulation", "Trial", "replacement_of"]
 
 #: Up to this size, a preemption compares all nodes, as the scheduler does. In a larger cluster it starts at the pods of
 #: lowest priority, and takes the first node where it violates no budget, or else the best of ``_OPTIONS_MAX`` nodes.
 _EXACT_NODES_MAX: Final = 20
 _OPTIONS_MAX: Final = 3
+#: Other tasks can run after this many pods were planned.
+_BATCH_MAX: Final = 200
+
+
+def replacement_of(pod: Pod) -> Pod:
+    """The pending pod that a controller creates in place of a pod. It has the same name and uid."""
+    new = Pod(metadata=pod.metadata, spec=pod.spec)
+    new.spec.ClearField("nodeName")
+    new.metadata.ClearField("annotations")
+    new.spec.ClearField("volumes")
+    # An ephemeral volume is created again.
+    new.spec.volumes.extend(one for one in pod.spec.volumes if not one.volumeSource.HasField("ephemeral"))
+    return new
+
+
+@dataclass(slots=True)
+class Trial:
+    """A block whose changes of a simulation are undone, unless it calls :meth:`keep`."""
+
+    is_kept: bool = False
+
+    def keep(self) -> None:
+        self.is_kept = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +110,7 @@ class Simulation:
         for namespace in namespaces:
             self._table.set_namespace(namespace.metadata.name, dict(namespace.metadata.labels))
         for node in nodes:
+            let_others_run()
             self.set_node(node)
         for pod in pods:
             let_others_run()
@@ -95,15 +119,16 @@ class Simulation:
         self._undo.clear()
 
     @contextmanager
-    def trial(self) -> Iterator[None]:
+    def trial(self) -> Iterator[Trial]:
         """Undo all changes at the end of the block. Trials can be nested."""
-        kept = len(self._undo)
+        before, trial = len(self._undo), Trial()
         try:
-            yield
+            yield trial
         finally:
-            for undo in self._undo[kept:][::-1]:
-                undo()
-            del self._undo[kept:]  # this includes the entries that undoing has added
+            if not trial.is_kept:
+                for undo in self._undo[before:][::-1]:
+                    undo()
+                del self._undo[before:]  # this includes the entries that undoing has added
 
     def snapshot(self) -> Snapshot:
         """The scheduler's view. It is valid until the next change of a node."""
@@ -161,7 +186,8 @@ class Simulation:
             for _, alike in groupby(waiting, key=lambda one: one.facts.priority):
                 # A pod with claims is planned alone, because it may take a claim from the next pod.
                 for _, batch in groupby(alike, key=lambda one: one.facts.uid if claims_of(one.pod) else ""):
-                    self._place_batch(self._admit(batch, outcome), outcome, rand, preempts=preempts)
+                    while part := list(islice(batch, _BATCH_MAX)):
+                        self._place_batch(self._admit(part, outcome), outcome, rand, preempts=preempts)
             # A placement can make room for an earlier pod, through an affinity, a spread constraint or a preemption.
             has_placed, has_preempted = len(outcome.nodes) > placed, len(outcome.victims) > preempting
             failed = [one for one in waiting if one.facts.uid in outcome.failures]
@@ -169,6 +195,7 @@ class Simulation:
         return outcome
 
     def _candidate(self, pod: Pod) -> Candidate:
+        let_others_run()
         known = self._candidates.get(pod.metadata.uid)
         if known is None or known.pod is not pod:
             known = self._candidates[pod.metadata.uid] = Candidate.of(pod)

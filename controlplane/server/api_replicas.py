@@ -49,6 +49,12 @@ class ApiReplicas:
         found = await asyncio.gather(*(self._look(m.name, m.client_endpoint, learner=m.learner) for m in members))
         return [replica for replica in found if replica is not None]
 
+    def hosts(self) -> set[str]:
+        """Return the names of all members, and the hosts in their addresses."""
+        members = self._group.status().members
+        addresses = (address for m in members for address in (m.client_endpoint, m.peer_address))
+        return {*(m.name for m in members), *(address.rpartition(":")[0].strip("[]") for address in addresses)} - {""}
+
     async def _look(self, name: str, endpoint: str, *, learner: bool) -> ApiReplica | None:
         try:
             host, port = split_address(endpoint)

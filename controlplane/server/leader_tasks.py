@@ -122,7 +122,9 @@ def leader_controllers(
             lambda env: KubeletLifecycle(env, sessions, leases),
             lambda env: LeaseRenewal(env, sessions, leases, lifecycle),
             lambda env: NodeIpam(env, PodCIDRs(kv, cluster_cidr)),
-            lambda env: ApiServiceController(env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls),
+            lambda env: ApiServiceController(
+                env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls, hosts=replicas.hosts
+            ),
             FlowSchemas,
             *more,
         ),

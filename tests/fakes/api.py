@@ -264,8 +264,16 @@ class FakeApi:
         self._check_fence(fence)
         return [self._bind_one(b) for b in bindings]
 
-    async def evict(self, name: str, *, namespace: str, grace_period_s: int | None = None) -> Pod:
-        return await self.delete(Pod, name, namespace=namespace, grace_period_s=grace_period_s)
+    async def evict(
+        self,
+        name: str,
+        *,
+        namespace: str,
+        grace_period_s: int | None = None,
+        uid: str = "",
+        fence: api_pb2.Fence | None = None,
+    ) -> Pod:
+        return await self.delete(Pod, name, namespace=namespace, grace_period_s=grace_period_s, uid=uid, fence=fence)
 
     def _bind_one(self, binding: api_pb2.Binding) -> api_pb2.BindResult:
         self.writes.append(("bind", "Pod", f"{binding.namespace}/{binding.name}"))

@@ -20,7 +20,7 @@ from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.network.endpoints_decide import SKIP_MIRROR, subsets_of
 from controlplane.controllers.network.endpointslice_decide import SERVICE_NAME
-from controlplane.kube.api_service import LABELS, NAME, NAMESPACE, api_address
+from controlplane.kube.api_service import LABELS, NAME, NAMESPACE, REPLICA_HOSTS, api_address
 from controlplane.kube.encoding.messages import as_message, as_unstructured
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
@@ -54,6 +54,7 @@ class ApiServiceController(Controller):
         ports: the ports that the Service may have, in order of preference. Agents without root cannot listen on low
             ports.
         tls: whether the replicas speak TLS.
+        hosts: returns the names and hosts of all members, also of those that ``find`` leaves out.
     """
 
     name = "api-service"
@@ -66,11 +67,13 @@ class ApiServiceController(Controller):
         service_cidr: str,
         ports: Sequence[int],
         tls: bool,
+        hosts: Callable[[], Iterable[str]] = tuple,
     ) -> None:
         super().__init__(env)
         self._services = env.caches.of(Service)
         self._slices = env.caches.of(EndpointSlice)
         self._find = find
+        self._hosts = hosts
         self._network = ipaddress.IPv4Network(service_cidr)
         self._ports = ports
         self._port_name = "https" if tls else "http"
@@ -104,6 +107,9 @@ class ApiServiceController(Controller):
                 changed.spec.ports.extend(wanted.spec.ports)
                 await self.env.client.update(changed)
         slices = _slices(replicas, self._port_name)
+        if slices:
+            hosts = {*self._hosts(), *(replica.ip for replica in replicas)}
+            slices[0].metadata.annotations[REPLICA_HOSTS] = ",".join(sorted(hosts))
         await self._keep_slices(slices)
         await self._keep_endpoints(slices)
         return _LOOK_EVERY_S
@@ -128,7 +134,7 @@ class ApiServiceController(Controller):
             old = stored.pop(slice_.metadata.name, None)
             if old is None:
                 await self.env.client.create(slice_)
-            elif (list(old.endpoints), list(old.ports)) != (list(slice_.endpoints), list(slice_.ports)):
+            elif _content(old) != _content(slice_):
                 slice_.metadata.resourceVersion = old.metadata.resourceVersion
                 await self.env.client.update(slice_)
         for name, old in stored.items():
@@ -156,6 +162,10 @@ class ApiServiceController(Controller):
                 "cluster has no Service for its API"
             )
             self.env.events.event(service, "Warning", "NameTaken", why)
+
+
+def _content(slice_: EndpointSlice) -> tuple[object, ...]:
+    return list(slice_.endpoints), list(slice_.ports), slice_.metadata.annotations.get(REPLICA_HOSTS)
 
 
 def _service(port: int, port_name: str) -> Service:

@@ -34,7 +34,7 @@ from controlplane.kube.encoding.jsonpb import time_text, to_json
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.kube.node_kinds import has_kubelet
-from controlplane.kube.objects import node_serves, pod_is_finished, queue_key, split_key
+from controlplane.kube.objects import REMOVAL_TAINT, node_serves, pod_is_finished, queue_key, split_key
 from controlplane.kube.tolerations import tolerates_node
 from controlplane.kube.volumes import (
     BOUND_BY_US,
@@ -210,7 +210,9 @@ class VolumeController(Controller):
 
     def _is_tolerated(self, node: Node, claim: PersistentVolumeClaim) -> bool:
         """Whether a pod that needs the claim tolerates the state of this node. For example, pods of DaemonSets run on
-        cordoned nodes."""
+        cordoned nodes. A machine that is being removed never gets a volume."""
+        if any(taint.key == REMOVAL_TAINT for taint in node.spec.taints):
+            return False
         pods = self._pods.by_index(_WAITING, f"{claim.metadata.namespace}/{claim.metadata.name}")
         return any(tolerates_node(pod.spec.tolerations, node) for pod in pods)
 

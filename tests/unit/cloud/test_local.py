@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.cloud.__main__ import main
 from controlplane.cloud.local import LocalProvider
 from controlplane.cloud.provider import CloudError, NodeGroup, load_provider
+from controlplane.local.cluster import LocalCluster
+from controlplane.local.spec import plan
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from tests.unit.controllers.objects import node
 
@@ -128,6 +131,64 @@ async def test_the_plan_is_a_group_that_qd_makes_larger_and_smaller(config: Path
         await groups.remove("nodes", node("node-9"))
     said = (config.parent / "said").read_text().splitlines()
     assert said[:2] == [f"{config.parent} local add-node", f"{config.parent} local remove-node node-2"]
+
+
+async def test_the_timers_of_the_group_come_from_the_file(config: Path) -> None:
+    config.write_text(  # noqa: ASYNC240
+        "instances: cluster.json\nnodes: {min: 1, max: 4, scanInterval: 1s, newPodScaleUpDelay: 0, "
+        "scaleDownUnneededTime: 1m30s, scaleDownDelayAfterAdd: 5s, scaleDownUtilizationThreshold: 0.9, "
+        "maxNodeProvisionTime: 1h, maxPodEvictionTime: 2.5s}\n"
+    )
+    (group,) = await LocalProvider(config).node_groups.list()
+    assert group == NodeGroup("nodes", ("node-1", "node-2"), 1, 4, 1, 0, 90, 5, 0.9, 3600, 2.5)
+    assert group.zones == ("zone-1", "zone-2")
+
+
+@pytest.mark.parametrize(
+    ("setting", "said"),
+    [
+        ("scanInterval: 5", "nodes.scanInterval: must be a duration with its unit"),
+        ("scanInterval: 0s", "must be at least 1s"),
+        ("scanInterval: 1h", "must be at most 600s"),
+        ("scaleDownUnneededTime: -1s", "must be a duration"),
+        ("scaleDownUtilizationThreshold: 50", "must be a share from 0 to 1"),
+        ("scale-down-unneeded-time: 1s", "did you mean 'scaleDownUnneededTime'"),
+    ],
+)
+def test_an_invalid_timer_is_refused_with_its_name(config: Path, setting: str, said: str) -> None:
+    config.write_text(f"nodes: {{min: 1, max: 2, {setting}}}\n")
+    with pytest.raises(ConfigError, match=said):
+        LocalProvider(config)
+
+
+def test_programs_that_add_and_remove_nodes_keep_the_changes_of_each_other(tmp_path: Path) -> None:
+    class Idle(LocalCluster):
+        def start(self, name: str) -> int:
+            return 0
+
+    Idle.create(tmp_path, plan(replicas=1, nodes=1, port_base=22000, tls=False))
+    first, second, third = (Idle.open(tmp_path) for _ in range(3))
+    assert (first.add_node().name, second.add_node().name) == ("node-2", "node-3")
+    third.remove_node("node-1")
+    assert [one.name for one in Idle.open(tmp_path).spec.nodes] == ["node-2", "node-3"]
+
+
+async def test_a_command_runs_to_its_end_when_the_leader_stops(config: Path) -> None:
+    """Otherwise an agent could be in the plan without having been started."""
+
+    class Scripted(LocalProvider):
+        qd = ("/bin/sh", "-c", 'cd "$QD_FOLDER"; touch begun; until test -e go; do sleep 0.01; done; touch ended')
+
+    async def appears(name: str) -> None:
+        while not (config.parent / name).exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    growing = asyncio.create_task(Scripted(config).node_groups.grow("nodes"))
+    await appears("begun")
+    growing.cancel()
+    await asyncio.wait([growing])
+    (config.parent / "go").touch()
+    await asyncio.wait_for(appears("ended"), 30)
 
 
 @pytest.mark.parametrize(

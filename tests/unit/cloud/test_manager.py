@@ -314,7 +314,7 @@ async def test_no_pod_is_examined_while_the_cloud_has_no_groups(world: World, mo
             asked.append(None)
             return []
 
-    monkeypatch.setattr("controlplane.cloud.manager.waits", examined.append)
+    monkeypatch.setattr("controlplane.cloud.view.pod_is_finished", examined.append)
     world.api.put(waiting())
     async with at_work(world, Fixed):
         await world.until(lambda: len(asked) == 2)
@@ -345,7 +345,9 @@ async def test_a_group_grows_while_pods_wait_and_shrinks_when_machines_are_idle(
             silence(world, node.metadata.name)
 
     world.api.put(machine("node-1"))
-    world.api.put(pod("here", node="node-1"))
+    full = pod("here", node="node-1")
+    full.spec.containers.add().resources.requests["cpu"].string = "3"
+    world.api.put(full)
     stuck = world.api.put(waiting())
     async with at_work(world, Elastic):
         await world.until(lambda: len(names) == 2)

@@ -30,6 +30,7 @@ async def test_who_is_dead_too_old_or_about_to_stop_does_not_serve() -> None:
         ApiReplica(7430, "10.0.0.3", False),
         ApiReplica(7440, "10.0.0.4", False),
     ]
+    assert {"r3", "10.0.0.3", "r4", "localhost"} <= replicas.hosts()
     r3.reachable = stopping = True
     assert [replica.serves for replica in await replicas.find()] == [True, False, True, False]
 

@@ -14,6 +14,7 @@ from controlplane.client.shared import SharedInformers
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.network.api_service import ApiReplica, ApiServiceController
 from controlplane.controllers.network.endpointslice import EndpointSliceController
+from controlplane.kube.api_service import replica_hosts
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -102,6 +103,13 @@ def kubernetes(*, cluster_ip: str = "", port: int = 443) -> Service:
     made.metadata.labels.update({"component": "apiserver", "provider": "kubernetes"})
     made.spec.ports[0].port = port
     return made
+
+
+async def test_the_hosts_of_replicas_are_published_even_while_they_are_down() -> None:
+    async with leader() as r:
+        r.replicas.append(ApiReplica(7410, "10.0.0.4", False))
+        await r.live(1.5)
+        assert replica_hosts((await r.client.list(EndpointSlice)).items) == {"127.0.0.1", "10.0.0.4"}
 
 
 async def test_a_new_cluster_has_the_service_as_kubernetes_has_it() -> None:

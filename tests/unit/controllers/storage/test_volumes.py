@@ -11,6 +11,7 @@ import pytest
 
 from controlplane.client.interface import ApiError, InvalidError
 from controlplane.client.storage_objects import read
+from controlplane.cloud import node_marks
 from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd.rpc_pb2 import PutRequest
 from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
@@ -366,6 +367,15 @@ async def test_a_pod_that_tolerates_a_cordoned_node_gets_its_volume_there() -> N
         await put(f, pod("b", "other"))
         await f.live(1)
         assert await phases(f) == {"data": "Bound", "other": "Pending"}
+
+
+async def test_a_node_that_is_being_removed_gets_no_volume_even_for_a_pod_that_tolerates_it() -> None:
+    async with fleet(nodes=1) as f:
+        await f.client.update(node_marks.closed(await f.client.get(Node, "node-0"), 0))
+        await put(f, CLAIM)
+        await put(f, pod("a", "data", tolerations=[{"operator": "Exists"}]))
+        await f.live(2)
+        assert await phases(f) == {"data": "Pending"}
 
 
 async def test_a_claim_is_left_alone_while_the_node_of_its_pod_cannot_make_a_volume() -> None:
