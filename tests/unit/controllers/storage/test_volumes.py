@@ -372,6 +372,7 @@ async def test_a_pod_that_tolerates_a_cordoned_node_gets_its_volume_there() -> N
 async def test_a_node_that_is_being_removed_gets_no_volume_even_for_a_pod_that_tolerates_it() -> None:
     async with fleet(nodes=1) as f:
         await f.client.update(node_marks.closed(await f.client.get(Node, "node-0"), 0))
+        await f.live(0.5)
         await put(f, CLAIM)
         await put(f, pod("a", "data", tolerations=[{"operator": "Exists"}]))
         await f.live(2)
