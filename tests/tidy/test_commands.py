@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import pytest
 
+from chaos.experiment.file import names as experiments
 from controlplane.cli.main import cli
 from tests.manual import commands
 from tests.manual.pages import CODE, PAGES, name_of
@@ -72,3 +73,9 @@ def test_commands_are_found_in_the_manual() -> None:
 def test_a_wrong_option_and_a_wrong_command_are_found() -> None:
     assert list(unknown(cli, "--folder X snapshot save --recipient age1 --receiver age1")) == ["--receiver"]
     assert list(unknown(cli, "snapshot safe --to x")) == ["safe"]
+
+
+def test_the_experiments_that_the_pages_run_exist() -> None:
+    text = "\n".join(page.read_text() for page in PAGES)
+    named = set(re.findall(r"qd chaos (?:run|dry-run|describe) ([a-z][a-z-]*)(?=[`\s])", text))
+    assert {"leader-kill", "plug-holder", "autoscaling", "disaster"} <= named <= set(experiments())
