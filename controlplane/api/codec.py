@@ -23,6 +23,7 @@ from controlplane.kube.encoding.jsonpb import MessageReader, fields_v1_values, t
 from controlplane.kube.encoding.presence import fill_implied
 from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.encoding.unstructured import fields_of, fill, set_fields, to_values
+from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import DecodingError, FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -181,7 +182,11 @@ def read_object(
         reader.read(fields, message := known())
         obj.metadata.CopyFrom(message.metadata)
         message.ClearField("metadata")
-        set_fields(obj, to_json(message))
+        values = to_json(message)
+        for *parent, name in () if reader.faults else kind.empty_lists:
+            if at(fields, *parent, name) == []:
+                at(values, *parent)[name] = []
+        set_fields(obj, values)
     else:
         fill(obj, _known(kind, fields, reader), reader)
     if reader.faults:

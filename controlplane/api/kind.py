@@ -186,6 +186,7 @@ class Kind:
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
         model: Kubernetes' message of the kind. All rules then get this message in place of the object.
+        empty_lists: the paths of lists that stay in a request although they are empty, for a kind stored as JSON.
         fill: fills in defaults in an object's plain values, in place. Answers get these defaults too, because earlier
             releases stored objects without them.
     """
@@ -245,6 +246,7 @@ class Kind:
     schema: Callable[[], Any] | None = None
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     model: type[Any] | None = None
+    empty_lists: tuple[tuple[str, ...], ...] = ()
     fill: Callable[[dict[str, Any]], None] | None = None
 
     @cached_property

@@ -5,6 +5,7 @@ HorizontalPodAutoscalers are stored in version v2. Before Kubernetes 1.33, ``kub
 
 from __future__ import annotations
 
+import dataclasses
 from functools import partial
 from typing import Final
 
@@ -15,6 +16,7 @@ from controlplane.api.rules import autoscaling as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.schema import published
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
@@ -53,18 +55,19 @@ def _targets(values: Values) -> str:
 _COLUMNS: Final = (
     text("Reference", lambda values: "/".join(str(at(values, "spec", "scaleTargetRef", x)) for x in ("kind", "name"))),
     text("Targets", _targets),
-    text("MinPods", lambda values: str(at(values, "spec", "minReplicas") or "<unset>")),
+    text("MinPods", lambda values: str((values.get("spec") or {}).get("minReplicas", "<unset>"))),
     field("MaxPods", "spec", "maxReplicas", absent=0),
     field("Replicas", "status", "currentReplicas", absent=0),
     AGE,
 )
 
-_V2: Final = stored_as_json(
+_BY_MESSAGE: Final = stored_as_json(
     Kind(
         *names_of("autoscaling/v2", "HorizontalPodAutoscaler"),
         desired=("spec",),
         with_status=True, categories=("all",),
         model=HorizontalPodAutoscaler,
+        empty_lists=(("spec", "behavior", "scaleUp", "policies"), ("spec", "behavior", "scaleDown", "policies")),
         default=rules.default_pod_autoscaler,
         validate=rules.validate_pod_autoscaler,
         validate_status=rules.validate_pod_autoscaler_status,
@@ -72,6 +75,21 @@ _V2: Final = stored_as_json(
         columns=_COLUMNS,
     )
 )  # fmt: skip
+
+
+def _default_v2(obj: Unstructured) -> None:
+    """An absent list of policies gets the default, and an empty list is invalid. Only the JSON tells them apart."""
+    sent = fields_of(obj)
+    empty = [path for path in _BY_MESSAGE.empty_lists if at(sent, *path) == []]
+    _BY_MESSAGE.default(obj)
+    if empty:
+        values = fields_of(obj)
+        for *parent, name in empty:
+            at(values, *parent)[name] = []
+        set_fields(obj, values)
+
+
+_V2: Final = dataclasses.replace(_BY_MESSAGE, default=_default_v2)
 
 
 def _default_v1(obj: Unstructured) -> None:

@@ -169,6 +169,7 @@ def _validate_quantity(quantity: Quantity, least_nanos: int, path: str, faults: 
 def _validate_scaling_rules(rules: HPAScalingRules, path: str, faults: FieldErrors) -> None:
     faults.between(f"{path}.stabilizationWindowSeconds", rules.stabilizationWindowSeconds, 0, _WINDOW_S_MAX)
     faults.one_of(f"{path}.selectPolicy", rules.selectPolicy, ("Disabled", "Max", "Min"))
+    faults.present(f"{path}.policies", rules.policies, "must specify at least one Policy")
     for index, policy in enumerate(rules.policies):
         at = f"{path}.policies[{index}]"
         faults.one_of(f"{at}.type", policy.type, ("Percent", "Pods"))
