@@ -7,6 +7,7 @@ resources of every available server in the background, so a dead or slow server 
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import ssl
 from collections.abc import Iterable
@@ -173,7 +174,7 @@ class Aggregator:
         Raises:
             ApiError: the server cannot be reached, fails, is too slow, or its answer is too large.
         """
-        path = path or f"/apis/{server.api_version}"
+        is_discovery, path = not path, path or f"/apis/{server.api_version}"
         headers = CIMultiDict([("Accept", "application/json"), *identity_headers(_AGGREGATOR)])
         body = bytearray()
         try:
@@ -185,6 +186,8 @@ class Aggregator:
         except TimeoutError as error:
             raise unavailable(f"no answer to {path} within {_OWN_ANSWER_S:g} s") from error
         if not 200 <= answer.status < 300:
+            if not is_discovery and (message := _status_message(body)):
+                raise unavailable(message)
             raise unavailable(f"bad status from {path}: {answer.status} {body[:300].decode(errors='replace').strip()}")
         return bytes(body)
 
@@ -235,6 +238,14 @@ class Aggregator:
                 with suppress(ApiError):  # the schema is optional
                     registration.has_schema = bool(await self.read(server, f"/openapi/v3/apis/{server.api_version}"))
             await self._clock.sleep(_RETRY_S if registration.resources is None else _REFRESH_S)
+
+
+def _status_message(body: bytearray) -> str:
+    """The beginning of the message of a Status, or an empty string if the body is something else."""
+    try:
+        return str(json.loads(body)["message"])[:300]
+    except (KeyError, RecursionError, TypeError, ValueError):
+        return ""
 
 
 def _not_available(server: ExtensionServer) -> ApiError:

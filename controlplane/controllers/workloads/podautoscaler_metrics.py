@@ -1,7 +1,8 @@
-"""Reads the metrics of a HorizontalPodAutoscaler that extension servers provide, such as prometheus-adapter and KEDA.
+"""Reads the metrics of a HorizontalPodAutoscaler.
 
+CPU time and memory come from the extension server for ``metrics.k8s.io`` if there is one, or else from the agents.
 Metrics of the types Pods and Object come from ``custom.metrics.k8s.io``, and those of the type External from
-``external.metrics.k8s.io``.
+``external.metrics.k8s.io``, which servers such as prometheus-adapter and KEDA provide.
 """
 
 from __future__ import annotations
@@ -9,56 +10,115 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, urlencode
 
 from controlplane.api.columns import selector_text
 from controlplane.client.caches import KindSource
-from controlplane.controllers.workloads.podautoscaler_decide import MetricReading
+from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, Sample
+from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, PodUsage, parse_pod_metrics, samples_of
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
-from controlplane.kube.quantity import to_nano
+from controlplane.kube.field_errors import FieldErrors
+from controlplane.kube.quantity import to_milli
+from controlplane.kube.validation import validate_label_selector
 from controlplane.pb.k8s.autoscaling_v2_pb2 import CrossVersionObjectReference, HorizontalPodAutoscaler, MetricSpec
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
-__all__ = ["ExtensionMetrics", "ReadExtension"]
+__all__ = ["MetricsClient", "ReadExtension"]
+
+T = TypeVar("T")
 
 #: Returns the document at a path such as ``/apis/GROUP/VERSION/things?a=b``. It raises NotFoundError if the API has no
 #: extension server, and another ApiError if the server fails.
 ReadExtension = Callable[[str], Awaitable[bytes]]
 
-#: The versions of each API, with the preferred one first.
-_CUSTOM: Final = ("custom.metrics.k8s.io/v1beta2", "custom.metrics.k8s.io/v1beta1")
-_EXTERNAL: Final = ("external.metrics.k8s.io/v1beta1",)
+
+class _Api(NamedTuple):
+    """An API for metrics: its name in messages, its group, and its versions with the preferred one first."""
+
+    name: str
+    group: str
+    versions: tuple[str, ...]
 
 
-class ExtensionMetrics:
-    """A client of the APIs for custom and external metrics."""
+_RESOURCE: Final = _Api("resource metrics API", "metrics.k8s.io", ("v1beta1",))
+_CUSTOM: Final = _Api("custom metrics API", "custom.metrics.k8s.io", ("v1beta2", "v1beta1"))
+_EXTERNAL: Final = _Api("external metrics API", "external.metrics.k8s.io", ("v1beta1",))
+_OF_RESOURCES: Final = ("Resource", "ContainerResource")
 
-    def __init__(self, read: ReadExtension, kinds: KindSource) -> None:
+
+class _NotServedError(Exception):
+    """No extension server serves an API."""
+
+
+class MetricsClient:
+    """A client of the three APIs for metrics."""
+
+    def __init__(self, read: ReadExtension, agents: AgentUsage, kinds: KindSource) -> None:
         self._read = read
+        self._agents = agents
         self._kinds = kinds
 
-    async def of(self, autoscaler: HorizontalPodAutoscaler, pods: str) -> dict[int, MetricReading]:
-        """Read the metrics of an autoscaler whose target selects ``pods``. The keys are indexes of ``spec.metrics``."""
-        wanted = {n: one for n, one in enumerate(autoscaler.spec.metrics) if one.type in ("External", "Object", "Pods")}
-        readings = (self._reading(one, autoscaler.metadata.namespace, pods) for one in wanted.values())
-        return dict(zip(wanted, await asyncio.gather(*readings), strict=True))
+    async def of(
+        self, autoscaler: HorizontalPodAutoscaler, selector: str, pods: Sequence[Pod], period_s: float
+    ) -> list[MetricReading]:
+        """Read each metric of an autoscaler whose target selects ``pods`` with ``selector``."""
+        namespace, metrics = autoscaler.metadata.namespace, autoscaler.spec.metrics
+        usage: Mapping[str, PodUsage] = {}
+        problem = ""
+        if any(one.type in _OF_RESOURCES for one in metrics):
+            try:
+                usage = await self._usage(namespace, selector, pods, period_s)
+            except ApiError as error:
+                problem = error.message
 
-    async def _reading(self, spec: MetricSpec, namespace: str, pods: str) -> MetricReading:
-        metric = getattr(spec, spec.type.lower()).metric
-        selector = _selector(metric.selector) if metric.selector.ByteSize() else ""
+        async def reading(metric: MetricSpec) -> MetricReading:
+            if metric.type not in _OF_RESOURCES:
+                return await self._extension_reading(metric, namespace, selector)
+            resource = metric.resource.name or metric.containerResource.name
+            return MetricReading(samples_of(usage, resource, metric.containerResource.container), problem)
+
+        return await asyncio.gather(*map(reading, metrics))
+
+    async def _usage(self, namespace: str, selector: str, pods: Sequence[Pod], period_s: float) -> dict[str, PodUsage]:
+        try:
+            path = _path("namespaces", namespace, "pods", labelSelector=selector)
+            usage = await self._fetch(_RESOURCE, path, parse_pod_metrics)
+        except _NotServedError:
+            usage = await self._agents.of(pods, period_s)
+        if not usage:
+            raise bad_request(f"no metrics returned from {_RESOURCE.name}")
+        return usage
+
+    async def _extension_reading(self, spec: MetricSpec, namespace: str, pods: str) -> MetricReading:
+        api = _EXTERNAL if spec.type == "External" else _CUSTOM
         try:
             if spec.type == "External":
-                path = _path("namespaces", namespace, metric.name, labelSelector=selector)
+                metric = spec.external.metric
+                path = _path("namespaces", namespace, metric.name, labelSelector=_selector(metric.selector))
+                values = await self._fetch(api, path, _series)
             elif spec.type == "Pods":
-                selectors = {"labelSelector": pods, "metricLabelSelector": selector}
+                metric = spec.pods.metric
+                selectors = {"labelSelector": pods, "metricLabelSelector": _selector(metric.selector)}
                 path = _path("namespaces", namespace, "pods", "*", metric.name, **selectors)
+                values = await self._fetch(api, path, _by_object)
             else:
-                of_object = self._segments(spec.object.describedObject)
-                path = _path("namespaces", namespace, *of_object, metric.name, metricLabelSelector=selector)
-            return MetricReading(_values(await self._fetch(_EXTERNAL if spec.type == "External" else _CUSTOM, path)))
+                values = await self._of_object(spec, namespace)
+        except _NotServedError:
+            return MetricReading({}, _failed(api, f"no APIService serves {api.group}; install a metrics adapter"))
         except ApiError as error:
-            return MetricReading({}, f"unable to get metric {metric.name}: {error.message}")
+            return MetricReading({}, error.message)
+        return MetricReading(values, "" if values else f"no metrics returned from {api.name}")
+
+    async def _of_object(self, spec: MetricSpec, namespace: str) -> dict[str, Sample]:
+        metric, of_object = spec.object.metric, self._segments(spec.object.describedObject)
+        path = _path("namespaces", namespace, *of_object, metric.name, metricLabelSelector=_selector(metric.selector))
+        values = await self._fetch(_CUSTOM, path, _series)
+        if len(values) != 1:
+            why = f"the custom metrics API server returned {len(values)} results when we asked for exactly one"
+            raise bad_request(_failed(_CUSTOM, why))
+        return values
 
     def _segments(self, described: CrossVersionObjectReference) -> tuple[str, ...]:
         """The path of an object's metrics in the autoscaler's namespace. A Namespace always means that namespace."""
@@ -69,15 +129,24 @@ class ExtensionMetrics:
             if (kind.api_version.rpartition("/")[0], kind.kind) == (group, described.kind):
                 plural = kind.resource.partition(".")[0]
                 return f"{plural}.{group}" if group else plural, described.name
-        raise bad_request(f'no matches for kind "{described.kind}" in group "{group}"')
+        raise bad_request(_failed(_CUSTOM, f'no matches for kind "{described.kind}" in group "{group}"'))
 
-    async def _fetch(self, versions: Sequence[str], path: str) -> bytes:
-        for api_version in versions:
+    async def _fetch(self, api: _Api, path: str, parse: Callable[[Sequence[Any]], T]) -> T:
+        """Read a list and parse its items. Raises _NotServedError or ApiError."""
+        for version in api.versions:
             try:
-                return await self._read(f"/apis/{api_version}/{path}")
+                return parse(json.loads(await self._read(f"/apis/{api.group}/{version}/{path}")).get("items") or ())
             except NotFoundError:
                 continue
-        raise bad_request(f"no APIService serves {versions[0].partition('/')[0]}; install a metrics adapter")
+            except ApiError as error:
+                raise bad_request(_failed(api, error.message)) from error
+            except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
+                raise bad_request(_failed(api, f"the answer is not a list of metric values: {error!r}")) from error
+        raise _NotServedError
+
+
+def _failed(api: _Api, why: str) -> str:
+    return f"unable to fetch metrics from {api.name}: {why}"
 
 
 def _path(*segments: str, **selectors: str) -> str:
@@ -91,19 +160,17 @@ def _path(*segments: str, **selectors: str) -> str:
 
 
 def _selector(selector: LabelSelector) -> str:
-    return selector_text(selector.matchLabels, ((e.key, e.operator, e.values) for e in selector.matchExpressions))
+    """Convert the selector of a metric to text. The API accepts any selector there, so it is validated here."""
+    validate_label_selector(selector, "selector", faults := FieldErrors())
+    if faults.causes:
+        raise bad_request(f"{faults.causes[0].field}: {faults.causes[0].message}")
+    expressions = [(one.key, one.operator, one.values) for one in selector.matchExpressions]
+    return selector_text(selector.matchLabels, expressions) if selector.matchLabels or expressions else ""
 
 
-def _values(document: bytes) -> Mapping[str, int]:
-    """Add up the values of a list of metrics for each object. External metrics belong to no object."""
-    values: dict[str, int] = {}
-    try:
-        items: Any = json.loads(document).get("items") or ()
-        for item in items:
-            name = (item.get("describedObject") or {}).get("name", "")
-            values[name] = values.get(name, 0) + to_nano(str(item["value"]))
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
-        raise bad_request(f"the answer is not a list of metric values: {error!r}") from error
-    if not values:
-        raise bad_request("no metrics returned")
-    return values
+def _series(items: Sequence[Any]) -> dict[str, Sample]:
+    return {str(number): Sample(to_milli(str(item["value"]))) for number, item in enumerate(items)}
+
+
+def _by_object(items: Sequence[Any]) -> dict[str, Sample]:
+    return {item["describedObject"]["name"]: Sample(to_milli(str(item["value"]))) for item in items}

@@ -1,39 +1,48 @@
-"""Reads the CPU and memory usage of pods: from an extension server for ``metrics.k8s.io``, such as metrics-server, or
-from the agents."""
+"""The CPU and memory usage of pods, from the agents or from an extension server such as metrics-server."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
-from urllib.parse import urlencode
 
 from controlplane.base.clock import Clock
 from controlplane.base.options import parse_duration_s
-from controlplane.controllers.workloads.podautoscaler_decide import PodUsage
-from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtension
-from controlplane.kube.errors import ApiError, bad_request
+from controlplane.controllers.workloads.podautoscaler_metric_decide import Sample
+from controlplane.kube.errors import ApiError
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["AgentUsage", "Usage", "read_pod_usage"]
+__all__ = ["AgentUsage", "PodUsage", "Usage", "parse_pod_metrics", "samples_of"]
 
 log = logging.getLogger("quarterdeck.workloads")
 
 #: Returns the resource usage of the pods on a node.
 Usage = Callable[[api_pb2.UsageRequest], Awaitable[api_pb2.UsageResponse]]
-#: The usage of pods, by namespace and name.
-_ByPod = Mapping[tuple[str, str], PodUsage]
 
 #: The agents average CPU usage over the period of the autoscaler, within these limits. The kernel counts in steps of
 #: 10 ms, so a shorter window would be too coarse for small pods.
 _WINDOW_MIN_S: Final = 3
 _WINDOW_MAX_S: Final = 15
 _ASKED_AT_ONCE: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class PodUsage:
+    """The resource usage of a pod's containers, by resource, in billionths of the unit. It is the average over the
+    ``window_s`` seconds that ended at ``at_s``."""
+
+    containers: Mapping[str, Mapping[str, int]]
+    at_s: float
+    window_s: float
+
+
+#: The usage of the pods of a node, by namespace and name.
+_ByPod = Mapping[tuple[str, str], PodUsage]
 
 
 class AgentUsage:
@@ -47,8 +56,8 @@ class AgentUsage:
         #: For each period in whole seconds: the time at which its answers expire, and the answers by node.
         self._answers: dict[int, tuple[float, dict[str, _ByPod]]] = {}
 
-    async def of(self, pods: Sequence[Pod], period_s: float) -> _ByPod:
-        """Return the usage of these pods during the last period. Pods whose agent does not answer are left out."""
+    async def of(self, pods: Sequence[Pod], period_s: float) -> dict[str, PodUsage]:
+        """Return the usage of these pods in the last period, by name. Pods whose agent does not answer are left out."""
         period, now_s = min(int(period_s), _WINDOW_MAX_S), self._clock.monotonic()
         window_s = max(period, _WINDOW_MIN_S)
         self._answers = {other: kept for other, kept in self._answers.items() if kept[0] > now_s}
@@ -57,7 +66,7 @@ class AgentUsage:
         nodes = sorted({pod.spec.nodeName for pod in running} - by_node.keys())
         by_node.update(zip(nodes, await asyncio.gather(*(self._ask(node, window_s) for node in nodes)), strict=True))
         places = (((pod.metadata.namespace, pod.metadata.name), by_node[pod.spec.nodeName]) for pod in running)
-        return {key: on_node[key] for key, on_node in places if key in on_node}
+        return {key[1]: on_node[key] for key, on_node in places if key in on_node}
 
     async def _ask(self, node: str, window_s: int) -> _ByPod:
         try:
@@ -77,24 +86,27 @@ class AgentUsage:
         return found
 
 
-async def read_pod_usage(read: ReadExtension, namespace: str, selector: str) -> dict[tuple[str, str], PodUsage]:
-    """Return the usage of the selected pods, by namespace and name.
-
-    Raises:
-        NotFoundError: no extension server serves the API.
-        ApiError: the server has failed, or its answer is malformed.
-    """
-    query = urlencode({"labelSelector": selector})
-    document = await read(f"/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?{query}")
-    try:
-        return {(namespace, item["metadata"]["name"]): _usage(item) for item in json.loads(document).get("items") or ()}
-    except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
-        raise bad_request(f"the answer is not a list of pod metrics: {error!r}") from error
-
-
-def _usage(item: Any) -> PodUsage:
-    containers = {
-        one["name"]: {resource: to_nano(str(one["usage"][resource])) for resource in ("cpu", "memory")}
-        for one in item["containers"]
+def parse_pod_metrics(items: Sequence[Any]) -> dict[str, PodUsage]:
+    """Convert the items of a PodMetricsList. Malformed ones raise the errors of the conversions."""
+    return {
+        item["metadata"]["name"]: PodUsage(
+            {
+                one["name"]: {resource: to_nano(str(amount)) for resource, amount in (one.get("usage") or {}).items()}
+                for one in item.get("containers") or ()
+            },
+            datetime.fromisoformat(item["timestamp"]).timestamp() if item.get("timestamp") else 0,
+            parse_duration_s(item.get("window") or "0"),
+        )
+        for item in items
     }
-    return PodUsage(containers, datetime.fromisoformat(item["timestamp"]).timestamp(), parse_duration_s(item["window"]))
+
+
+def samples_of(usage: Mapping[str, PodUsage], resource: str, container: str) -> dict[str, Sample]:
+    """Return each pod's usage of a resource, in one container or, if ``container`` is empty, in all. A pod is left out
+    unless all these containers were measured."""
+    samples = {}
+    for pod, used in usage.items():
+        amounts = [one.get(resource) for name, one in used.containers.items() if container in ("", name)]
+        if amounts and None not in amounts:
+            samples[pod] = Sample(sum(-(-(nano or 0) // 10**6) for nano in amounts), used.at_s, used.window_s)
+    return samples

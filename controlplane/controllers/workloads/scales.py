@@ -27,12 +27,14 @@ class NotScalableError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class CurrentScale:
-    """The desired number of pods of an object. ``selector`` selects them, and is empty if the object has none."""
+    """The desired and the existing number of pods of an object. ``selector`` selects them, and is empty if the object
+    has none."""
 
     kind: Kind
     metadata: ObjectMeta
     replicas: int
     selector: str
+    status_replicas: int
 
 
 class Scales:
@@ -64,9 +66,17 @@ class Scales:
             return None
         shown = scale_of(kind, to_values(found) if isinstance(found, Unstructured) else to_json(found))
         replicas, selector = shown["spec"].get("replicas", 0), shown["status"].get("selector", "")
-        if not isinstance(replicas, int) or not isinstance(selector, str):
+        existing = shown["status"]["replicas"]
+        if not isinstance(replicas, int) or not isinstance(existing, int) or not isinstance(selector, str):
             raise NotScalableError(f'{kind.qualified} "{name}" has a malformed number of replicas or selector')
-        return CurrentScale(kind, found.metadata, replicas, selector)
+        return CurrentScale(kind, found.metadata, replicas, selector, existing)
+
+    async def require(self, namespace: str, api_version: str, kind_name: str, name: str) -> CurrentScale:
+        """Like :meth:`read`, but raise NotScalableError if the object does not exist."""
+        scale = await self.read(namespace, api_version, kind_name, name)
+        if scale is None:
+            raise NotScalableError(f'{self._kind(api_version, kind_name).qualified} "{name}" not found')
+        return scale
 
     async def write(self, scale: CurrentScale, replicas: int) -> None:
         """Set the number of replicas. Raises ApiError."""

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from controlplane.client.interface import InvalidError
+from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.real_api_support import web
@@ -77,7 +79,7 @@ async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) 
     await site.pass_time(2)
     condition = (await site.status())["conditions"][0]
     assert (condition["type"], condition["status"], condition["reason"]) == ("AbleToScale", "False", "FailedGetScale")
-    assert condition["message"].endswith("Deployment web is not found")
+    assert condition["message"].endswith('deployments.apps "web" not found')
     assert site.questions == 0  # the controller asks agents only if there is something to scale
 
 
@@ -98,8 +100,9 @@ async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) 
             "spec.metrics[0].resource.target.averageValue",
         ),
         ({"behavior": {"scaleUp": {"stabilizationWindowSeconds": 9999}}}, "spec.behavior.scaleUp"),
+        ({"behavior": {"scaleDown": {"policies": []}}}, "spec.behavior.scaleDown.policies: Required"),
     ],
-    ids=["range", "metric", "target", "window"],
+    ids=["range", "metric", "target", "window", "policies"],
 )
 async def test_one_that_makes_no_sense_is_refused(site: Scaled, changes: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidError, match=field.replace("[", r"\[")):
@@ -131,7 +134,7 @@ async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, i
     await site.live(0.5)
     pods = (await site.client.list(Pod)).items
     of_pods = [{"describedObject": {"name": pod.metadata.name}, "value": "15000m"} for pod in pods]
-    site.documents[path] = {"items": of_pods if items is None else items}
+    site.documents[path] = {"items": items if items is not None else [{"value": "30"}] if kind == "Object" else of_pods}
     metrics = [{"type": kind, kind.lower(): source}]
     await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics, **spec}})
     await site.live(0.2)
@@ -141,14 +144,14 @@ async def scale_by(site: Scaled, kind: str, source: dict[str, Any], path: str, i
     ("kind", "source", "path", "replicas", "shown"),
     [
         ("External", {"target": AVERAGE}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 3, "15/10 (avg)"),
-        ("External", {"target": TOTAL}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 6, "30/10"),
+        ("External", {"target": TOTAL}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 4, "30/10"),
         ("External", {"target": {**TOTAL, "value": "29"}}, f"{EXTERNAL}/queue?labelSelector=a%3Db", 2, "30/29"),
         ("Pods", {"target": AVERAGE}, f"{CUSTOM}/pods/*/queue?labelSelector=app%3Dweb&metricLabelSelector=a%3Db", 3,
          "15/10"),
         ("Object", {"target": AVERAGE, "describedObject": INGRESS},
          f"{CUSTOM}/ingresses.networking.k8s.io/front/queue?metricLabelSelector=a%3Db", 3, "15/10 (avg)"),
         ("Object", {"target": TOTAL, "describedObject": {"apiVersion": "v1", "kind": "Namespace", "name": "other"}},
-         f"{CUSTOM.replace('beta2', 'beta1')}/metrics/queue?metricLabelSelector=a%3Db", 6, "30/10"),
+         f"{CUSTOM.replace('beta2', 'beta1')}/metrics/queue?metricLabelSelector=a%3Db", 4, "30/10"),
     ],
 )  # fmt: skip
 async def test_metrics_of_extension_servers_scale_a_deployment(
@@ -178,7 +181,7 @@ async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[s
     path, eager = f"{EXTERNAL}/queue", {"scaleDown": {"stabilizationWindowSeconds": 0}}
     spec = {"minReplicas": 0, "behavior": eager}
     await scale_by(site, "External", {"metric": {"name": "queue"}, "target": target}, path, [{"value": "0"}], **spec)
-    assert await site.replicas() == 0
+    assert (await site.replicas(), (await site.row())[2]) == (0, "0")
     site.documents[path] = {"items": [{"value": "10"}]}
     site.clock.advance(15)
     await site.live(0.2)
@@ -201,6 +204,58 @@ async def test_metrics_server_replaces_the_figures_of_agents(site: Scaled) -> No
 
 
 async def test_a_malformed_answer_of_metrics_server_changes_nothing(site: Scaled) -> None:
-    await scale_by(site, "Resource", MEMORY, POD_METRICS, [{"metadata": {"name": "a"}}])
+    await scale_by(site, "Resource", MEMORY, POD_METRICS, [{"metadata": {"name": "a"}, "window": "soon"}])
     active = next(one for one in (await site.status())["conditions"] if one["type"] == "ScalingActive")
     assert (await site.replicas(), active["reason"], site.questions) == (2, "FailedGetResourceMetric", 0)
+
+
+async def reasons(site: Scaled) -> dict[str, str]:
+    return {one["type"]: one["reason"] for one in (await site.status())["conditions"]}
+
+
+async def test_two_autoscalers_of_the_same_pods_stop_also_after_an_election(site: Scaled) -> None:
+    source, path = {"metric": {"name": "queue"}, "target": AVERAGE}, f"{EXTERNAL}/queue"
+    await scale_by(site, "External", source, path, [{"value": "20"}])
+    await site.client.apply({**MANIFEST, "metadata": {"name": "zzz", "namespace": "default"}})
+    site.documents[path] = {"items": [{"value": "40"}]}
+    await site.lead()
+    await site.live(0.3)
+    assert (await site.replicas(), (await reasons(site))["ScalingActive"]) == (2, "AmbiguousSelector")
+    assert site.events.said[-1][2].endswith("are controlled by multiple HPAs: [default/web default/zzz]")
+    await site.client.delete(info_of(HorizontalPodAutoscaler).as_type, "zzz", namespace="default")
+    await site.live(0.1)
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert await site.replicas() == 4
+
+
+async def test_a_failing_metric_clears_its_value_keeps_the_desired_replicas_and_then_writes_nothing(
+    site: Scaled,
+) -> None:
+    path = f"{EXTERNAL}/queue"
+    await scale_by(site, "External", {"metric": {"name": "queue"}, "target": AVERAGE}, path, [{"value": "20"}])
+    del site.documents[path]
+    versions = set()
+    for _ in range(2):
+        site.clock.advance(15)
+        await site.live(0.2)
+        row: Any = info_of(HorizontalPodAutoscaler).as_type
+        versions.add((await site.client.get(row, "web", namespace="default")).metadata.resourceVersion)
+    status = await site.status()
+    assert (len(status["currentMetrics"]), status["desiredReplicas"], len(versions)) == (1, 2, 1)
+    assert ((await reasons(site))["AbleToScale"], (await site.row())[1]) == ("SucceededGetScale", "<unknown>/10 (avg)")
+
+
+async def test_a_change_that_a_window_has_limited_is_reported_as_a_rescale(site: Scaled) -> None:
+    source, path = {"metric": {"name": "queue"}, "target": AVERAGE}, f"{EXTERNAL}/queue"
+    await scale_by(site, "External", source, path, [{"value": "90"}])
+    site.documents[path] = {"items": [{"value": "10"}]}
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert (await site.replicas(), (await reasons(site))["AbleToScale"]) == (8, "SucceededRescale")
+
+
+async def test_a_metric_with_an_invalid_selector_is_not_read(site: Scaled) -> None:
+    metric = {"name": "queue", "selector": {"matchExpressions": [{"key": "a", "operator": "Near"}]}}
+    await scale_by(site, "External", {"metric": metric, "target": AVERAGE}, f"{EXTERNAL}/queue?labelSelector=a")
+    assert (await site.replicas(), (await reasons(site))["ScalingActive"]) == (2, "FailedGetExternalMetric")

@@ -6,7 +6,12 @@ from typing import Any
 
 import pytest
 
-from controlplane.controllers.workloads.podautoscaler_decide import PodUsage, ScaleDecision, ScaleHistory, decide
+from controlplane.api.rules.autoscaling import default_pod_autoscaler
+from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.controllers.workloads.podautoscaler_decide import ScaleDecision, Timers, decide, decide_by_range
+from controlplane.controllers.workloads.podautoscaler_history import Change, Recommendation, ScaleHistory
+from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, Sample, TargetState
+from controlplane.controllers.workloads.podautoscaler_usage import PodUsage, samples_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, HPAScalingPolicy
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers import objects
@@ -33,21 +38,54 @@ def pod(name: str, *, ready: bool = True, phase: str = "Running", age_s: float =
     return made
 
 
-def using(pods: list[Pod], *millis: int, memory: int = 0) -> dict[tuple[str, str], PodUsage]:
+def using(pods: list[Pod], *millis: int, memory: int = 0) -> dict[str, PodUsage]:
     return {
-        ("default", pod.metadata.name): PodUsage({"main": {"cpu": milli * MILLI, "memory": memory * 10**9}}, NOW, 15)
+        pod.metadata.name: PodUsage({"main": {"cpu": milli * MILLI, "memory": memory * 10**9}}, NOW, 15)
         for pod, milli in zip(pods, millis, strict=False)
     }
 
 
 def settled(current: int) -> ScaleHistory:
     """The history of an autoscaler without other recommendations in the last hour."""
-    return ScaleHistory([(NOW - 3601, current)])
+    return ScaleHistory(Recommendation(NOW - 3601, current))
+
+
+def decided(
+    scaler: HorizontalPodAutoscaler,
+    current: int,
+    pods: list[Pod],
+    use: dict[str, PodUsage],
+    history: ScaleHistory,
+    now_s: float,
+    *,
+    queue: int | None = None,
+    existing: int | None = None,
+    **settings: float,
+) -> ScaleDecision:
+    """Decide as the controller does. ``queue`` is the value of external metrics, which fail without it."""
+    default_pod_autoscaler(scaler)
+    external = MetricReading({}, "no adapter") if queue is None else MetricReading({"": Sample(queue * 1000)})
+    readings = [
+        MetricReading(samples_of(use, one.resource.name, "")) if one.type == "Resource" else external
+        for one in scaler.spec.metrics
+    ]
+    target, chosen = TargetState(current, existing or current, pods, now_s), AutoscalerSettings(**settings)
+    timers = Timers.of(scaler.spec, chosen, 15)
+    return decide_by_range(scaler.spec, current) or decide(scaler, target, readings, history, now_s, chosen, timers)
+
+
+def by_queue(most: int = 99) -> HorizontalPodAutoscaler:
+    """An autoscaler that wants one pod for every 10 entries of a queue."""
+    made = HorizontalPodAutoscaler()
+    made.spec.maxReplicas = most
+    source = made.spec.metrics.add(type="External").external
+    source.metric.name, source.target.averageValue.string = "queue", "10"
+    return made
 
 
 def wanted(scaler: HorizontalPodAutoscaler, *millis: int, **options: Any) -> ScaleDecision:
     pods = [pod(f"p{number}") for number in range(len(millis))]
-    return decide(scaler, len(pods), pods, using(pods, *millis, **options), settled(len(pods)), NOW)
+    return decided(scaler, len(pods), pods, using(pods, *millis, **options), settled(len(pods)), NOW)
 
 
 def condition(decision: ScaleDecision, type: str) -> tuple[bool, str]:
@@ -86,25 +124,25 @@ def test_the_metric_that_wants_most_counts() -> None:
 def test_a_pod_that_only_starts_takes_no_part_in_scaling_up() -> None:
     pods = [pod("old"), pod("new", ready=False, age_s=20)]
     # The old pod's usage alone would require 3 pods. Together, the two pods are at the target.
-    made = decide(autoscaler(50), 2, pods, using(pods, 105, 500), settled(2), NOW)
+    made = decided(autoscaler(50), 2, pods, using(pods, 105, 500), settled(2), NOW)
     assert made.replicas == 2
 
 
 def test_unmeasured_pods_keep_others_from_being_removed() -> None:
     pods = [pod("a"), pod("b"), pod("c")]
-    assert decide(autoscaler(50), 3, pods, using(pods, 10), settled(3), NOW).replicas == 3
-    assert decide(autoscaler(50), 3, pods, using(pods, 10, 10, 10), settled(3), NOW).replicas == 1
+    assert decided(autoscaler(50), 3, pods, using(pods, 10), settled(3), NOW).replicas == 3
+    assert decided(autoscaler(50), 3, pods, using(pods, 10, 10, 10), settled(3), NOW).replicas == 1
 
 
 def test_without_any_measurement_nothing_changes() -> None:
-    made = decide(autoscaler(), 3, [pod("a")], {}, settled(3), NOW)
-    assert (made.replicas, condition(made, "ScalingActive")) == (3, (False, "FailedGetResourceMetric"))
+    made = decided(autoscaler(), 3, [pod("a")], {}, settled(3), NOW)
+    assert (made.replicas, condition(made, "ScalingActive")) == (None, (False, "FailedGetResourceMetric"))
 
 
 def test_a_container_without_a_request_is_named() -> None:
     one = pod("a")
     one.spec.containers.add(name="bare")
-    made = decide(autoscaler(), 1, [one], using([one], 90), settled(1), NOW)
+    made = decided(autoscaler(), 1, [one], using([one], 90), settled(1), NOW)
     assert made.conditions[0].message.endswith("missing request for cpu in container bare of Pod a")
 
 
@@ -113,31 +151,28 @@ def test_a_metric_that_is_not_measured_here_prevents_scaling_down_only() -> None
     scaler.spec.metrics.add(type="External")
     assert wanted(scaler, 100, 100).replicas == 4
     made = wanted(scaler, 10, 10)
-    assert (made.replicas, condition(made, "ScalingActive")) == (2, (False, "FailedGetExternalMetric"))
+    assert (made.replicas, condition(made, "ScalingActive")) == (None, (False, "FailedGetExternalMetric"))
 
 
 def test_it_scales_down_to_the_highest_recommendation_of_five_minutes() -> None:
     pods = [pod(f"p{number}") for number in range(8)]
-    history = ScaleHistory([(NOW - 299, 6)])
-    made = decide(autoscaler(50), 8, pods, using(pods, *[10] * 8), history, NOW)
+    history = ScaleHistory(Recommendation(NOW - 299, 6))
+    made = decided(autoscaler(50), 8, pods, using(pods, *[10] * 8), history, NOW)
     assert (made.replicas, condition(made, "AbleToScale")) == (6, (True, "ScaleDownStabilized"))
-    assert decide(autoscaler(50), 8, pods, using(pods, *[10] * 8), history, NOW + 2).replicas == 2
+    assert decided(autoscaler(50), 8, pods, using(pods, *[10] * 8), history, NOW + 2).replicas == 2
 
 
-def test_a_new_leader_does_not_scale_down_at_once() -> None:
-    pods = [pod("a"), pod("b")]
-    assert decide(autoscaler(50), 2, pods, using(pods, 1, 1), ScaleHistory(), NOW).replicas == 2
-
-
-def test_it_grows_by_four_or_doubles_in_15_seconds() -> None:
+def test_with_a_behavior_it_grows_by_four_or_doubles_in_15_seconds() -> None:
     scaler = autoscaler(10, most=100)
+    assert wanted(scaler, 1000).replicas == 4
+    scaler.spec.behavior.SetInParent()
     made = wanted(scaler, 1000)
     assert (made.replicas, condition(made, "ScalingLimited")) == (5, (True, "ScaleUpLimit"))
     pods = [pod("a")] * 5
     history = settled(1)
-    history.changes.append((NOW - 5, 4))
-    assert decide(scaler, 5, pods, using(pods, 1000), history, NOW).replicas == 5
-    assert decide(scaler, 5, pods, using(pods, 1000), history, NOW + 11).replicas == 10
+    history.changes.append(Change(NOW - 5, 4))
+    assert decided(scaler, 5, pods, using(pods, 1000), history, NOW).replicas == 5
+    assert decided(scaler, 5, pods, using(pods, 1000), history, NOW + 11).replicas == 10
 
 
 def test_behavior_sets_the_pace() -> None:
@@ -154,7 +189,7 @@ def test_behavior_sets_the_pace() -> None:
     ("current", "most", "replicas"), [(1, 9, 2), (12, 9, 9), (0, 9, 0)], ids=["too-few", "too-many", "switched-off"]
 )
 def test_the_range_holds_without_any_measurement(current: int, most: int, replicas: int) -> None:
-    assert decide(autoscaler(least=2, most=most), current, [], {}, settled(current), NOW).replicas == replicas
+    assert decided(autoscaler(least=2, most=most), current, [], {}, settled(current), NOW).replicas == replicas
 
 
 def test_the_range_limits_what_metrics_want() -> None:
@@ -162,3 +197,82 @@ def test_the_range_limits_what_metrics_want() -> None:
     assert (made.replicas, condition(made, "ScalingLimited")) == (3, (True, "TooManyReplicas"))
     made = wanted(autoscaler(50, least=2), 1, 1, 1)
     assert (made.replicas, condition(made, "ScalingLimited")) == (2, (True, "TooFewReplicas"))
+
+
+def test_the_settings_replace_the_tolerance_the_window_and_the_start_of_a_pod() -> None:
+    pods = [pod("a"), pod("b")]
+    assert decided(autoscaler(), 2, pods, using(pods, 53, 53), settled(2), NOW, tolerance=0.05).replicas == 3
+    history = ScaleHistory(Recommendation(NOW - 11, 2))
+    assert decided(autoscaler(), 2, pods, using(pods, 1, 1), history, NOW, downscale_stabilization_s=10).replicas == 1
+    pods = [pod("new", age_s=5)]
+    assert decided(autoscaler(), 1, pods, using(pods, 100), settled(1), NOW).replicas is None
+    assert (
+        decided(autoscaler(), 1, pods, using(pods, 100), settled(1), NOW, cpu_initialization_period_s=0).replicas == 2
+    )
+    pods = [pod("failing", ready=False)]
+    assert decided(autoscaler(), 1, pods, using(pods, 100), settled(1), NOW).replicas is None
+    assert decided(autoscaler(), 1, pods, using(pods, 100), settled(1), NOW, initial_readiness_delay_s=0).replicas == 2
+
+
+def test_the_request_of_the_pod_replaces_those_of_its_containers() -> None:
+    one = pod("a")
+    one.spec.containers.add(name="bare")
+    one.spec.resources.requests["cpu"].string = "400m"
+    made = decided(autoscaler(), 1, [one], using([one], 100), settled(1), NOW)
+    assert made.metrics[0].resource.current.averageUtilization == 25
+
+
+def test_a_metric_that_fails_keeps_its_position_and_causes_an_event() -> None:
+    scaler = by_queue()
+    scaler.spec.metrics.extend(autoscaler().spec.metrics)
+    made = wanted(scaler, 100, 100)
+    assert (made.replicas, [one.type for one in made.metrics]) == (4, ["", "Resource"])
+    assert made.warnings == [("FailedGetExternalMetric", "unable to get external metric /queue/nil: no adapter")]
+    assert wanted(scaler, 1, 1).warnings[-1][0] == "FailedComputeMetricsReplicas"
+
+
+def test_only_a_pod_that_is_known_to_be_unready_counts_as_starting() -> None:
+    one = pod("a", age_s=100)
+    one.status.conditions[0].status = "Unknown"
+    assert decided(autoscaler(), 1, [one], using([one], 100), settled(1), NOW).replicas == 2
+
+
+def test_a_pod_with_an_unmeasured_container_counts_as_missing() -> None:
+    usage = {"a": PodUsage({"main": {"cpu": 1}, "side": {}}, NOW, 15), "b": PodUsage({}, NOW, 15)}
+    assert samples_of(usage, "cpu", "") == {}
+    assert samples_of(usage, "cpu", "main") == {"a": Sample(1, NOW, 15)}
+
+
+def test_memory_is_shown_in_binary_units() -> None:
+    scaler = autoscaler()
+    source = scaler.spec.metrics[0].resource
+    source.name, source.target.averageValue.string = "memory", "1Gi"
+    assert wanted(scaler, 1, memory=3 << 20).metrics[0].resource.current.averageValue.string == "3Mi"
+
+
+def test_an_average_value_is_divided_among_the_pods_that_exist() -> None:
+    made = decided(by_queue(), 2, [], {}, settled(2), NOW, queue=31, existing=3)
+    assert (made.replicas, made.metrics[0].external.current.averageValue.string) == (3, "10334m")
+    assert made.why == "external metric queue(nil) above target"
+
+
+def test_without_a_behavior_it_keeps_growing_to_the_highest_recent_recommendation() -> None:
+    made = decided(by_queue(), 4, [], {}, ScaleHistory(Recommendation(NOW - 15, 20)), NOW, queue=10)
+    assert (made.replicas, condition(made, "AbleToScale")) == (8, (True, "ScaleDownStabilized"))
+
+
+def test_a_percentage_is_rounded_as_in_kubernetes() -> None:
+    scaler = by_queue()
+    scaler.spec.behavior.scaleUp.policies.add(type="Percent", value=10, periodSeconds=60)
+    assert decided(scaler, 50, [], {}, settled(50), NOW, queue=900).replicas == 56
+
+
+def test_a_change_replaces_one_that_the_policies_of_its_direction_no_longer_count() -> None:
+    history = ScaleHistory()
+    for at_s, by in ((0, 2), (20, 4), (25, 8)):
+        history.add_change(Change(at_s, by), 15)
+    assert history.replicas_before(16, 30, 600, sign=-1) == 4
+
+
+def test_a_huge_value_asks_for_the_maximum() -> None:
+    assert wanted(autoscaler(most=3), 10**15).replicas == 3

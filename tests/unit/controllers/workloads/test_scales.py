@@ -90,4 +90,4 @@ async def test_an_autoscaler_scales_a_custom_kind_that_has_a_selector(
     await site.client.apply({**MANIFEST, "spec": spec})
     await site.live(0.3)
     assert fields_of(await site.client.get(DATABASES, "db", namespace="default"))["spec"]["instances"] == instances
-    assert ("InvalidSelector" in site.events.reasons()) == (instances == 3)
+    assert ("InvalidSelector" in str(await site.status())) == (instances == 3)
