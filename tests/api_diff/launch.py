@@ -12,7 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final
@@ -81,11 +81,14 @@ def _wait_until_ready(server: Server, process: subprocess.Popen[bytes], log: Pat
 
 
 @contextmanager
-def own_servers(log: Path | None = None) -> Iterator[Pair]:
+def own_servers(
+    log: Path | None = None, *, theirs_too: Sequence[str] = (), ours_too: Sequence[str] = ()
+) -> Iterator[Pair]:
     """Start both servers, and remove them with their data when the block ends.
 
     Args:
         log: the file to which the log of Quarterdeck is copied at the end.
+        theirs_too, ours_too: more flags for the kube-apiserver, and for Quarterdeck.
     """
     etcd, apiserver = shutil.which("etcd"), find_apiserver()
     if etcd is None or apiserver is None:
@@ -112,13 +115,13 @@ def own_servers(log: Path | None = None) -> Iterator[Pair]:
                 f"--service-account-key-file={member.key}", f"--service-account-signing-key-file={member.key}",
                 "--service-account-issuer=https://kubernetes.default.svc.cluster.local",
                 "--service-account-max-token-expiration=8760h",
-                f"--service-cluster-ip-range={_SERVICE_CIDR}",
+                f"--service-cluster-ip-range={_SERVICE_CIDR}", *theirs_too,
             ),
             "Quarterdeck": (
                 sys.executable, "-m", "controlplane", "--name=r1", f"--data-dir={folder / 'r1'}",
                 f"--initial-cluster=r1=127.0.0.1:{peer}@127.0.0.1:{ours}@127.0.0.1:{metrics}",
                 f"--tls-ca={member.ca}", f"--tls-cert={member.cert}", f"--tls-key={member.key}", "--accept-tokens",
-                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler",
+                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler", *ours_too,
             ),
         }  # fmt: skip
         processes = {

@@ -103,9 +103,10 @@ class Server:
                 file.write(certificate + b"\n" + pem(user, "client-key"))
                 file.flush()
                 tls.load_cert_chain(file.name)
-        self._headers = {"User-Agent": "api-diff"}
+        self.kubeconfig, self.url, self.tls = kubeconfig, str(cluster["server"]), tls
+        self.headers = {"User-Agent": "api-diff"}
         if "token" in user:
-            self._headers["Authorization"] = f"Bearer {user['token']}"
+            self.headers["Authorization"] = f"Bearer {user['token']}"
         self._connection = http.client.HTTPSConnection(
             urlsplit(cluster["server"]).netloc, timeout=_TIMEOUT_S, context=tls
         )
@@ -118,7 +119,7 @@ class Server:
         body = request.body
         if body is not None and not isinstance(body, bytes):
             body = compact(body).encode()
-        headers = {**self._headers, "Content-Type": request.media, "Accept": request.accept}
+        headers = {**self.headers, "Content-Type": request.media, "Accept": request.accept}
         try:
             self._connection.request(request.method, f"{request.url}?{urlencode(request.query)}", body, headers)
         except OSError:
