@@ -29,7 +29,7 @@ from controlplane.controllers.workloads.podautoscaler_decide import (
     decide_by_range,
     without_selector,
 )
-from controlplane.controllers.workloads.podautoscaler_history import Change, ScaleHistory
+from controlplane.controllers.workloads.podautoscaler_history import ReplicaChange, ScaleHistory
 from controlplane.controllers.workloads.podautoscaler_metric_decide import TargetState
 from controlplane.controllers.workloads.podautoscaler_metrics import MetricsClient, ReadExtension
 from controlplane.controllers.workloads.podautoscaler_selectors import TargetSelectors
@@ -254,7 +254,7 @@ class PodAutoscaler(Controller):
         assert progress.history.scaling is not None
         (before, after), progress.history.scaling, progress.replicas = progress.history.scaling, None, replicas
         if replicas != before:
-            change = Change(self.env.clock.monotonic(), after - before, is_exact)
+            change = ReplicaChange(self.env.clock.monotonic(), after - before, is_exact)
             progress.history.add_change(change, timers.up_policies_s if after > before else timers.down_policies_s)
         if replicas == after:
             progress.scaled_at = self.env.clock.wall_ms() // 1000

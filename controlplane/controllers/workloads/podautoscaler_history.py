@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Self
 
-__all__ = ["Change", "Recommendation", "ScaleHistory"]
+__all__ = ["Recommendation", "ReplicaChange", "ScaleHistory"]
 
 #: A record has this many entries of each list. Older entries are merged, which can only delay scaling.
 _RECORDED_MAX: Final = 100
@@ -28,7 +28,7 @@ class Recommendation(NamedTuple):
     replicas: int
 
 
-class Change(NamedTuple):
+class ReplicaChange(NamedTuple):
     """The number of replicas that were added, or removed if it is negative. Unless ``is_exact``, the change may have
     happened before ``at_s``."""
 
@@ -50,7 +50,7 @@ class ScaleHistory:
     latest: Recommendation | None = None
     higher: list[Recommendation] = field(default_factory=list)
     lower: list[Recommendation] = field(default_factory=list)
-    changes: list[Change] = field(default_factory=list)
+    changes: list[ReplicaChange] = field(default_factory=list)
     scaling: tuple[int, int] | None = None
 
     def recommend(self, now_s: float, replicas: int) -> None:
@@ -59,7 +59,7 @@ class ScaleHistory:
             self.lower = [one for one in (*self.lower, self.latest) if one.replicas < replicas]
         self.latest = Recommendation(now_s, replicas)
 
-    def add_change(self, change: Change, period_s: float) -> None:
+    def add_change(self, change: ReplicaChange, period_s: float) -> None:
         """As in Kubernetes, a change replaces one in the same direction that is older than ``period_s``, the longest
         period of that direction's policies. The policies of the other direction then no longer count it."""
         for index, one in reversed(list(enumerate(self.changes))):
@@ -96,10 +96,10 @@ class ScaleHistory:
         changes = sorted(self.changes)
         older, changes = changes[:-_RECORDED_MAX], changes[-_RECORDED_MAX:]
         totals = sum(one.by for one in older if one.by > 0), sum(one.by for one in older if one.by < 0)
-        lists: dict[str, Sequence[Recommendation | Change]] = {
+        lists: dict[str, Sequence[Recommendation | ReplicaChange]] = {
             "higher": _shortened(self.higher),
             "lower": _shortened(self.lower),
-            "changes": [*(Change(older[-1].at_s, total) for total in totals if total), *changes],
+            "changes": [*(ReplicaChange(older[-1].at_s, total) for total in totals if total), *changes],
         }
         values: dict[str, Any] = {"status": status, "latest": self.latest and self.latest.replicas}
         for name, entries in lists.items():
@@ -123,7 +123,7 @@ class ScaleHistory:
                 [(now_s - _age_s(age), _count(count)) for age, count in values.get(name, ())[: _RECORDED_MAX + 2]]
                 for name in ("higher", "lower", "changes")
             )
-            made = cls(changes=[Change(*one, is_exact=False) for one in changes])
+            made = cls(changes=[ReplicaChange(*one, is_exact=False) for one in changes])
             if "scaling" in values:
                 before, after = map(_count, values["scaling"])
                 made.scaling = before, after

@@ -28,13 +28,13 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import (
 )
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["MetricError", "MetricReading", "Proposal", "ReplicaCalculator", "Sample", "TargetState"]
+__all__ = ["MetricError", "MetricReading", "MetricSample", "Proposal", "ReplicaCalculator", "TargetState"]
 
 _INT32_MAX: Final = 2**31 - 1
 _NO_PODS: Final = "no pods returned by selector while calculating replica count"
 
 
-class Sample(NamedTuple):
+class MetricSample(NamedTuple):
     """A value in thousandths of its unit. CPU usage is the average over ``window_s`` seconds that end at ``at_s``."""
 
     milli: int
@@ -47,7 +47,7 @@ class MetricReading:
     """The values of a metric: by the name of the pod for the metrics of pods, and otherwise under any keys. If the
     metric could not be read, ``problem`` says why."""
 
-    values: Mapping[str, Sample]
+    values: Mapping[str, MetricSample]
     problem: str = ""
 
 
@@ -205,7 +205,7 @@ class ReplicaCalculator:
 
     # -- a value for each pod ------------------------------------------------------------------------------------------
 
-    def _groups(self, values: Mapping[str, Sample], resource: str) -> _Groups:
+    def _groups(self, values: Mapping[str, MetricSample], resource: str) -> _Groups:
         if not self._target.pods:
             raise _UnusableError(_NO_PODS)
         groups = _Groups({name: one.milli for name, one in values.items()}, [], [])
@@ -222,7 +222,7 @@ class ReplicaCalculator:
             raise _UnusableError("did not receive metrics for targeted pods (pods might be unready)")
         return groups
 
-    def _is_starting(self, pod: Pod, used: Sample) -> bool:
+    def _is_starting(self, pod: Pod, used: MetricSample) -> bool:
         """Whether the measured CPU usage may come from the start of the pod."""
         ready = next((one for one in pod.status.conditions if one.type == "Ready"), None)
         if ready is None or not pod.status.HasField("startTime"):
@@ -294,7 +294,7 @@ def _request(pod: Pod, container: str, resource: str) -> int:
     return total
 
 
-def _values(reading: MetricReading, failed: str) -> Mapping[str, Sample]:
+def _values(reading: MetricReading, failed: str) -> Mapping[str, MetricSample]:
     if reading.problem:
         raise _UnusableError(f"{failed}: {reading.problem}")
     return reading.values

@@ -15,7 +15,7 @@ from urllib.parse import quote, urlencode
 
 from controlplane.api.columns import selector_text
 from controlplane.client.caches import KindSource
-from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, Sample
+from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, MetricSample
 from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, PodUsage, parse_pod_metrics, samples_of
 from controlplane.kube.errors import ApiError, NotFoundError, bad_request
 from controlplane.kube.field_errors import FieldErrors
@@ -111,7 +111,7 @@ class MetricsClient:
             return MetricReading({}, error.message)
         return MetricReading(values, "" if values else f"no metrics returned from {api.name}")
 
-    async def _of_object(self, spec: MetricSpec, namespace: str) -> dict[str, Sample]:
+    async def _of_object(self, spec: MetricSpec, namespace: str) -> dict[str, MetricSample]:
         metric, of_object = spec.object.metric, self._segments(spec.object.describedObject)
         path = _path("namespaces", namespace, *of_object, metric.name, metricLabelSelector=_selector(metric.selector))
         values = await self._fetch(_CUSTOM, path, _series)
@@ -168,9 +168,9 @@ def _selector(selector: LabelSelector) -> str:
     return selector_text(selector.matchLabels, expressions) if selector.matchLabels or expressions else ""
 
 
-def _series(items: Sequence[Any]) -> dict[str, Sample]:
-    return {str(number): Sample(to_milli(str(item["value"]))) for number, item in enumerate(items)}
+def _series(items: Sequence[Any]) -> dict[str, MetricSample]:
+    return {str(number): MetricSample(to_milli(str(item["value"]))) for number, item in enumerate(items)}
 
 
-def _by_object(items: Sequence[Any]) -> dict[str, Sample]:
-    return {item["describedObject"]["name"]: Sample(to_milli(str(item["value"]))) for item in items}
+def _by_object(items: Sequence[Any]) -> dict[str, MetricSample]:
+    return {item["describedObject"]["name"]: MetricSample(to_milli(str(item["value"]))) for item in items}

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.options import parse_duration_s
-from controlplane.controllers.workloads.podautoscaler_metric_decide import Sample
+from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricSample
 from controlplane.kube.errors import ApiError
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -101,12 +101,12 @@ def parse_pod_metrics(items: Sequence[Any]) -> dict[str, PodUsage]:
     }
 
 
-def samples_of(usage: Mapping[str, PodUsage], resource: str, container: str) -> dict[str, Sample]:
+def samples_of(usage: Mapping[str, PodUsage], resource: str, container: str) -> dict[str, MetricSample]:
     """Return each pod's usage of a resource, in one container or, if ``container`` is empty, in all. A pod is left out
     unless all these containers were measured."""
     samples = {}
     for pod, used in usage.items():
         amounts = [one.get(resource) for name, one in used.containers.items() if container in ("", name)]
         if amounts and None not in amounts:
-            samples[pod] = Sample(sum(-(-(nano or 0) // 10**6) for nano in amounts), used.at_s, used.window_s)
+            samples[pod] = MetricSample(sum(-(-(nano or 0) // 10**6) for nano in amounts), used.at_s, used.window_s)
     return samples

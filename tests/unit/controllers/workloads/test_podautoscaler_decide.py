@@ -9,8 +9,8 @@ import pytest
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
 from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.controllers.workloads.podautoscaler_decide import ScaleDecision, Timers, decide, decide_by_range
-from controlplane.controllers.workloads.podautoscaler_history import Change, Recommendation, ScaleHistory
-from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, Sample, TargetState
+from controlplane.controllers.workloads.podautoscaler_history import Recommendation, ReplicaChange, ScaleHistory
+from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricReading, MetricSample, TargetState
 from controlplane.controllers.workloads.podautoscaler_usage import PodUsage, samples_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, HPAScalingPolicy
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -64,7 +64,7 @@ def decided(
 ) -> ScaleDecision:
     """Decide as the controller does. ``queue`` is the value of external metrics, which fail without it."""
     default_pod_autoscaler(scaler)
-    external = MetricReading({}, "no adapter") if queue is None else MetricReading({"": Sample(queue * 1000)})
+    external = MetricReading({}, "no adapter") if queue is None else MetricReading({"": MetricSample(queue * 1000)})
     readings = [
         MetricReading(samples_of(use, one.resource.name, "")) if one.type == "Resource" else external
         for one in scaler.spec.metrics
@@ -170,7 +170,7 @@ def test_with_a_behavior_it_grows_by_four_or_doubles_in_15_seconds() -> None:
     assert (made.replicas, condition(made, "ScalingLimited")) == (5, (True, "ScaleUpLimit"))
     pods = [pod("a")] * 5
     history = settled(1)
-    history.changes.append(Change(NOW - 5, 4))
+    history.changes.append(ReplicaChange(NOW - 5, 4))
     assert decided(scaler, 5, pods, using(pods, 1000), history, NOW).replicas == 5
     assert decided(scaler, 5, pods, using(pods, 1000), history, NOW + 11).replicas == 10
 
@@ -240,7 +240,7 @@ def test_only_a_pod_that_is_known_to_be_unready_counts_as_starting() -> None:
 def test_a_pod_with_an_unmeasured_container_counts_as_missing() -> None:
     usage = {"a": PodUsage({"main": {"cpu": 1}, "side": {}}, NOW, 15), "b": PodUsage({}, NOW, 15)}
     assert samples_of(usage, "cpu", "") == {}
-    assert samples_of(usage, "cpu", "main") == {"a": Sample(1, NOW, 15)}
+    assert samples_of(usage, "cpu", "main") == {"a": MetricSample(1, NOW, 15)}
 
 
 def test_memory_is_shown_in_binary_units() -> None:
@@ -270,7 +270,7 @@ def test_a_percentage_is_rounded_as_in_kubernetes() -> None:
 def test_a_change_replaces_one_that_the_policies_of_its_direction_no_longer_count() -> None:
     history = ScaleHistory()
     for at_s, by in ((0, 2), (20, 4), (25, 8)):
-        history.add_change(Change(at_s, by), 15)
+        history.add_change(ReplicaChange(at_s, by), 15)
     assert history.replicas_before(16, 30, 600, sign=-1) == 4
 
 

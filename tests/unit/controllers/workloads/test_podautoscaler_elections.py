@@ -19,7 +19,7 @@ from controlplane.client.shared import SharedInformers
 from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import add_indexes
 from controlplane.controllers.workloads.podautoscaler import HISTORY, SYNC_PERIOD, PodAutoscaler
-from controlplane.controllers.workloads.podautoscaler_history import Change, ScaleHistory
+from controlplane.controllers.workloads.podautoscaler_history import ReplicaChange, ScaleHistory
 from controlplane.kube.errors import FencedError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
@@ -192,7 +192,7 @@ def test_a_long_history_is_recorded_in_few_entries_that_allow_no_more() -> None:
     history = ScaleHistory()
     for second in range(1000):
         history.recommend(second, 2000 - second)
-        history.add_change(Change(second, -1), 1800)
+        history.add_change(ReplicaChange(second, -1), 1800)
     record = history.record(1000, "")
     inherited = ScaleHistory.inherit(record, 0, "")
     assert len(record) < 3000
