@@ -22,6 +22,7 @@ from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.presence import keep_form, leave_out_empty
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.unstructured import by_schema, fields_of, set_fields
+from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -117,7 +118,7 @@ class _MessageRules:
         made, causes = read_message(obj, self._model)
         if not causes:
             self._row.default(made)
-            _write_fields(obj, made)
+            self._write_keeping_empty_lists(obj, made)
 
     def _carry_over(self, new: Unstructured, old: Unstructured) -> None:
         """Keep the stored form of everything that has not changed; see ``presence``."""
@@ -127,7 +128,16 @@ class _MessageRules:
         if not causes and not known:
             self._row.carry_over(wanted, stored)
             keep_form(wanted, stored)
-            _write_fields(new, wanted)
+            self._write_keeping_empty_lists(new, wanted)
+
+    def _write_keeping_empty_lists(self, obj: Unstructured, made: Any) -> None:
+        """A message cannot tell an empty list from an absent one. The kind's ``empty_lists`` get no default."""
+        empty = [path for path in self._row.empty_lists if at(fields_of(obj), *path) == []]
+        _write_fields(obj, made)
+        for *parent, name in empty:
+            values = fields_of(obj)
+            at(values, *parent)[name] = []
+            set_fields(obj, values)
 
     def _on_status(self, new: Unstructured, old: Unstructured) -> None:
         if found := self._messages(new, old):

@@ -5,7 +5,6 @@ HorizontalPodAutoscalers are stored in version v2. Before Kubernetes 1.33, ``kub
 
 from __future__ import annotations
 
-import dataclasses
 from functools import partial
 from typing import Final
 
@@ -16,7 +15,6 @@ from controlplane.api.rules import autoscaling as rules
 from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.schema import published
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
@@ -61,12 +59,13 @@ _COLUMNS: Final = (
     AGE,
 )
 
-_BY_MESSAGE: Final = stored_as_json(
+_V2: Final = stored_as_json(
     Kind(
         *names_of("autoscaling/v2", "HorizontalPodAutoscaler"),
         desired=("spec",),
         with_status=True, categories=("all",),
         model=HorizontalPodAutoscaler,
+        # An absent list of policies gets the default, but an empty one is invalid.
         empty_lists=(("spec", "behavior", "scaleUp", "policies"), ("spec", "behavior", "scaleDown", "policies")),
         default=rules.default_pod_autoscaler,
         validate=rules.validate_pod_autoscaler,
@@ -75,21 +74,6 @@ _BY_MESSAGE: Final = stored_as_json(
         columns=_COLUMNS,
     )
 )  # fmt: skip
-
-
-def _default_v2(obj: Unstructured) -> None:
-    """An absent list of policies gets the default, and an empty list is invalid. Only the JSON tells them apart."""
-    sent = fields_of(obj)
-    empty = [path for path in _BY_MESSAGE.empty_lists if at(sent, *path) == []]
-    _BY_MESSAGE.default(obj)
-    if empty:
-        values = fields_of(obj)
-        for *parent, name in empty:
-            at(values, *parent)[name] = []
-        set_fields(obj, values)
-
-
-_V2: Final = dataclasses.replace(_BY_MESSAGE, default=_default_v2)
 
 
 def _default_v1(obj: Unstructured) -> None:

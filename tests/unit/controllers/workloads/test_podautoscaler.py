@@ -109,6 +109,13 @@ async def test_one_that_makes_no_sense_is_refused(site: Scaled, changes: dict[st
         await site.client.apply({**MANIFEST, "spec": MANIFEST["spec"] | changes})
 
 
+async def test_an_update_may_not_empty_the_policies(site: Scaled) -> None:
+    await site.client.apply({**MANIFEST, "spec": MANIFEST["spec"] | {"behavior": {"scaleUp": {}}}})
+    row: Any = info_of(HorizontalPodAutoscaler).as_type
+    with pytest.raises(InvalidError, match="must specify at least one Policy"):
+        await site.client.patch(row, "web", {"spec": {"behavior": {"scaleUp": {"policies": []}}}}, namespace="default")
+
+
 async def test_kubectl_before_1_33_makes_the_same_object(site: Scaled) -> None:
     """Regression: ``kubectl autoscale`` failed with: no matches for kind "HorizontalPodAutoscaler" in version
     "autoscaling/v1"."""
