@@ -1,24 +1,5 @@
 # A service that grows with its load, and shrinks again. The Job sends requests for one minute.
 # Watch it with `kubectl get hpa busy --watch`; docs/operating/autoscaling.md explains the settings.
-apiVersion: autoscaling/v2
-kind: HorizontalPodAutoscaler
-metadata:
-  name: busy
-  annotations:
-    quarterdeck.dev/sync-period: 5s  # the default is 15s
-spec:
-  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: busy}
-  minReplicas: 1
-  maxReplicas: 6
-  metrics:
-    - type: Resource
-      resource:
-        name: cpu
-        target: {type: Utilization, averageUtilization: 70}  # percent of the pods' requests
-  behavior:
-    scaleDown:
-      stabilizationWindowSeconds: 30  # the default is 300
----
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,6 +47,25 @@ spec:  # without `replicas`, so that applying this file again does not undo the 
               sleep: {seconds: 2}  # serve on while the proxies learn that this pod is leaving
           resources:
             requests: {cpu: 100m, memory: 32Mi}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: busy
+  annotations:
+    quarterdeck.dev/sync-period: 5s  # the default is 15s
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: busy}
+  minReplicas: 1
+  maxReplicas: 6
+  metrics:
+    - type: Resource
+      resource:
+        name: cpu
+        target: {type: Utilization, averageUtilization: 70}  # percent of the pods' requests
+  behavior:
+    scaleDown:
+      stabilizationWindowSeconds: 30  # the default is 300
 ---
 apiVersion: batch/v1
 kind: Job
