@@ -1,6 +1,6 @@
 title: requests rise fivefold and fall again, and pods and nodes follow
 description: >-
-  An application whose pods answer 8 requests per second each gets 10 requests per second, then 50, and then 10 again.
+  An application whose 3 pods answer at most 30 requests per second gets 10 per second, then 50, and then 10 again.
   Its HorizontalPodAutoscaler adds pods, and the node group adds nodes for them. The leader is killed while pods wait
   for these nodes. No request fails, the latency recovers under the high load, and the cluster returns to its first
   size. With QD_CHAOS_AUTOSCALER=off in the environment, the application has no autoscaler, and the experiment fails.

@@ -64,7 +64,8 @@ def _requests(steps: Sequence[tuple[int, list[Op]]], step_s: int, whole_s: float
     chart.columns([(at_s, min(at_s + step_s, whole_s), 0, failed) for at_s, _, failed in rates if failed], _BAD)
     said = [(at_s, f"{sent:g} per second" + (f", {failed:g} failed" if failed else "")) for at_s, sent, failed in rates]
     chart.say([(0, "none"), *said, (rates[-1][0] + step_s, "none")])
-    chart.legend([("▬", _MAIN, "answered"), *([("▬", _BAD, "failed")] if any(r[2] for r in rates) else [])])
+    if any(failed for _, _, failed in rates):
+        chart.legend([("▬", _MAIN, "answered"), ("▬", _BAD, "failed")])
     return chart, top
 
 
@@ -82,10 +83,10 @@ def _sizes(series: Sequence[Sequence[tuple[float, ObservedSize]]], whole_s: floa
     pods, pods_top = _chart("Pods of the application", "pods", whole_s, (size.pods for _, size in every))
     nodes, nodes_top = _chart("Nodes", "nodes", whole_s, (len(size.nodes) for _, size in every))
     for sizes in series:
-        pods.line(_stairs(sizes, lambda size: size.pods), "var(--calm)")
+        pods.line(_stairs(sizes, lambda size: size.pods), _OTHER)
         pods.line(_stairs(sizes, lambda size: size.ready), _MAIN)
         nodes.line(_stairs(sizes, lambda size: len(size.nodes)), _MAIN)
-    pods.legend([("─", _MAIN, "Ready"), ("─", "var(--calm)", "all, including waiting and ending ones")])
+    pods.legend([("─", _MAIN, "Ready"), ("─", _OTHER, "all, including waiting and ending ones")])
     pods.say([(at_s, f"{s.ready} of {s.pods} Ready, {s.unschedulable} waiting for a node") for at_s, s in every])
     nodes.say([(at_s, f"{len(s.nodes)} nodes, {len(s.serving)} with pods of the application") for at_s, s in every])
     return [(pods, pods_top), (nodes, nodes_top)]

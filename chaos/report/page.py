@@ -156,7 +156,7 @@ def _answer(report: Report) -> Element:
 def _scaling_tiles(figures: Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
     """Return the tiles of a trial with the load ``demand``."""
     pods, nodes = (
-        " → ".join(str(figures[f"{what}_{when}"]) for when in ("first", "peak", "last")) for what in ("pods", "nodes")
+        "→".join(str(figures[f"{what}_{when}"]) for when in ("first", "peak", "last")) for what in ("pods", "nodes")
     )
     took_s, failed = figures["recovered_s"], figures["requests_failed"]
     before, worst, after = (_seconds(figures[f"latency_{when}_s"] or 0) for when in ("before", "worst", "after"))

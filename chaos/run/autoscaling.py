@@ -30,6 +30,8 @@ async def request_rate(trial: Trial, per_s: float = 0) -> JSON:
         trial.cluster.say(f"{per_s:g} requests per second")
         await demand.set_rate(per_s, address, trial.mark, partial(reload_plan, trial.cluster.local))
     elif trial.load is not None and trial.load.demand is not None:
+        if trial.load.demand.timed_out:
+            trial.cluster.say(f"no more requests; {len(trial.load.demand.waiting)} still wait for their answers")
         await trial.load.demand.stop(trial.mark)
     return True
 
@@ -72,7 +74,8 @@ async def first_size_again(trial: Trial, within_s: float = 90.0) -> bool:
     """Wait until the application has its first number of pods, and the cluster its first nodes."""
     sizes = _observing(trial).sizes
     shrunk = await _until(trial, lambda: sizes[-1].is_like(sizes[0]), within_s)
-    trial.cluster.say(f"{sizes[-1].pods} pods and {len(sizes[-1].nodes)} nodes are left")
+    state = "is" if shrunk else "is not"
+    trial.cluster.say(f"the cluster {state} at its first size (pods: {sizes[-1].pods}, nodes: {len(sizes[-1].nodes)})")
     return shrunk
 
 

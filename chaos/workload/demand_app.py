@@ -1,6 +1,6 @@
 """The manifests of the autoscaled application, which the load ``demand`` requests.
 
-A pod answers 8 requests per second. The application starts with 3 pods, and may have 10. Whatever the number and the
+A pod answers 10 requests per second. The application starts with 3 pods, and may have 10. Whatever the number and the
 size of the first nodes, they have room for only 6 of these pods, so the others need new nodes.
 """
 
@@ -29,11 +29,13 @@ _PODS_MAX: Final = 10
 #: The application uses at most this many of the first nodes, which together have room for ``_ROOM`` pods.
 _FIRST_NODES_USED: Final = 3
 _ROOM: Final = 6
+#: Without this annotation, the node group would keep every node whose pods have a hostPath volume.
+_EVICTABLE: Final = {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
 _WORKERS: Final = 2
-_SERVICE_S: Final = 0.25
+_SERVICE_S: Final = 0.2
 _CPU_S: Final = 0.004
 #: A pod requests the processor time that it uses at its capacity, so this is also the share of its capacity.
-_TARGET_PERCENT: Final = 60
+_TARGET_PERCENT: Final = 50
 
 
 def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str, Any]]:
@@ -72,7 +74,7 @@ def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str
         container["volumeMounts"] = [{"name": n, "mountPath": path, "readOnly": True} for n, path in folders.items()]
         pod["volumes"] = [{"name": name, "hostPath": {"path": path}} for name, path in folders.items()]
     selector = {"matchLabels": LABELS}
-    template = {"metadata": {"labels": LABELS}, "spec": pod}
+    template = {"metadata": {"labels": LABELS, "annotations": _EVICTABLE}, "spec": pod}
     return [
         {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE, "labels": LABELS}},
         _object("apps/v1", "Deployment", {"replicas": PODS_FIRST, "selector": selector, "template": template}),

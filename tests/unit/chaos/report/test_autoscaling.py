@@ -26,7 +26,7 @@ def test_load_latency_pods_and_nodes_share_one_time_axis_with_a_line_at_the_kill
     assert len({attributes["viewbox"] for tag, attributes, _ in parsed(text) if tag == "svg"}) == 1
     assert [attributes.get("d") for _, attributes, _ in parsed(text)].count("M13.000,0.00V100") == 4
     assert "the leader is killed" in text
-    assert "3 → 10 → 3" in text
+    assert "3→10→3" in text
 
 
 def test_a_run_that_was_cut_short_has_a_report() -> None:

@@ -115,3 +115,12 @@ def test_the_first_nodes_hold_six_pods_and_two_more_nodes_hold_the_rest(count: i
     per_node = memory_mib // int(pod["containers"][0]["resources"]["requests"]["memory"].removesuffix("Mi"))
     usable = [node for node in nodes[1:] if f"'{node.metadata.name}'" not in str(pod.get("affinity"))]
     assert PODS_FIRST < len(usable) * per_node == 6 < autoscaler()["spec"]["maxReplicas"] <= 6 + 2 * per_node
+
+
+def test_the_node_group_may_evict_pods_that_borrow_the_hosts_python() -> None:
+    """With images, the last added node stayed for ever, because its pod had hostPath volumes."""
+    node = Node(metadata=ObjectMeta(name="node-1"))
+    node.status.allocatable["memory"].string = "1Gi"
+    template = manifests([node], has_images=True)[1]["spec"]["template"]
+    assert all(mount["readOnly"] for mount in template["spec"]["containers"][0]["volumeMounts"])
+    assert template["metadata"]["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
