@@ -34,8 +34,8 @@ _EVICTABLE: Final = {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
 _WORKERS: Final = 2
 _SERVICE_S: Final = 0.2
 _CPU_S: Final = 0.004
-#: A pod requests the processor time that it uses at its capacity, so this is also the share of its capacity.
-_TARGET_PERCENT: Final = 50
+#: The autoscaler keeps the pods at this share of their capacity.
+_TARGET_SHARE: Final = 0.5
 
 
 def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str, Any]]:
@@ -48,9 +48,6 @@ def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str
     if not used:
         raise ImpossibleError("every node is cordoned or has a taint, so the application has no node to start on")
     avoided = [node.metadata.name for node in first_nodes if node not in used]
-    node_memory_bytes = min(amounts(node.status.allocatable)["memory"] for node in used) // 10**9
-    # The memory is only requested, not used. The room of half a pod remains for other workloads.
-    memory_mib = int(node_memory_bytes / (_ROOM // len(used) + 0.5)) // 2**20
     program = Path(__file__).with_name("demand_pod.py").read_text(encoding="utf-8")
     container: dict[str, Any] = {
         "name": APP,
@@ -59,9 +56,7 @@ def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str
         "args": [str(value) for value in (PORT, _WORKERS, _SERVICE_S, _CPU_S)],
         "env": [{"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}],
         "readinessProbe": {"tcpSocket": {"port": PORT}, "periodSeconds": 1},
-        "resources": {
-            "requests": {"cpu": f"{round(1000 * _CPU_S * _WORKERS / _SERVICE_S)}m", "memory": f"{memory_mib}Mi"}
-        },
+        "resources": {"requests": _requests(used)},
     }
     pod: dict[str, Any] = {"containers": [container], "terminationGracePeriodSeconds": 15}
     if avoided:
@@ -85,7 +80,8 @@ def manifests(first_nodes: Sequence[Node], *, has_images: bool) -> list[dict[str
 
 def autoscaler() -> dict[str, Any]:
     """Return the HorizontalPodAutoscaler. Its times are seconds instead of minutes."""
-    target = {"type": "Utilization", "averageUtilization": _TARGET_PERCENT}
+    millicores = round(1000 * _CPU_S * _TARGET_SHARE * _WORKERS / _SERVICE_S)
+    target = {"type": "AverageValue", "averageValue": f"{millicores}m"}
     spec = {
         "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": APP},
         "minReplicas": PODS_FIRST,
@@ -99,6 +95,17 @@ def autoscaler() -> dict[str, Any]:
     manifest = _object("autoscaling/v2", "HorizontalPodAutoscaler", spec)
     manifest["metadata"]["annotations"] = {"quarterdeck.dev/sync-period": "2s"}
     return manifest
+
+
+def _requests(nodes: Sequence[Node]) -> dict[str, str]:
+    """Return requests with which these nodes hold ``_ROOM`` pods. The pods use much less.
+
+    The memory fills a node, except for the room of half a pod, which remains for other workloads. The pods of a node
+    also request a third of its processors, because a busy machine would starve a container with a small request.
+    """
+    per_node = _ROOM // len(nodes)
+    memory, cpu = (min(amounts(node.status.allocatable)[name] for node in nodes) / 1e9 for name in ("memory", "cpu"))
+    return {"memory": f"{int(memory / (per_node + 0.5)) // 2**20}Mi", "cpu": f"{int(1000 * cpu / 3 / per_node)}m"}
 
 
 def _object(api_version: str, kind: str, spec: dict[str, Any]) -> dict[str, Any]:

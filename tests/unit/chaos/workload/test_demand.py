@@ -111,6 +111,7 @@ def test_the_first_nodes_hold_six_pods_and_two_more_nodes_hold_the_rest(count: i
     nodes[0].spec.unschedulable = True
     for node in nodes:
         node.status.allocatable["memory"].string = f"{memory_mib}Mi"
+        node.status.allocatable["cpu"].string = "2"
     pod = manifests(nodes, has_images=False)[1]["spec"]["template"]["spec"]
     per_node = memory_mib // int(pod["containers"][0]["resources"]["requests"]["memory"].removesuffix("Mi"))
     usable = [node for node in nodes[1:] if f"'{node.metadata.name}'" not in str(pod.get("affinity"))]
@@ -121,6 +122,7 @@ def test_the_node_group_may_evict_pods_that_borrow_the_hosts_python() -> None:
     """With images, the last added node stayed for ever, because its pod had hostPath volumes."""
     node = Node(metadata=ObjectMeta(name="node-1"))
     node.status.allocatable["memory"].string = "1Gi"
+    node.status.allocatable["cpu"].string = "2"
     template = manifests([node], has_images=True)[1]["spec"]["template"]
     assert all(mount["readOnly"] for mount in template["spec"]["containers"][0]["volumeMounts"])
     assert template["metadata"]["annotations"] == {"cluster-autoscaler.kubernetes.io/safe-to-evict": "true"}
