@@ -39,7 +39,7 @@ def autoscaler_row(autoscaler: HorizontalPodAutoscaler, now_ms: int) -> Row:
         "target": f"{spec.scaleTargetRef.kind} {spec.scaleTargetRef.name}",
         "current": status.currentReplicas,
         "desired": status.desiredReplicas,
-        "min": spec.minReplicas if spec.HasField("minReplicas") else 1,
+        "min": _least(autoscaler),
         "max": spec.maxReplicas,
         "metrics": metrics[:_METRICS_MAX],
         "more_metrics": len(metrics[_METRICS_MAX:]),
@@ -48,6 +48,10 @@ def autoscaler_row(autoscaler: HorizontalPodAutoscaler, now_ms: int) -> Row:
         "reason": reason[:MESSAGE_CHARS_MAX],
         "is_problem": state == BAD or says == _LIMITS["TooManyReplicas"][1],
     }
+
+
+def _least(autoscaler: HorizontalPodAutoscaler) -> int:
+    return autoscaler.spec.minReplicas if autoscaler.spec.HasField("minReplicas") else 1
 
 
 def _judge(autoscaler: HorizontalPodAutoscaler, now_ms: int) -> tuple[str, str, str]:
@@ -69,6 +73,8 @@ def _judge(autoscaler: HorizontalPodAutoscaler, now_ms: int) -> tuple[str, str, 
         return _LIMITS.get(limit.reason, (UNSURE, "limited", limit.message))
     if status.desiredReplicas != status.currentReplicas:
         return GOOD, f"scaling {'up' if status.desiredReplicas > status.currentReplicas else 'down'}", ""
+    if able is not None and able.reason == "ScaleDownStabilized" and status.currentReplicas <= _least(autoscaler):
+        return _LIMITS["TooFewReplicas"]
     if able is not None and able.reason in _WAITS:
         return GOOD, _WAITS[able.reason], "its stabilization window has not passed"
     return GOOD, "steady", ""

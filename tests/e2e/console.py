@@ -18,18 +18,17 @@ __all__ = ["PORT_BASE", "console"]
 PORT_BASE = 26000
 #: The time before and after the leader's death, so that the curves have something to show.
 _BEFORE_S, _AFTER_S = 80.0, 25.0
-_SIZE, _CONSOLE_SIZE = (1100, 1330), (1280, 860)
-#: An autoscaler, and a workload that fails, to show in the picture how the page reports them.
+_SIZE, _CONSOLE_SIZE = (1100, 1330), (1280, 890)
+#: An autoscaler, and a Job that fails, to show in the picture how the page reports them.
 _PROBLEMS = """
-apiVersion: apps/v1
-kind: Deployment
+apiVersion: batch/v1
+kind: Job
 metadata: {name: mailer}
 spec:
-  replicas: 2
-  selector: {matchLabels: {app: mailer}}
+  backoffLimit: 100
   template:
-    metadata: {labels: {app: mailer}}
     spec:
+      restartPolicy: OnFailure
       containers:
         - name: mailer
           image: host
@@ -87,7 +86,7 @@ def _take_pictures(target: Path, folder: Path) -> None:
             window.run("document.activeElement.blur()")
             (target / "console.png").write_bytes(window.picture())
             window.click("#restore")
-            window.until("return document.querySelector('#done').textContent.includes('runs again')")
+            window.until("return document.querySelector('#done').textContent.includes('is running again')")
             qd.ok("chaos", "run", "leader-kill", "--seed", "7", timeout_s=120.0)
             (report,) = (qd.root / "chaos").glob("*-leader-kill/report.html")
             window.call("POST", "/goog/cdp/execute", {"cmd": "Emulation.clearDeviceMetricsOverride", "params": {}})

@@ -165,6 +165,12 @@ def test_a_broken_autoscaler_shows_its_reason_and_no_old_value() -> None:
     assert (row["min"], row["max"], row["metrics"]) == (1, 5, [{"name": "cpu", "current": None, "target": "50 %"}])
 
 
+def test_an_autoscaler_at_its_minimum_does_not_wait_to_scale_down() -> None:
+    made = autoscaler("web", ACTIVE, ("AbleToScale", "True", "ScaleDownStabilized"))
+    made.spec.minReplicas = 2
+    assert autoscaler_row(made, NOW_S * 1000)["status"] == "at its minimum"
+
+
 def test_a_new_autoscaler_may_wait_for_its_first_measurements() -> None:
     made = autoscaler("web", ("ScalingActive", "False", "FailedGetResourceMetric"))
     made.metadata.creationTimestamp.seconds = NOW_S - 10
