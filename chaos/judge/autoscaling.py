@@ -34,8 +34,9 @@ SIZE: Final = "size"
 HOLD_S: Final = 5.0
 #: The default of the budget ``demand_latency_s``.
 LATENCY_S: Final = 1.0
-#: The load must reach this share of the rate that the experiment asks for.
-_SENT_SHARE_MIN: Final = 0.9
+#: The high load must reach this share of its rate. The short periods that only give samples of the latency need less,
+#: because one stall of the load at their edge moves many of their requests.
+_SENT_SHARE_MIN, _SAMPLE_SHARE_MIN = 0.9, 0.5
 _SECOND_NS: Final = 1_000_000_000
 
 
@@ -185,9 +186,13 @@ class Surge:
 
     def _sent(self) -> Finding:
         rule = f"the requests rose from {self._rate_first:g} to {self._rate_peak:g} per second"
-        periods = ((self._low, self._rate_first), (self._high, self._rate_peak), (self._hold, self._rate_peak))
-        sent = [(len(self._started_in(window)) / max(window.seconds, 1e-9), asked) for window, asked in periods]
-        if any(per_s < _SENT_SHARE_MIN * asked for per_s, asked in sent):
+        periods = (
+            (self._low, _SAMPLE_SHARE_MIN * self._rate_first),
+            (self._high, _SENT_SHARE_MIN * self._rate_peak),
+            (self._hold, _SAMPLE_SHARE_MIN * self._rate_peak),
+        )
+        sent = [(len(self._started_in(window)) / max(window.seconds, 1e-9), least) for window, least in periods]
+        if any(per_s < least for per_s, least in sent):
             note = "the load sent only {:.1f}, then {:.1f}, and at last {:.1f}".format(*(per_s for per_s, _ in sent))
             return Finding(rule, Verdict.INCONCLUSIVE, len(self._ops), note=note)
         return judge(rule, len(self._ops), [])

@@ -16,7 +16,7 @@ from tests.e2e.support import QD, WEB, Qd, wait_until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PORT_BASE = 23000
-RUN = ("chaos", "run", "autoscaling", "--slack", "2")
+RUN = ("chaos", "run", "autoscaling", "--slack", "1.5")
 ETCD = pytest.param(("--store", "etcd", "--nodes", "1"), marks=pytest.mark.needs("etcd", "etcd-server"), id="etcd")
 
 
@@ -61,6 +61,8 @@ def test_pods_and_nodes_follow_the_load_and_the_history_gives_the_same_report(qd
     assert figures["nodes_first"] == figures["nodes_last"] < figures["nodes_peak"]
     assert figures["requests_failed"] == 0
     assert json.loads(qd.ok("chaos", "report", "-o", "json").stdout) == report
+    (history,) = (qd.root / "chaos").glob("*/history.jsonl")
+    assert json.loads(qd.ok("chaos", "verify", str(history), "-o", "json").stdout) == report
 
 
 def test_the_experiment_fails_without_the_autoscaler(qd: Qd) -> None:

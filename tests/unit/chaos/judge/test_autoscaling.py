@@ -107,6 +107,13 @@ def test_a_load_that_did_not_reach_its_rate_proves_nothing() -> None:
     assert not_passed(surge(sent_max=40)) == {"the requests rose from 10 to 50 per second": Verdict.INCONCLUSIVE}
 
 
+@pytest.mark.parametrize(("silent_s", "verdicts"), [(1, []), (4, [Verdict.INCONCLUSIVE])])
+def test_the_last_seconds_of_the_high_load_need_half_of_their_requests(silent_s: int, verdicts: list[Verdict]) -> None:
+    history = surge()
+    history.ops[:] = [op for op in history.ops if not (30 - silent_s) * SECOND <= op.call_ns < 30 * SECOND]
+    assert list(not_passed(history).values()) == verdicts
+
+
 @pytest.mark.parametrize("steps", [0, 1, 2, 3])
 def test_a_trial_that_was_cut_short_proves_nothing(steps: int) -> None:
     assert not_passed(surge(rates=RATES[:steps])) == {"the requests rose and fell again": Verdict.INCONCLUSIVE}
