@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -52,6 +53,7 @@ class ScriptedMetrics:
             await web.TCPSite(runner, "127.0.0.1", self.port, ssl_context=tls).start()
             yield
         finally:
+            await asyncio.sleep(0.5)  # the event loop sees that the clients have closed their connections
             await runner.cleanup()
 
     async def _discovery(self, request: web.Request) -> web.Response:

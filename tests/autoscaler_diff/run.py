@@ -117,7 +117,7 @@ class _Side:
         end_s = time.monotonic() + _SETTLE_S
         while time.monotonic() < end_s:
             since_s, before = time.monotonic(), self.metrics.requests.copy()
-            while self.changed_s <= since_s:
+            while self.changed_s <= since_s and time.monotonic() < end_s:
                 await asyncio.sleep(0.2)
                 more = self.metrics.requests - before
                 is_played = all(more[key] >= 3 and self.metrics.requests[key] >= 5 for key in self._read(cases))
@@ -195,14 +195,15 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.cert, files.key)
     async with AsyncExitStack() as stack:
+        now_s = int(time.time())
+        # The metrics servers outlive their clients, so that no handshake is under way when they close.
+        scripts = [ScriptedMetrics(cases, now_s, asks_for_each=is_theirs) for is_theirs in (True, False)]
+        for metrics in scripts:
+            await stack.enter_async_context(metrics.serving(tls))
         pair = stack.enter_context(own_servers(folder / "quarterdeck.log", theirs_too=[_GATES], ours_too=flags))
         http = await stack.enter_async_context(aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()))
         await stack.enter_async_context(asyncio.timeout(_TIMEOUT_S))
-        now_s, sides = int(time.time()), []
-        for server in pair.servers:
-            metrics = ScriptedMetrics(cases, now_s, asks_for_each=server is not pair.quarterdeck)
-            await stack.enter_async_context(metrics.serving(tls))
-            sides.append(_Side(server, metrics, http))
+        sides = [_Side(server, metrics, http) for server, metrics in zip(pair.servers, scripts, strict=True)]
         for side in sides:
             await side.register_metrics()
             stack.callback(asyncio.create_task(side.watch()).cancel)
