@@ -79,7 +79,8 @@ status: setup ## Show the cluster's replicas, nodes and pods
 
 demo: setup ## Show no downtime, scaling and recovery, each with a verdict
 ## It takes the variables of make cluster, except RUNTIME, as chaos and soak do.
-	@$(BIN)/qd chaos demo $(LOCAL_UP)
+## VERBOSE=1               also print every step and every check
+	@$(BIN)/qd chaos demo $(LOCAL_UP) $(if $(filter-out 0 off no,$(VERBOSE)),--verbose)
 
 down: setup ## Stop the cluster, and keep its data
 	@$(BIN)/qd local down

@@ -13,8 +13,9 @@ Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``fa
 ``cluster``, and ``flood`` the load generators. ``agent`` injects faults on other machines, and ``ctk`` offers them to
 Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains why an application did not pass a trial.
 
-``console`` is the command ``qd console``, and ``releases`` unpacks earlier releases for rolling upgrades. The tools
-``relay``, ``clocks`` and ``damage`` are in ``controlplane.local``, whose map gives the reasons.
+``demo`` chooses the experiments of the demo. ``console`` is the command ``qd console``, and ``releases`` unpacks
+earlier releases for rolling upgrades. The tools ``relay``, ``clocks`` and ``damage`` are in
+``controlplane.local``, whose map gives the reasons.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

@@ -28,6 +28,7 @@ from chaos.cluster.cluster import NAMESPACE, WORKLOAD
 from chaos.cluster.remote import RemoteCluster
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import only_one
+from chaos.demo import BriefProgress, demo_experiments
 from chaos.experiment import file as experiments
 from chaos.experiment.file import Experiment
 from chaos.experiment.needs import needed_machine, titled, too_few_cores
@@ -36,6 +37,8 @@ from chaos.history import History, load
 from chaos.judge.findings import Verdict, worst
 from chaos.judge.verdict import Report, judge_history
 from chaos.report import as_dict, matrix, render, render_repeats, targets_met, write_all
+from chaos.report.story import render_story
+from chaos.report.text import render_checks
 from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
@@ -66,8 +69,6 @@ __all__ = ["chaos", "reached", "running"]
 _EXPERIMENT = SuggestedText(lambda _: experiments.names(), files=True)
 
 _EXAMPLE: Final = Path("examples/web.yaml")
-_DEMO: Final = ("leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
-_DEMO_ON_ETCD: Final = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
 _DEMO_PODS: Final = 6
 #: Tag of the experiments that `make chaos` runs.
 _SET: Final = "set"
@@ -188,28 +189,39 @@ async def _started(settings: CliSettings, **wanted: Any) -> LocalCluster:
 @_rate
 @_slack
 @_seed
+@click.option("--verbose", "-v", is_flag=True, help="Also print every step and every check.")
 @output_option
 @click.pass_context
 @coroutine
 async def demo(
-    context: click.Context, /, rate: float, slack: float, seed: int | None, output: str, **wanted: Any
-) -> None:
-    """Run five experiments: kill the leader, kill a node, scale up, flood the API, and lose the whole control plane.
+    context: click.Context, /, rate: float, slack: float, seed: int | None, output: str, verbose: bool = False,
+    **wanted: Any,
+) -> None:  # fmt: skip
+    """Test the three promises under load: no downtime, scaling, and disaster recovery from a snapshot.
 
-    Starts a cluster if none is running here, and leaves it running.
+    Says for each what was done, what the application's users noticed, and the figures. A check that did not pass is
+    always shown. Takes up to four minutes. Starts a cluster if none is running here, and leaves it running.
     """
     _refuse_namespace(context)
     began = time.monotonic()
     cluster = await _started(settings_of(context), **wanted)
-    known = catalogue()
-    chosen = _patient((experiments.read(n, known) for n in (_DEMO_ON_ETCD if cluster.spec.store else _DEMO)), slack)
+    planned, left_out = demo_experiments(cluster)
+    brief = BriefProgress(planned, err.print)
     found = await interruptible(
         run_experiments(
-            cluster, chosen, name="demo", seed=_chosen(seed), rates=_rates(rate, slack), say=timed_printer(err),
-            display=Display(err),
+            cluster, _patient(planned, slack), name="demo", seed=_chosen(seed), rates=_rates(rate, slack),
+            say=timed_printer(err) if verbose else brief, display=Display(err, lambda: brief.step),
         )
     )  # fmt: skip
-    _show(found.report, output)
+    if output == "json":
+        _show(found.report, output)
+    else:
+        with ended_by_ctrl_c():
+            history = load(found.folder / "history.jsonl")
+        err.print()
+        if verbose:
+            click.echo(f"{render_checks(found.report)}\n")
+        click.echo(render_story(found.report, history, [each.name for each in planned], left_out))
     _where(found)
     err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
     context.exit(EXIT_CODES[found.verdict])

@@ -23,6 +23,7 @@ __all__ = [
     "name_of",
     "pods_restarted",
     "render",
+    "render_checks",
     "render_repeats",
     "repeats",
     "targets_met",
@@ -55,6 +56,11 @@ def render(report: Report, history: History | None = None) -> str:
     an application's run, return the screen of :func:`render_app` instead."""
     if history is not None and is_app_run(history):
         return render_app(report, history)
+    return f"{render_checks(report)}\n\nverdict: {report.verdict.value}"
+
+
+def render_checks(report: Report) -> str:
+    """Return a table of trials, and a line for each finding and each target."""
     parts = [
         table(
             [
@@ -80,7 +86,8 @@ def render(report: Report, history: History | None = None) -> str:
         parts += [target_line(one, f"{name}: ") for one in measured(same)]
     parts.append("")
     parts += [line(finding) for finding in report.findings]
-    parts += ["", f"verdict: {report.verdict.value}"]
+    if any(one.met is False for _, one in measured_of_each(report.trials)):
+        parts += ["", "Targets are the times expected of an idle machine. A missed target does not change the verdict."]
     return "\n".join(parts)
 
 

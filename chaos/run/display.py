@@ -98,10 +98,10 @@ def render(frame: Frame) -> RenderableType:
 
 
 class Display:
-    """Draws a run on a console if the console is a terminal."""
+    """Draws a run on a console if the console is a terminal. ``caption`` returns a line to show below the view."""
 
-    def __init__(self, console: Console) -> None:
-        self._console = console
+    def __init__(self, console: Console, caption: Callable[[], str] = str) -> None:
+        self._console, self._caption = console, caption
 
     @asynccontextmanager
     async def following(self, frames: FrameSource) -> AsyncIterator[None]:
@@ -124,7 +124,7 @@ class Display:
                 now = frames.load.board.acknowledged_total
                 writes.append(now - before)
                 before = now
-                live.update(render(frames.frame(writes)))
+                live.update(Group(render(frames.frame(writes)), *map(Text, filter(None, [self._caption()]))))
                 await asyncio.sleep(_EVERY_S)
 
 

@@ -1,9 +1,8 @@
-"""The steps of ``make demo``: five experiments on real processes, judged by the recorded history."""
+"""The steps of ``make demo``: the three promises on real processes, judged by the recorded history."""
 
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,9 +11,10 @@ import pytest
 
 from tests.e2e.support import PATIENCE_S, SLACK, WEB, Qd, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PORT_BASE = 12400
+PROMISES = ("1. No downtime", "2. Scaling", "3. Disaster recovery")
 Demo = tuple[Qd, "subprocess.CompletedProcess[str]"]
 
 
@@ -23,7 +23,7 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Demo]:
     """One demo, which starts its own cluster. The demo leaves the cluster running, and the tests stop it at the end."""
     qd = Qd(tmp_path_factory.mktemp("demo"))
     try:
-        done = qd.run("chaos", "demo", *SLACK, "--port-base", str(PORT_BASE), "--apply", str(WEB), timeout_s=300.0)
+        done = qd.run("chaos", "demo", *SLACK, "--port-base", str(PORT_BASE), "--apply", str(WEB), timeout_s=800.0)
         yield qd, done
     finally:
         qd.clean_up()
@@ -39,11 +39,11 @@ def test_nobody_notices(demo: Demo) -> None:
     said = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, said
     assert done.stdout.rstrip().endswith("verdict: PASS")
-    for act in ("leader-kill", "node-kill", "scaling", "noisy-program", "disaster"):
-        assert re.search(rf"^{act} .* PASS$", done.stdout, re.MULTILINE), said
     report = json.loads(history(qd).with_name("report.json").read_text())
     acts = {act["act"]: act for act in report["acts"]}
+    assert list(acts) == ["leader-kill", "node-kill", "noisy-program", "autoscaling", "scaling", "disaster"]
     for act in acts.values():
+        assert act["verdict"] == "PASS"
         assert act["served"]["writes_acknowledged"] > 100
         assert act["served"]["http_requests_failed"] == 0
         assert act["served"]["operations_failed"] == act["served"]["operations_unknown"] == 0
@@ -52,6 +52,22 @@ def test_nobody_notices(demo: Demo) -> None:
     assert acts["node-kill"]["observed"]["pods_killed"] > 0
     assert acts["scaling"]["observed"]["pods_ready"] == 30
     assert acts["disaster"]["observed"]["restored_revision"] > acts["disaster"]["observed"]["revision_before_loss"]
+
+
+def test_one_screen_tells_the_three_promises_with_the_figures_of_the_report(demo: Demo) -> None:
+    qd, done = demo
+    lines = done.stdout.splitlines()
+    assert [line for line in lines if line.endswith(": PASS")] == [f"{name}: PASS" for name in (*PROMISES, "verdict")]
+    assert len(lines) + len(done.stderr.splitlines()) <= 48, f"{done.stdout}\n{done.stderr}"
+    text = " ".join(done.stdout.split())
+    report = json.loads(history(qd).with_name("report.json").read_text())
+    acts = {act["act"]: act for act in report["acts"]}
+    surge = acts["autoscaling"]["observed"]["autoscaling"]
+    assert f"pods went {surge['pods_first']} → {surge['pods_peak']} → {surge['pods_first']}" in text
+    assert f"nodes 3 → {surge['nodes_peak']} → 3" in text
+    assert f"writes paused for at most {acts['leader-kill']['served']['longest_write_gap_s']:.2f} s" in text
+    assert f"None of {acts['disaster']['served']['http_requests']:,} requests failed" in text
+    assert ("Slower than the targets" in text) == any(bar["met"] is False for bar in report["bars"])
 
 
 def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:
@@ -66,9 +82,9 @@ def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:
 
 
 def test_the_history_is_judged_the_same_from_its_file(demo: Demo) -> None:
-    qd, done = demo
-    again = qd.ok("chaos", "verify", str(history(qd)))
-    assert again.stdout == done.stdout
+    qd, _ = demo
+    again = qd.ok("chaos", "verify", str(history(qd)), "-o", "json")
+    assert again.stdout == history(qd).with_name("report.json").read_text()
 
 
 def test_one_acknowledged_write_taken_out_of_the_read_back_is_noticed(demo: Demo, tmp_path: Path) -> None:

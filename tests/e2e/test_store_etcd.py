@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,10 +10,10 @@ import pytest
 
 from tests.e2e.support import SLACK, WEB, Qd
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("etcd", "etcd-server")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("etcd", "etcd-server")]
 
 PORT_BASE = 15400
-ACTS = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster")
+ACTS = ("leader-kill", "store-leader-kill", "node-kill", "noisy-program", "autoscaling", "scaling", "disaster")
 
 
 @pytest.fixture
@@ -29,13 +28,13 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
 @pytest.mark.needs("etcdctl", "etcd-client")
 def test_nobody_notices_on_an_external_etcd_either(qd: Qd) -> None:
     numbers = ("--port-base", str(PORT_BASE), "--store", "etcd")
-    done = qd.run("chaos", "demo", *SLACK, *numbers, "--apply", str(WEB), timeout_s=300.0)
+    done = qd.run("chaos", "demo", *SLACK, *numbers, "--apply", str(WEB), timeout_s=800.0)
     said = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, said
-    for act in ACTS:
-        assert re.search(rf"^{act} .* PASS$", done.stdout, re.MULTILINE), said
+    assert "Killed the leader of etcd" in " ".join(done.stdout.split())
     history = min((qd.root / "chaos").glob("*/history.jsonl"))
     report = json.loads(history.with_name("report.json").read_text())
+    assert [(act["act"], act["verdict"]) for act in report["acts"]] == [(name, "PASS") for name in ACTS]
     for act in report["acts"]:
         assert act["served"]["writes_acknowledged"] > 100
         # Clients cannot know the outcome of writes that a lost etcd leader had received. The verdict counts these

@@ -4,8 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from click.testing import CliRunner, Result
+
 from chaos.history import Header, History, Recorder
 from controlplane.base.clock import ManualClock
+from controlplane.cli.main import cli
+
+
+def qd(folder: Path, *argv: str) -> Result:
+    return CliRunner().invoke(cli, ["--folder", str(folder / ".quarterdeck"), "chaos", *argv])
 
 
 def write(path: Path, history: History) -> Path:

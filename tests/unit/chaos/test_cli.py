@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
 from chaos import cli as cli_module
 from chaos.experiment import file as experiment
@@ -17,14 +16,9 @@ from chaos.judge.verdict import judge_history
 from chaos.run.actions import catalogue
 from chaos.run.runner import RunResult
 from chaos.workload.load import Rates
-from controlplane.cli.main import cli
-from tests.unit.chaos.cli_support import write
+from tests.unit.chaos.cli_support import qd, write
 from tests.unit.chaos.judge.verdict_support import played
 from tests.unit.chaos.stories import Story, change_row
-
-
-def qd(folder: Path, *argv: str) -> Result:
-    return CliRunner().invoke(cli, ["--folder", str(folder / ".quarterdeck"), "chaos", *argv])
 
 
 def test_a_history_that_holds_ends_0(tmp_path: Path) -> None:
