@@ -56,6 +56,8 @@ _REST_FACTOR: Final = 4
 _OBJECT_BYTES: Final = 300
 #: The pauses after a failed drain, and after a failed call of the provider's ``remove``.
 _DRAIN_RETRY_S, _REMOVAL_RETRY_S = 180.0, 10.0
+#: All drains end if the provider has not listed its groups for this time.
+_UNLISTED_S_MAX: Final = 120.0
 #: The most Events about waiting pods and kept nodes in one scan, and when a lasting one is repeated.
 _NOTICES_MAX: Final = 100
 _NOTICE_AGAIN_S: Final = 1_800.0
@@ -118,6 +120,7 @@ class GroupScaler:
         self._provider, self._client, self._caches, self._status = provider, client, caches, status
         self._events, self._clock = events, clock
         self._machines = NewMachines(provider, status, clock)
+        self._listed_s = clock.monotonic()
         self._history: dict[str, DrainHistory] = {}
         #: The Nodes and the uids of evicted pods that this leader has written, until the cache shows the change.
         self._written: dict[str, Node] = {}
@@ -137,13 +140,21 @@ class GroupScaler:
             why = str(error) or "the cloud provider does not respond"
             log.warning("event=groups_failed reason=%s", why)
             await self._status.report(why)
+            if self._clock.monotonic() - self._listed_s > _UNLISTED_S_MAX:
+                await self._release_all()
             return _IDLE_SCAN_S
+        self._listed_s = self._clock.monotonic()
         await self._status.report("")
         if groups:
             await self._caches.all.wait_for_all_kinds()
         nodes = self._current_nodes()
         await self._release_strays(groups, nodes)
-        states = [self._machines.observe(group, nodes, self._now_s()) for group in groups]
+        states = [
+            await call_cooperatively(
+                _OBJECT_BYTES * len(group.nodes), self._machines.observe, group, nodes, self._now_s()
+            )
+            for group in groups
+        ]
         self._status.groups = {group.name: self._status.groups[group.name] for group in groups}
         await self._status.save()
         if not groups:
@@ -178,6 +189,12 @@ class GroupScaler:
                 was_removed = bool(groups) and node_marks.removal_requested_at_s(node) is not None
                 if not (was_removed or may_be_vanishing(node, self._now_s())):
                     await self._write(node_marks.opened(node))
+
+    async def _release_all(self) -> None:
+        """Give back the marked nodes, because no drain can finish without the provider."""
+        for node in self._current_nodes().values():
+            if node_marks.is_marked_by_us(node) and node_marks.removal_requested_at_s(node) is None:
+                await self._give_back(node, "the cloud provider fails")
 
     async def _carry_out(self, plan: ScalingPlan, states: Sequence[GroupState], nodes: Mapping[str, Node]) -> None:
         self._tell(plan.notices)

@@ -73,6 +73,8 @@ class CloudStatus:
     async def report(self, problem: str) -> None:
         """Say why the provider fails. An empty text says that it works."""
         await self.load()
+        if problem:
+            self._stored = None  # read it again, because a user may have deleted it
         is_new, self._problem = problem[:_PROBLEM_CHARS_MAX] != self._problem, problem[:_PROBLEM_CHARS_MAX]
         try:
             await self.save()

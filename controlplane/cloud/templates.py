@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from controlplane.base.cooperative import let_others_run
 from controlplane.cloud.node_marks import CANDIDATE_TAINT, closed_at_s
 from controlplane.cloud.provider import NodeGroup
 from controlplane.kube.objects import REMOVAL_TAINT, SUSPECT_TAINT, node_is_ready, node_is_silent
@@ -50,6 +51,7 @@ _PLENTY: Final = "1P"
 
 def is_starting(node: Node, group: NodeGroup, now_s: float) -> bool:
     """Whether a new node has registered, but is not set up yet."""
+    let_others_run()
     is_young = now_s - node.metadata.creationTimestamp.seconds < group.max_node_provision_time_s
     if not is_young or node_is_silent(node) or node.spec.unschedulable or closed_at_s(node) is not None:
         return False
@@ -63,6 +65,7 @@ def learned_template(nodes: Sequence[Node]) -> Node:
     labels, resources = set(sample.metadata.labels), set(sample.status.allocatable or sample.status.capacity)
     taints = {(one.key, one.value, one.effect) for one in sample.spec.taints if not one.key.startswith(_STATE_TAINTS)}
     for node in nodes:
+        let_others_run()
         labels.intersection_update(node.metadata.labels)
         resources.intersection_update(node.status.allocatable or node.status.capacity)
         taints.intersection_update((one.key, one.value, one.effect) for one in node.spec.taints)

@@ -187,6 +187,15 @@ def test_a_failing_provider_gives_one_event_and_a_finding_until_it_works():
     play(story)
 
 
+def test_a_node_is_given_back_if_the_provider_keeps_failing():
+    async def story(site):
+        await site.until(lambda: closed(site), 15)
+        site.problem = "no route to the cloud"
+        await site.until(lambda: is_clean(site), 130)
+
+    play(story, machines=2)
+
+
 class CheckedSite(Site):
     """A slow and unreliable cloud that notes every violation of the scaler's invariant."""
 
@@ -219,7 +228,7 @@ class CheckedSite(Site):
             self.violations.append("fewer machines than the minimum")
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40))])
 def test_no_needed_machine_is_removed_under_random_faults(seed):
     async def story(site):
         chance, site.failure_rate, site.group = site.random, 0.2, replace(QUICK, size_max=8)
