@@ -34,7 +34,7 @@ from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preem
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
 from controlplane.scheduler.table import NodeTable
 
-__all__ = ["SimulatedPlacement", "Simulation", "Trial", "replacement_of"]
+__all__ = ["SimulatedPlacement", "Simulation", "SimulationTrial", "replacement_of"]
 
 #: Up to this size, a preemption compares all nodes, as the scheduler does. In a larger cluster it starts at the pods of
 #: lowest priority, and takes the first node where it violates no budget, or else the best of ``_OPTIONS_MAX`` nodes.
@@ -56,7 +56,7 @@ def replacement_of(pod: Pod) -> Pod:
 
 
 @dataclass(slots=True)
-class Trial:
+class SimulationTrial:
     """A block whose changes of a simulation are undone, unless it calls :meth:`keep`."""
 
     is_kept: bool = False
@@ -119,9 +119,9 @@ class Simulation:
         self._undo.clear()
 
     @contextmanager
-    def trial(self) -> Iterator[Trial]:
+    def trial(self) -> Iterator[SimulationTrial]:
         """Undo all changes at the end of the block. Trials can be nested."""
-        before, trial = len(self._undo), Trial()
+        before, trial = len(self._undo), SimulationTrial()
         try:
             yield trial
         finally:
