@@ -25,6 +25,7 @@ from controlplane.console.replicas import ReplicaMonitor
 from controlplane.console.workload import EVERYTHING, KINDS, JudgedObjects, Selection, workload_view
 from controlplane.console.writer import PERIOD_S, SteadyWriter
 from controlplane.diagnosis import backups
+from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
@@ -40,6 +41,7 @@ _STEP_S: Final = 0.5
 _SHARE: Final = 20
 _LOOK_S: Final = 0.25
 _BACKUPS_S: Final = 5.0
+_CLOUD_S: Final = 5.0
 #: The interval at which all Ingresses are read and examined.
 _INGRESSES_S: Final = 30.0
 #: After this time without a sign that the cluster has a majority, the cached objects may be outdated. An election takes
@@ -95,6 +97,7 @@ class LiveSections:
         #: The facts about backups, by heading. None until the first read, and empty if it has failed.
         self._backups: dict[str, str] | None = None
         self._ingress_findings: list[ClusterFinding] = []
+        self._cloud_findings: list[ClusterFinding] = []
         self._history = history
         self._machine = machine
         self._replicas = replicas
@@ -139,6 +142,7 @@ class LiveSections:
                 self._look_at_machine(),
                 self._look_at_backups(),
                 self._look_at_ingresses(),
+                self._look_at_cloud(),
                 self._until_nobody_looks(),
                 *([self._forecast.run()] if self._forecast else []),
             )
@@ -173,6 +177,12 @@ class LiveSections:
                 self._ingress_findings = await read_ingress_findings(self._client)
             await self._clock.sleep(_INGRESSES_S)
 
+    async def _look_at_cloud(self) -> None:
+        while True:
+            with suppress(StatusError):  # as for Ingresses
+                self._cloud_findings = await read_cloud_findings(self._client)
+            await self._clock.sleep(_CLOUD_S)
+
     async def _until_nobody_looks(self) -> None:
         left_s = _LINGER_S
         while left_s > 0:
@@ -185,7 +195,8 @@ class LiveSections:
         workload, machine = self._workload(selection), self._processes
         local = None if machine is None else LocalFacts(machine["processes"], machine["broken"])
         answers, leader = self._replicas.latest, self._replicas.view.get("leader")
-        problems = replace(workload.problems, findings=[*workload.problems.findings, *self._ingress_findings])
+        findings = [*workload.problems.findings, *self._ingress_findings, *self._cloud_findings]
+        problems = replace(workload.problems, findings=findings)
         access, serving = self._access(), self._serving()
         doubt = self._doubt(access, serving)
         return {

@@ -19,8 +19,10 @@ from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.workload import Selection
 from controlplane.console.writer import LEASE, NAME
+from controlplane.diagnosis import cloud
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import ObjT
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from tests.fakes.api import FakeApi
 from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod, service
 
@@ -139,6 +141,15 @@ async def test_a_full_store_does_not_serve_and_two_consoles_share_their_object(c
         await cluster.pass_s(0.5)
         serving = cluster.live.sections()["serving"]
         assert (serving["refused"], serving["serves"]) == ("", True)
+
+
+async def test_a_failing_cloud_provider_is_a_problem(cluster: Cluster) -> None:
+    status = ConfigMap(data={cloud.PROBLEM: "cloud.yaml has a typo"})
+    status.metadata.name, status.metadata.namespace = cloud.NAME, cloud.NAMESPACE
+    cluster.api.put(status)
+    with cluster.live.watched():
+        await cluster.pass_s(1)
+        assert "cloud.yaml has a typo" in [row["reason"] for row in cluster.live.sections()["problems"]["rows"]]
 
 
 class OneNamespace(FakeApi):
