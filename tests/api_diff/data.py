@@ -12,8 +12,14 @@ object may have. The reference must refuse it, and it is sent without changes.
 
 ``fixtures/`` has objects that the samples need. Both servers store them during the whole run.
 
-``expected/`` has lists of differences that need no attention. Each entry gives its reason under one of two keys:
-``version`` if Kubernetes 1.37 differs from the reference, or ``deliberate``. The other keys are those of `Expected`.
+``expected/`` has lists of the known differences. They do not fail a run, but none of them counts as agreement. Each
+entry describes its difference under one of three keys:
+
+- ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that.
+- ``version`` if Kubernetes 1.37 differs from the reference in the same way.
+- ``gap`` for all others, however harmless they are.
+
+The other keys are the patterns of `Expected`. ``make docs`` publishes all entries.
 
 ``stories.yaml`` has the material of sequences, and ``subresources.yaml`` the requests to subresources.
 """
@@ -32,14 +38,19 @@ from tests.api_diff.values import Object
 
 _HERE: Final = Path(__file__).parent
 _LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+#: The categories of known differences, the worst first.
+OUTCOMES: Final = ("gap", "deliberate", "version")
+_PARTS: Final = frozenset({"mode", "kind", "case", "name", "path", "kubernetes", "quarterdeck"})
 
 
 @dataclass(frozen=True)
 class Expected:
-    """A difference that needs no attention.
+    """A known difference.
 
     Attributes:
-        outcome: ``version`` or ``deliberate``.
+        outcome: one of `OUTCOMES`.
+        why: the description of the difference.
+        reason: why a deliberate difference is wanted. Empty for other outcomes.
         patterns: regular expressions that must all be found, by the text that is searched: ``mode``, ``kind``, ``case``
             (its title), ``name`` (the class of the difference), ``path``, ``kubernetes`` and ``quarterdeck``.
     """
@@ -47,6 +58,7 @@ class Expected:
     outcome: str
     why: str
     patterns: dict[str, re.Pattern[str]]
+    reason: str = ""
 
     def covers(self, texts: dict[str, str]) -> bool:
         return all(pattern.search(texts[part]) for part, pattern in self.patterns.items())
@@ -65,9 +77,25 @@ def fixtures() -> list[Object]:
 
 @cache
 def expected() -> list[Expected]:
-    found = []
-    for entry in (entry for entries in documents("expected/*.yaml") for entry in entries):
-        outcome = "version" if "version" in entry else "deliberate"
-        why = entry.pop(outcome)
-        found.append(Expected(outcome, why, {part: re.compile(str(text)) for part, text in entry.items()}))
-    return found
+    return [read_entry(entry) for entries in documents("expected/*.yaml") for entry in entries]
+
+
+def read_entry(entry: Object) -> Expected:
+    """Read an entry of ``expected/``.
+
+    Raises:
+        ValueError: the entry is malformed, or covers all differences of a kind or mode.
+    """
+    outcomes = [key for key in OUTCOMES if entry.get(key)]
+    if len(outcomes) != 1:
+        raise ValueError(f"{entry}: describe the difference under exactly one of {', '.join(OUTCOMES)}")
+    outcome, reason = outcomes[0], entry.get("reason") or ""
+    why = entry[outcome]
+    if reason and outcome != "deliberate":
+        raise ValueError(f"{why!r}: a deliberate difference needs a reason, and no other entry has one")
+    if unknown := entry.keys() - _PARTS - {outcome, "reason"}:
+        raise ValueError(f"{why!r}: unknown keys {sorted(unknown)}; the patterns are {sorted(_PARTS)}")
+    patterns = {part: re.compile(str(text)) for part, text in entry.items() if part in _PARTS}
+    if not patterns.keys() - {"mode", "kind"}:
+        raise ValueError(f"{why!r}: add a pattern besides mode and kind, so that the entry hides no other difference")
+    return Expected("gap" if outcome == "deliberate" and not reason else outcome, why, patterns, reason)

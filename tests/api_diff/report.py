@@ -1,16 +1,24 @@
-"""The figures and the deliberate differences of a run, as a block of a page in the manual."""
+"""The page of the manual about the agreement with kube-apiserver.
+
+``make api-diff`` writes the block with the figures. ``make docs`` keeps that block, and writes the rest from the files
+in ``expected/``.
+"""
 
 from __future__ import annotations
 
 import math
 import re
 from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 from tests.api_diff import data
 from tests.api_diff.comparison import Aspect
 from tests.api_diff.results import Results
+from tests.manual.markdown import table
 
+PAGE: Final = Path(__file__).parents[2] / "docs/reference/api-agreement.md"
 _BLOCK: Final = re.compile(r"(<!-- begin: written by make api-diff -->\n).*?(<!-- end -->)", re.DOTALL)
 #: The rows of the table: title, aspect, and a regular expression for the modes.
 _ROWS: Final = (
@@ -29,6 +37,39 @@ _ROWS: Final = (
     ("name, group and kind in errors", Aspect.DETAILS, ".*"),
     ("warnings", Aspect.WARNINGS, ".*"),
 )
+_HEAD: Final = """# Agreement with kube-apiserver
+
+`make api-diff` sends the same requests to Quarterdeck and to kube-apiserver 1.34, and compares the answers. It takes
+about 15 minutes, and fails on a difference that [`tests/api_diff/expected`](../../tests/api_diff/expected) does not
+list. This page has every entry of that list, also those that the last run did not meet.
+
+The comparison ignores the wording of messages, and values that each server chooses, such as uids and times."""
+#: The title and the introduction of the list of each outcome.
+_SECTIONS: Final = {
+    "gap": ("Known gaps", "Quarterdeck should answer as Kubernetes does, but does not."),
+    "deliberate": ("Deliberate differences", "Quarterdeck differs on purpose."),
+    "version": (
+        "Differences attributed to the release",
+        "Quarterdeck serves the API of Kubernetes 1.37, but the reference is 1.34. Each line says what we take 1.37 to"
+        "\ndo. No run has compared these answers with kube-apiserver 1.37, so they do not count as agreement.",
+    ),
+}
+
+
+def blocks() -> Iterator[str]:
+    """Yield the headings, paragraphs and tables of the page, with the figures that the page has now."""
+    figures = _BLOCK.search(PAGE.read_text(encoding="utf-8"))
+    if figures is None:
+        raise ValueError(f"{PAGE} has lost the block that make api-diff writes; restore it from git")
+    yield from (_HEAD, "## Figures", figures[0])
+    for outcome, (title, introduction) in _SECTIONS.items():
+        entries = [one for one in data.expected() if one.outcome == outcome]
+        rows = dict.fromkeys((one.why, one.reason) for one in entries)
+        yield from (f"## {title}", introduction, f"{len(entries)} entries describe {len(rows)} differences:")
+        if outcome == "deliberate":
+            yield table(("difference", "reason"), rows)
+        else:
+            yield "\n".join(f"- {why}" for why, _ in rows)
 
 
 def with_results(page: str, results: Results, reference: str) -> str:
@@ -48,17 +89,16 @@ def _lines(results: Results, reference: str) -> list[str]:
     lines = [
         f"The last run compared {results.cases:,} answers with those of kube-apiserver {reference}.",
         f"{results.server_errors or 'None'} of ours had status 500.",
-        "An answer agrees if it is the same, or if it differs only as the two releases of Kubernetes do.",
+        "Only equal answers agree. An answer with several differences counts in the rightmost of their columns.",
         "",
-        "| | compared | agree | differ deliberately | differ otherwise |",
-        "|---|---:|---:|---:|---:|",
+        "| | compared | agree | attributed to the release | deliberate | known gaps | not listed |",
+        "|---|---:|---:|---:|---:|---:|---:|",
     ]
     for title, aspect, modes in _ROWS:
         rows = (row for (mode, one), row in results.figures.items() if one is aspect and re.fullmatch(modes, mode))
         row = sum(rows, Counter[str]())
         if total := row.total():
-            agree = math.floor(10_000 * (row["same"] + row["version"]) / total) / 100  # never rounded up to 100
-            lines.append(f"| {title} | {total:,} | {agree:.2f} % | {row['deliberate']:,} | {row['different']:,} |")
-    deliberate = (one.why for one in data.expected() if one.outcome == "deliberate")
-    found = (why for why in dict.fromkeys(deliberate) if results.expected[f"deliberate: {why}"])
-    return [*lines, "", "The deliberate differences:", "", *(f"- {why.strip()}" for why in found)]
+            agree = math.floor(10_000 * row["same"] / total) / 100  # never rounded up to 100
+            others = " | ".join(f"{row[outcome]:,}" for outcome in (*reversed(data.OUTCOMES), "different"))
+            lines.append(f"| {title} | {total:,} | {agree:.2f} % | {others} |")
+    return lines

@@ -44,7 +44,7 @@ def _expected(case: Case, found: Difference) -> data.Expected | None:
 class Results:
     def __init__(self, progress: Callable[[], object] = lambda: None) -> None:
         self._progress = progress
-        #: For each mode and aspect, the number of cases that are `same`, `version`, `deliberate` or `different`.
+        #: For each mode and aspect, the number of cases that are `same`, `different`, or one of `data.OUTCOMES`.
         self.figures: dict[tuple[str, Aspect], Counter[str]] = defaultdict(Counter)
         self.groups: dict[tuple[Aspect, str, str, str, str], Group] = defaultdict(Group)
         self.expected: Counter[str] = Counter()
@@ -78,7 +78,7 @@ class Results:
             if key not in known or not (expected or (case.kind, *key) in self._reported):
                 self._file(case, one, expected)
         for aspect in aspects:
-            worst = next((word for word in ("different", "deliberate", "version") if word in outcomes[aspect]), "same")
+            worst = next((word for word in ("different", *data.OUTCOMES) if word in outcomes[aspect]), "same")
             self.figures[case.mode, aspect][worst] += 1
         return [one for one in found if (one.name, one.path) not in known]
 

@@ -4,7 +4,7 @@ import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.runtime_pb2 import Unknown
-from tests.api_diff import wire
+from tests.api_diff import data, wire
 from tests.api_diff.comparison import Aspect, compare
 from tests.api_diff.newer import wrong_values
 from tests.api_diff.report import with_results
@@ -100,10 +100,21 @@ def test_a_server_error_fails_the_run_even_if_the_reference_has_it_too(code):
     assert results.groups
 
 
-def test_a_listed_difference_is_counted_but_does_not_fail_the_run():
+@pytest.mark.parametrize(
+    ("entry", "columns"),
+    [
+        ({"version": "text"}, "1 | 0 | 0 | 0"),
+        ({"deliberate": "text", "reason": "text"}, "0 | 1 | 0 | 0"),
+        ({"gap": "text"}, "0 | 0 | 1 | 0"),
+    ],
+)
+def test_a_listed_difference_counts_as_disagreement_but_does_not_fail_the_run(monkeypatch, entry, columns):
+    monkeypatch.setattr(data, "expected", lambda: [data.read_entry({**entry, "name": "400 instead of 422"})])
     results = Results()
-    results.add(CASE, (Answer(500, {}), refusal(400)))
-    assert results.figures["create", Aspect.STATUS] == {"deliberate": 1}
+    results.add(CASE, (refusal(), refusal(400)))
+    results.add(CASE, (refusal(), refusal()))
+    page = with_results("<!-- begin: written by make api-diff -->\n<!-- end -->", results, "v1")
+    assert f"| code and reason | 2 | 50.00 % | {columns} |" in page
     assert not results.groups
 
 
@@ -118,7 +129,7 @@ def test_the_report_replaces_only_its_block_and_does_not_round_up():
     results = Results()
     results.figures["create", Aspect.VERDICT].update(same=99_999, different=1)
     page = with_results("before\n<!-- begin: written by make api-diff -->\nold\n<!-- end -->\nafter\n", results, "v1")
-    assert "| accepted or refused: creates | 100,000 | 99.99 % | 0 | 1 |" in page
+    assert "| accepted or refused: creates | 100,000 | 99.99 % | 0 | 0 | 0 | 1 |" in page
     assert page.startswith("before\n")
     assert page.endswith("<!-- end -->\nafter\n")
     assert "old" not in page

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from controlplane.api.registry import BUILT_IN
-from tests.api_diff import data
+from tests.api_diff import data, report
 from tests.api_diff.coverage import missing_fields, sent_objects
 from tests.api_diff.sampling import written
 
@@ -33,9 +33,21 @@ def test_samples_and_fixtures_of_one_kind_have_different_names():
     assert [name for name, count in names.items() if count > 1] == []
 
 
-def test_every_expected_difference_has_a_reason_and_is_limited_to_some_differences():
-    parts = {"mode", "kind", "case", "name", "path", "kubernetes", "quarterdeck"}
-    for expected in data.expected():
-        assert expected.why
-        assert expected.patterns.keys() <= parts, expected.why
-        assert expected.patterns.keys() - {"mode", "kind"}, expected.why
+@pytest.mark.parametrize(
+    ("entry", "error"),
+    [
+        ({"gap": "text", "reason": "text", "path": "spec"}, "no other entry has one"),
+        ({"gap": "text", "version": "text", "path": "spec"}, "exactly one of"),
+        ({"gap": "", "path": "spec"}, "exactly one of"),
+        ({"gap": "text", "path": "spec", "knid": "Pod"}, "unknown keys"),
+        ({"gap": "text", "kind": "Pod", "mode": "create"}, "add a pattern"),
+    ],
+)
+def test_malformed_entry_of_a_known_difference_is_refused(entry, error):
+    with pytest.raises(ValueError, match=error):
+        data.read_entry(entry)
+
+
+def test_page_lists_every_known_difference_with_its_reason():
+    page = "\n".join(report.blocks())
+    assert [one.why for one in data.expected() if one.why not in page or one.reason not in page] == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from tests.api_diff import report as api_agreement
 from tests.conformance import page as conformance
 from tests.manual import commands, experiments, grpc_services, kinds, limits, metrics, ports, python_names
 from tests.manual.markdown import generated_page
@@ -12,6 +13,7 @@ from tests.tidy.sources import ROOT
 FOLDER = ROOT / "docs" / "reference"
 #: Each file, and the function that yields its headings, paragraphs and tables.
 GENERATORS: dict[str, Callable[[], Iterable[str]]] = {
+    "api-agreement.md": api_agreement.blocks,
     "commands.md": commands.commands_page,
     "conformance.md": conformance.blocks,
     "experiments.md": experiments.page,

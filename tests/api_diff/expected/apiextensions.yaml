@@ -1,16 +1,18 @@
 - deliberate: >-
     A CustomResourceDefinition is established, and its names are accepted, by the write that stores it. Kubernetes does
     so a moment later.
+  reason: A client can create objects right after their definition, without waiting for it.
   kind: ^CustomResourceDefinition$
   mode: ^(?!update of status)
   name: other value
   path: ^status\.(acceptedNames\.|conditions$)
-- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+- gap: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
   kind: ^CustomResourceDefinition$
   name: owner missing
   kubernetes: ^kube-apiserver/Update/status
 - deliberate: >-
     A minimum or maximum of 2^63 or more in the schema of a custom kind means what it says. In Kubernetes it overflows.
+  reason: The overflow makes Kubernetes apply a limit that nobody wrote.
   kind: ^CustomResourceDefinition$
   case: (minimum|maximum|multipleOf) = 9223372036854775808
 - version: the formats k8s-short-name and k8s-long-name are checked
@@ -30,42 +32,43 @@
   name: warning extra
   quarterdeck: "^x-kubernetes-list-type: set for items"
 - deliberate: At most 20 errors of one schema, or of one custom object, are reported.
+  reason: The limit bounds the work and the size of the answer for a large invalid object.
   kind: ^(CustomResourceDefinition|Gizmo|Widget)$
   name: cause missing
   case: many entries
-- deliberate: >-
+- gap: >-
     The `status` of a custom object is always a mapping, which Quarterdeck's gRPC API carries as a part of its own. Any
     other value counts as absent.
   kind: ^(Gizmo|Widget|Shelf|Note)$
   case: ': status = [^{]'
   name: too lax|cause missing
   path: ^status$
-- deliberate: A list as the default of a mapping is refused for its type alone, not also for unknown fields.
+- gap: A list as the default of a mapping is refused for its type alone, not also for unknown fields.
   kind: ^CustomResourceDefinition$
   case: 'wrong type: \S+\.default = \[\{'
   name: other type
   path: \.default$
   kubernetes: ^FieldValueInvalid, FieldValueTypeInvalid$
   quarterdeck: ^FieldValueTypeInvalid$
-- deliberate: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+- gap: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
   kind: ^CustomResourceDefinition$
   name: owners not recorded
   kubernetes: ^\["kube-apiserver/Update/status/[^"]*"\]$
-- deliberate: >-
+- gap: >-
     An apply to the conditions of a CustomResourceDefinition succeeds without force, because no field manager owns its
     first status. Kubernetes reports a conflict.
   kind: ^CustomResourceDefinition$
   mode: ^apply$
   name: too lax
   kubernetes: '^409 .* conflicts? with "kube-apiserver" with subresource "status"'
-- deliberate: >-
+- gap: >-
     An apply that has both a conflict and a number in place of a formatted string is refused for the type. Kubernetes
     reports the conflict first.
   kind: ^Gizmo$
   mode: ^apply$
   case: 'wrong type: formats\.'
   name: ^400 instead of 409$
-- deliberate: >-
+- gap: >-
     Unreadable metadata of an embedded object gets status 400 in an apply, as in other writes. Kubernetes answers 422 to
     an apply.
   kind: ^(Gizmo|Widget)$
@@ -75,6 +78,7 @@
 - deliberate: >-
     The warning about an unknown field in a schema has the whole path. After a strategic merge patch, Kubernetes leaves
     out the names of the properties.
+  reason: The shortened path does not lead to the field.
   kind: ^CustomResourceDefinition$
   mode: ^strategic patch$
   name: ^warning (extra|missing)$

@@ -3,13 +3,13 @@
   name: too lax
   path: ^spec\.template$
   case: \.resources
-- deliberate: >-
+- gap: >-
     A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
   kind: ^Job$
   name: other value
   path: ^metadata\.labels\.(batch\.kubernetes\.io/)?(job-name|controller-uid)$
   kubernetes: ^absent$
-- deliberate: >-
+- gap: >-
     A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
   kind: ^Job$
   case: labelled
@@ -21,10 +21,11 @@
   path: ^status\.startTime$
   kubernetes: FieldValueRequired
 - deliberate: Times of a Job that differ only by a fraction of a second are equal, because fractions are never stored.
+  reason: The write changes nothing. Kubernetes refuses a client that sends the same time twice.
   kind: ^Job$
   name: too lax
   case: 'Time = "[^"]*\.5Z"'
-- deliberate: A patch of a Job's uid is refused for the uid alone, not also for the labels that contain it.
+- gap: A patch of a Job's uid is refused for the uid alone, not also for the labels that contain it.
   kind: ^Job$
   case: patch the uid
   name: cause missing

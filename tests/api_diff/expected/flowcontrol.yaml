@@ -1,9 +1,9 @@
-- deliberate: The condition Dangling of a FlowSchema has another message and another owner.
+- gap: The condition Dangling of a FlowSchema has another message and another owner.
   kind: ^FlowSchema$
   name: other value|owner missing|owner extra
   path: ^status\.conditions(\.\.|\[\].*)?$
   kubernetes: Dangling|^not so$|references the PriorityLevelConfiguration
-- deliberate: >-
+- gap: >-
     The entries in the `managedFields` of a FlowSchema have another order, so an update that damages the first one
     affects another owner.
   kind: ^FlowSchema$

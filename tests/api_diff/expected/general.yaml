@@ -10,26 +10,28 @@
   name: too strict
   quarterdeck: ^400 .*attestations
 - deliberate: A mistake in a request gets status 400 or 422 where Kubernetes answers 500, as for a wrong type in an apply.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
   name: ^(400|422) instead of 500$
 - deliberate: >-
     By default, pods of ReplicaSets and ReplicationControllers without persistent volumes tolerate an unreachable node
     for 0 s, not for 300 s, so that they are replaced at once.
+  reason: Otherwise an application lacks the replicas of a dead machine for five minutes.
   kind: ^Pod$
   path: ^spec\.tolerations\[\]\.tolerationSeconds$
   kubernetes: ^300$
   quarterdeck: ^0$
-- deliberate: >-
+- gap: >-
     Of warnings that exceed 4,096 characters together, other ones are left out, because their wording and order differ.
   kind: ^(Pod|PersistentVolume)$
   case: 'many entries: spec\.(affinity\.pod|nodeAffinity\.|containers\[0\]\.ports )'
   name: ^warning (extra|missing)$
   path: Affinity\.|\.ports\[\]$|^spec\.topologySpreadConstraints\[\]\.labelSelector$
-- deliberate: The answer to a write never has the client's `selfLink`. Neither server stores that field.
+- gap: The answer to a write never has the client's `selfLink`. Neither server stores that field.
   name: other value
   path: ^metadata\.selfLink$
   case: 'metadata\.selfLink = '
   quarterdeck: ^absent$
-- deliberate: >-
+- gap: >-
     When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
     returns the object with the finalizer, and in a dry run an empty object.
   kind: ^VolumeAttachment$
@@ -37,7 +39,7 @@
   case: 'finalizers \[''foregroundDeletion''\]; DELETE \{"propagationPolicy": "Background"\}$'
   name: other value
   path: ^metadata\.finalizers$
-- deliberate: >-
+- gap: >-
     When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
     returns the object with the finalizer, and in a dry run an empty object.
   kind: ^CSIDriver$

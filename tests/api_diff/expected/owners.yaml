@@ -1,7 +1,8 @@
 - deliberate: Server-side apply of a custom resource's `scale` works also if nobody owns the replicas. Kubernetes then answers 500.
+  reason: The request is valid, and Kubernetes accepts it for built-in kinds.
   mode: sequence|subresource
   kubernetes: ^500 .*failed to create manager for existing fields
-- deliberate: >-
+- gap: >-
     For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
     Kubernetes tells them apart for the few lists that it writes as `null`, such as the `endpoints` of an EndpointSlice.
   kind: EndpointSlice|Role|CSINode
@@ -10,31 +11,34 @@
 - deliberate: >-
     A write of `scale` that does not change the replicas leaves their owner alone. Kubernetes splits that owner's entry
     in two, and loses the part with the replicas at the next write.
+  reason: Kubernetes forgets an owner, and so misses later conflicts.
   mode: sequence
   case: (PUT|merge-patch|apply-patch)/scale by
   name: owner extra
   path: ^spec\.(replicas|size\.count)$
   quarterdeck: ^(alice|bob|operator)/Update/
 - deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
+  reason: The object is valid, and a client must be able to read its scale in order to set it.
   mode: sequence|subresource
   kubernetes: ^500 .*the spec replicas field .* does not exist
 - version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
   kind: ^ServiceCIDR$
   name: owner missing
   kubernetes: 'owns status|/status/\S+ owns spec'
-- deliberate: >-
+- gap: >-
     When a write of a pod's status leaves out `observedGeneration`, the stored value stays, and so does its owner.
     Kubernetes keeps the value without an owner.
   kind: ^Pod$
   name: owner extra
   path: ^status\.(conditions\[\]\.)?observedGeneration$
-- deliberate: >-
+- gap: >-
     For the owners of fields, a list that a client sends empty equals an absent one, as it does in the stored object.
     Kubernetes tells them apart for the few lists that it writes as `null`, such as the `drivers` of a CSINode.
   kind: ^CSINode$
   case: 'spec\.drivers( = \[\]|\[0\] = absent)$'
   name: owners not recorded
 - deliberate: A ServiceAccount with a nameless entry in `secrets` keeps its `managedFields`. Kubernetes loses them all.
+  reason: Kubernetes forgets the owners, and so misses later conflicts.
   kind: ^ServiceAccount$
   case: 'secrets\[\d\]( = null|\.name = (""|absent))$'
   name: owners recorded

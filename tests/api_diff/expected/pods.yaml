@@ -48,6 +48,7 @@
   name: too strict|cause extra
   quarterdeck: may not be set on pods that are already bound
 - deliberate: Amounts above 8 Pi count as whole numbers; Kubernetes overflows, and takes them for fractions.
+  reason: Such an amount is a whole number, so Kubernetes' complaint is false.
   name: warning missing|cause missing|too lax
   kubernetes: '"9Pi"(: must be an integer| is invalid, must be an integer)'
 - version: the user ID in a container's status may have 32 bits
@@ -67,6 +68,7 @@
   name: owner missing
   kubernetes: owns spec/resources/requests
 - deliberate: A pod whose `runtimeClassName` has a slash gets 403, as for any missing class. Kubernetes answers 500.
+  reason: The mistake is the client's, and the server has not failed.
   kind: ^Pod$
   name: ^403 instead of 500$
   kubernetes: invalid resource name

@@ -1,26 +1,26 @@
-- deliberate: >-
+- gap: >-
     A PUT to a collection of custom objects, and a POST to one such object, get status 405, as for built-in kinds.
     Kubernetes answers 400 to the first and treats the second as a create.
   kind: ^(Gizmo|Widget)$
   mode: ^misuse$
   name: ^405 instead of (400|409)$
   path: ^(put to the collection|post to an object)$
-- deliberate: The refusal to delete the status of a custom object does not name its kind, as for built-in kinds.
+- gap: The refusal to delete the status of a custom object does not name its kind, as for built-in kinds.
   kind: ^Widget$
   mode: ^misuse$
   case: delete the status$
   name: other details of 405
-- deliberate: The error for an IPAddress with a `generateName` shows the generated name, not the prefix.
+- gap: The error for an IPAddress with a `generateName` shows the generated name, not the prefix.
   kind: ^IPAddress$
   case: create with a generated name$
   name: other details of 422
   path: ^name$
-- deliberate: The creator of a namespace owns the label with its name also if the name is generated.
+- gap: The creator of a namespace owns the label with its name also if the name is generated.
   kind: ^Namespace$
   case: create with a generated name$
   name: owner extra
   path: ^metadata\.labels\.kubernetes\.io\.metadata\.name$
-- deliberate: >-
+- gap: >-
     A request for only the metadata of a DaemonSet shows all annotations. Kubernetes leaves out the one with the
     generation of the template.
   kind: ^DaemonSet$
@@ -30,11 +30,12 @@
 - deliberate: >-
     A write of the status of a missing Service or ValidatingAdmissionPolicy gets status 404, as for other kinds.
     Kubernetes creates the object.
+  reason: A controller's late write of a status must not bring back a deleted object.
   kind: ^(Service|ValidatingAdmissionPolicy)$
   case: (put|apply) the status of a missing object$
   name: too strict
   quarterdeck: ^404
-- deliberate: In the answer to a review, nobody owns a status that the client has sent. The server replaces that status.
+- gap: In the answer to a review, nobody owns a status that the client has sent. The server replaces that status.
   kind: ^(Token|(Local|Self)?SubjectAccess)Review$
   mode: ^protobuf request$
   name: owner missing
