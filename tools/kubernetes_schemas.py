@@ -37,7 +37,6 @@ _UNSTABLE: Final = re.compile(r"v\d+(alpha|beta)\d+")
 _DEFAULTS: Final = {
     "io.k8s.api.core.v1.ContainerPort": {"protocol": "TCP"},
     "io.k8s.api.core.v1.ServicePort": {"protocol": "TCP"},
-    "io.k8s.api.core.v1.TopologySpreadConstraint": {"whenUnsatisfiable": "DoNotSchedule"},
 }
 #: Fields that Kubernetes requires, but that earlier releases of this API did not. Manifests without them stay valid.
 _OPTIONAL: Final = {

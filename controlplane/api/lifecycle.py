@@ -116,11 +116,17 @@ def _begin(kind: Kind, obj: Any) -> None:
     kind.default(obj)
 
 
-def finish_create(kind: Kind, obj: Any, warn: Warn, *, by_control_plane: bool = False) -> None:
+def finish_create(
+    kind: Kind, obj: Any, warn: Warn, *, by_control_plane: bool = False, keeps_labels: bool = False
+) -> None:
     """Give an admitted new object its first status, and validate it. Raises InvalidError. ``warn`` gets the
-    warnings."""
+    warnings. With ``keeps_labels``, a Job that has labels does not get the generated labels of its pods."""
     _drop_repeated_owners(obj.metadata, warn)
+    labels = dict(obj.metadata.labels) if keeps_labels and kind.qualified == "jobs.batch" else None
     warn(kind.on_create(obj) or ())
+    if labels:
+        obj.metadata.labels.clear()
+        obj.metadata.labels.update(labels)
     kind.check(obj, warn, by_control_plane=by_control_plane)
 
 

@@ -208,7 +208,12 @@ class Writes:
         await self._chain.mutate(write)
         kind, obj, request = write.kind, write.new, write.request
         plan = await self._plan(write, obj)
-        finish = partial(lifecycle.finish_create, by_control_plane=request.caller is CONTROL_PLANE)
+        finish = partial(
+            lifecycle.finish_create,
+            by_control_plane=request.caller is CONTROL_PLANE,
+            # As in Kubernetes. After the defaults, the rules of Jobs can no longer see what the client has sent.
+            keeps_labels=bool(sent.metadata.labels) or not sent.metadata.name,
+        )
         try:
             await call_cooperatively(obj.ByteSize(), finish, kind, obj, request.warnings.warn)
         except InvalidError as error:

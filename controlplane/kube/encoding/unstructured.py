@@ -16,7 +16,7 @@ from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json
-from controlplane.kube.encoding.schema import Schema
+from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import check, with_defaults
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
@@ -44,7 +44,7 @@ _OWN: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
 COMPARED_AS_BYTES: Final = ("apps/v1", "ControllerRevision")
 
 
-def _text(values: Mapping[str, Any]) -> bytes:
+def _text(values: Any) -> bytes:
     let_others_run()
     try:
         return json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
@@ -83,22 +83,26 @@ def text_at(*path: str, absent: str = "") -> Callable[[api_pb2.Unstructured], st
 def set_fields(obj: api_pb2.Unstructured, values: Mapping[str, Any]) -> None:
     """Set all fields except apiVersion, kind and metadata."""
     obj.fields.text = _text({name: value for name, value in values.items() if name not in _OWN})
-    if isinstance(values.get("status"), Mapping):
+    if _is_status_of(obj, values.get("status")):
         obj.status.text = _text(values["status"])
     else:
         obj.ClearField("status")
+
+
+def _is_status_of(obj: api_pb2.Unstructured, value: Any) -> bool:
+    """Return whether an object can have a value as its status. A custom object can have any value except null."""
+    return isinstance(value, Mapping) or (value is not None and published(obj.api_version, obj.kind) is None)
 
 
 def check_text(obj: api_pb2.Unstructured) -> None:
     """Validate and normalize the JSON text in a message from a client. All other functions rely on the normalized form.
 
     Raises:
-        ApiError: the fields or the status are not JSON objects.
+        ApiError: the fields, or the status of a built-in kind, are not JSON objects.
     """
-    said = [load_json(text or b"{}") for text in (obj.fields.text, obj.status.text)]
-    if not all(isinstance(one, dict) for one in said):
+    fields, status = (load_json(text or b"{}") for text in (obj.fields.text, obj.status.text))
+    if not isinstance(fields, dict) or not _is_status_of(obj, status):
         raise bad_request(f"the fields and the status of a {obj.kind} must be JSON objects")
-    fields, status = said
     set_fields(obj, {**fields, "status": status} if obj.HasField("status") else fields)
 
 

@@ -182,11 +182,12 @@ def has_expired(job: Any, now_ms: int) -> bool:
     return bool(ended and ttl_s is not None and datetime.fromisoformat(ended).timestamp() + ttl_s <= now_ms / 1000)
 
 
-def lasting_status(which: ObjectId, saved: Any, generation: int = 1) -> Manifest:
-    """Return the part of the status that no controller can observe again. ``generation`` is that of the new object."""
-    status = _manifest(saved).get("status")
-    if not isinstance(status, dict):
-        return {}
+def lasting_status(which: ObjectId, saved: Any, generation: int = 1) -> Any:
+    """Return the part of the status that no controller can observe again, or an empty mapping. ``generation`` is that
+    of the new object."""
+    status = _manifest(saved).get("status", {})
+    if status == {} or not isinstance(status, dict):  # the status of a custom object can have any type
+        return status
     if which.kind == "Job":
         return _job_status(status, result_of(saved))
     if which.kind == "CronJob":

@@ -281,7 +281,7 @@ class PlanWriter:
         which = step.which
         status = manifests.lasting_status(which, step.saved, live.metadata.generation)
         # Without a subresource, the status of a custom resource was written with the object.
-        if not status or to_dict(live).get("status") == to_dict(step.saved).get("status"):
+        if status == {} or to_dict(live).get("status") == to_dict(step.saved).get("status"):
             return live
         patch = [{"op": "add", "path": "/status", "value": status}]
         return await self._client.patch(

@@ -6,10 +6,28 @@
   mode: ^(?!update of status)
   name: other value
   path: ^status\.(acceptedNames\.|conditions$)
-- gap: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
+- deliberate: >-
+    A CustomResourceDefinition is established, and its names are accepted, by the write that stores it. Kubernetes does
+    so a moment later.
+  reason: A client can create objects right after their definition, without waiting for it.
+  kind: ^CustomResourceDefinition$
+  mode: ^(?!update of status)
+  name: owner extra
+  quarterdeck: ^kube-apiserver/Update/status/\S+ owns status/(acceptedNames|conditions)/
+- deliberate: >-
+    A CustomResourceDefinition is established, and its names are accepted, by the write that stores it. Kubernetes does
+    so a moment later.
+  reason: A client can create objects right after their definition, without waiting for it.
+  kind: ^CustomResourceDefinition$
+  mode: ^(?!update of status)
+  name: owner missing
+  kubernetes: ^kube-apiserver/Update/status/\S+ owns status/acceptedNames/(shortNames|categories)$
+- gap: >-
+    A CustomResourceDefinition in a group of Kubernetes does not get the condition
+    `KubernetesAPIApprovalPolicyConformant`.
   kind: ^CustomResourceDefinition$
   name: owner missing
-  kubernetes: ^kube-apiserver/Update/status
+  kubernetes: ^kube-apiserver/Update/status/.*KubernetesAPIApprovalPolicyConformant
 - deliberate: >-
     A minimum or maximum of 2^63 or more in the schema of a custom kind means what it says. In Kubernetes it overflows.
   reason: The overflow makes Kubernetes apply a limit that nobody wrote.
@@ -36,13 +54,6 @@
   kind: ^(CustomResourceDefinition|Gizmo|Widget)$
   name: cause missing
   case: many entries
-- gap: >-
-    The `status` of a custom object is always a mapping, which Quarterdeck's gRPC API carries as a part of its own. Any
-    other value counts as absent.
-  kind: ^(Gizmo|Widget|Shelf|Note)$
-  case: ': status = [^{]'
-  name: too lax|cause missing
-  path: ^status$
 - gap: A list as the default of a mapping is refused for its type alone, not also for unknown fields.
   kind: ^CustomResourceDefinition$
   case: 'wrong type: \S+\.default = \[\{'
@@ -50,17 +61,6 @@
   path: \.default$
   kubernetes: ^FieldValueInvalid, FieldValueTypeInvalid$
   quarterdeck: ^FieldValueTypeInvalid$
-- gap: No field manager owns the first status of a CustomResourceDefinition, because its creation sets it.
-  kind: ^CustomResourceDefinition$
-  name: owners not recorded
-  kubernetes: ^\["kube-apiserver/Update/status/[^"]*"\]$
-- gap: >-
-    An apply to the conditions of a CustomResourceDefinition succeeds without force, because no field manager owns its
-    first status. Kubernetes reports a conflict.
-  kind: ^CustomResourceDefinition$
-  mode: ^apply$
-  name: too lax
-  kubernetes: '^409 .* conflicts? with "kube-apiserver" with subresource "status"'
 - gap: >-
     An apply that has both a conflict and a number in place of a formatted string is refused for the type. Kubernetes
     reports the conflict first.

@@ -3,18 +3,6 @@
   name: too lax
   path: ^spec\.template$
   case: \.resources
-- gap: >-
-    A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
-  kind: ^Job$
-  name: other value
-  path: ^metadata\.labels\.(batch\.kubernetes\.io/)?(job-name|controller-uid)$
-  kubernetes: ^absent$
-- gap: >-
-    A new Job whose labels equal those of its pod template gets the generated labels too, like a Job without labels.
-  kind: ^Job$
-  case: labelled
-  name: owner missing|owner extra|other value
-  path: ^metadata\.labels
 - version: a changed startTime of a Job is invalid, not required
   kind: ^Job$
   name: other type

@@ -1,12 +1,12 @@
 - gap: >-
     A PUT to a collection of custom objects, and a POST to one such object, get status 405, as for built-in kinds.
     Kubernetes answers 400 to the first and treats the second as a create.
-  kind: ^(Gizmo|Widget)$
+  kind: ^(Gizmo|Lamp|Widget)$
   mode: ^misuse$
   name: ^405 instead of (400|409)$
   path: ^(put to the collection|post to an object)$
 - gap: The refusal to delete the status of a custom object does not name its kind, as for built-in kinds.
-  kind: ^Widget$
+  kind: ^(Lamp|Widget)$
   mode: ^misuse$
   case: delete the status$
   name: other details of 405

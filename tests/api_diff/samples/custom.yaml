@@ -71,3 +71,9 @@ spec:
       finalizers: [example.com/keep]
       ownerReferences: [{apiVersion: v1, kind: Pod, name: web, uid: "1234"}]
     spec: {size: 1}
+---
+apiVersion: diff.example.com/v1
+kind: Lamp
+metadata: {name: lamp}
+spec: {watts: 40}
+status: shining

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
+from controlplane.kube.encoding.unstructured import check_text, from_values
+from controlplane.kube.errors import ApiError
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.api.extensions.custom_resources_support import definition, version
 from tests.unit.rest.custom_kinds_support import DEFINITIONS, SHIP, SHIPS, site
 from tests.unit.rest.server_support import AGGREGATED, TABLE, Site
 
 __all__ = ["site"]
+
+APPLY = "application/apply-patch+yaml"
+MERGE = "application/merge-patch+json"
 
 
 async def test_a_kind_is_served_at_once_with_table_scale_and_status(site: Site):
@@ -92,3 +100,71 @@ async def test_a_custom_kind_may_be_called_as_one_of_kubernetes(kind: str, site:
     assert (await site.ask("GET", f"{url}/x/log"))[0] == 404
     status, gone = await site.ask("DELETE", f"{url}/x")
     assert (status, gone["status"]) == (200, "Success"), gone
+
+
+def _with_status(schema: dict[str, Any], **subresources: Any) -> dict[str, Any]:
+    root = {"type": "object", "x-kubernetes-preserve-unknown-fields": True, "properties": {"status": schema}}
+    return definition(versions=[version(schema={"openAPIV3Schema": root}, subresources=subresources)])
+
+
+@pytest.mark.parametrize("value", ["Afloat", "", 0, False, [], [{"port": "Kiel"}]])
+@pytest.mark.parametrize("is_subresource", [False, True])
+async def test_status_that_is_not_a_mapping_is_stored(site: Site, value: Any, is_subresource: bool):
+    """Regression: the write succeeded, but the status was dropped."""
+    parts: dict[str, Any] = {"status": {}} if is_subresource else {}
+    await site.ask("POST", DEFINITIONS, _with_status({"x-kubernetes-preserve-unknown-fields": True}, **parts))
+    _, made = await site.ask("POST", SHIPS, {**SHIP, "status": "New"})
+    assert made.get("status") == (None if is_subresource else "New")
+    path = f"{SHIPS}/ahoy/status" if is_subresource else f"{SHIPS}/ahoy"
+    assert (await site.ask("PUT", path, {**made, "status": value}))[0] == 200
+    assert (await site.ask("PATCH", f"{SHIPS}/ahoy", {"spec": {"crew": 4}}, MERGE))[0] == 200
+    assert [one["status"] for one in (await site.ask("GET", SHIPS))[1]["items"]] == [value]
+    _, applied = await site.ask("PATCH", f"{path}?fieldManager=a&force=true", {**SHIP, "status": "Sunk"}, APPLY)
+    assert applied["status"] == "Sunk"
+    assert "status" not in (await site.ask("PATCH", path, {"status": None}, MERGE))[1]
+
+
+async def test_status_of_the_wrong_type_is_refused_and_the_stored_status_stays(site: Site):
+    """Regression: the write succeeded, and removed the stored status."""
+    await site.ask("POST", DEFINITIONS, definition())
+    await site.ask("POST", SHIPS, SHIP)
+    await site.ask("PATCH", f"{SHIPS}/ahoy/status", {"status": {"crew": 5}}, MERGE)
+    status, refusal = await site.ask("PATCH", f"{SHIPS}/ahoy/status", {"status": "Afloat"}, MERGE)
+    assert (status, refusal["details"]["causes"][0]["field"]) == (422, "status")
+    assert (await site.ask("GET", f"{SHIPS}/ahoy"))[1]["status"] == {"crew": 5}
+
+
+def test_status_of_a_built_in_kind_must_be_a_mapping():
+    job = Unstructured(api_version="batch/v1", kind="Job", status={"text": b'"Done"'})
+    with pytest.raises(ApiError, match="must be JSON objects"):
+        check_text(job)
+    assert not from_values({"kind": "Job", "metadata": {}, "status": "Done"}, "batch/v1", "Job").HasField("status")
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        {"conditions": [{"type": "Established", "status": "False"}]},
+        {"acceptedNames": {"kind": "Boat"}},
+        {"acceptedNames": {"categories": ["air"]}},
+    ],
+)
+async def test_apply_conflicts_with_the_status_that_the_server_gave_a_definition(site: Site, status: dict[str, Any]):
+    """Regression: no manager owned that status, so the apply succeeded without force."""
+    _, made = await site.ask("POST", DEFINITIONS, definition())
+    path = f"{DEFINITIONS}/{made['metadata']['name']}"
+    await site.ask("PATCH", path, {"spec": {"names": {"categories": ["sea"]}}}, MERGE)
+    config = {"apiVersion": made["apiVersion"], "kind": made["kind"], "status": status}
+    code, refusal = await site.ask("PATCH", f"{path}/status?fieldManager=a", config, APPLY)
+    assert code == 409
+    assert 'conflict with "kube-apiserver" with subresource "status"' in refusal["message"]
+    assert (await site.ask("PATCH", f"{path}/status?fieldManager=a&force=true", config, APPLY))[0] == 200
+
+
+async def test_definition_without_owners_gets_none_from_its_accepted_names(site: Site):
+    _, made = await site.ask("POST", DEFINITIONS, definition())
+    path = f"{DEFINITIONS}/{made['metadata']['name']}"
+    await site.ask("PATCH", path, {"metadata": {"managedFields": [{}]}}, MERGE)
+    _, changed = await site.ask("PATCH", path, {"spec": {"names": {"categories": ["sea"]}}}, MERGE)
+    assert changed["status"]["acceptedNames"]["categories"] == ["sea"]
+    assert "managedFields" not in changed["metadata"]

@@ -290,3 +290,17 @@ async def test_fields_of_kinds_that_are_only_stored_are_checked_alike(site: Site
 async def test_a_field_of_the_wrong_type_is_refused_whatever_the_client_says(site: Site) -> None:
     status, refused = await site.ask("POST", f"{MAPS}?fieldValidation=Ignore", {**config_map("x"), "data": 1})
     assert (status, refused["reason"]) == (400, "BadRequest")
+
+
+async def test_spread_constraint_without_its_action_is_not_merged_into_a_stored_one(site: Site):
+    """Regression: the missing key of the list item counted as DoNotSchedule, so the invalid apply succeeded."""
+    path = "/api/v1/namespaces/default/podtemplates/spread"
+
+    async def apply_constraint(manager: str, **action: str) -> int:
+        constraints = [{"maxSkew": 1, "topologyKey": "zone", **action}]
+        spec = {"containers": [{"name": "main", "image": "app"}], "topologySpreadConstraints": constraints}
+        body = {"apiVersion": "v1", "kind": "PodTemplate", "metadata": {"name": "spread"}, "template": {"spec": spec}}
+        return (await apply(site, path, body, manager))[0]
+
+    assert await apply_constraint("first", whenUnsatisfiable="DoNotSchedule") == 201
+    assert await apply_constraint("second") == 422

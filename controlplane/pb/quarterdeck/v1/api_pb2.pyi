@@ -125,7 +125,7 @@ Global___Unstructured: _TypeAlias = Unstructured  # noqa: Y015
 
 @_typing.final
 class Json(_message.Message):
-    """A JSON object."""
+    """A JSON object. Only the status of a custom resource can be another JSON value."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -93,6 +93,15 @@ def test_an_operator_finds_the_password_before_its_custom_resource(app, monkeypa
     assert "nothing to change" in app.restore(*words)
 
 
+def test_a_status_that_is_not_a_mapping_is_restored(app):
+    app.define_db()
+    app.add("Db", "db")
+    app.patch("Db", "db", "status: false", "status")
+    app.save_and_lose()
+    app.restore()
+    assert app.status("Db", "db") is False
+
+
 def test_a_status_without_a_subresource_is_restored_and_reset(app):
     app.define_db(subresources="")
     app.add("Db", "db", "status: {step: 1}")
