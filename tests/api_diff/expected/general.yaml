@@ -9,9 +9,6 @@
   case: '^token with attestations: .*spec\.attestations'
   name: too strict
   quarterdeck: ^400 .*attestations
-- deliberate: A mistake in a request gets status 400 or 422 where Kubernetes answers 500, as for a wrong type in an apply.
-  reason: Clients repeat a request after status 500, but this request can never succeed.
-  name: ^(400|422) instead of 500$
 - deliberate: >-
     By default, pods of ReplicaSets and ReplicationControllers without persistent volumes tolerate an unreachable node
     for 0 s, not for 300 s, so that they are replaced at once.
@@ -26,6 +23,10 @@
   case: 'many entries: spec\.(affinity\.pod|nodeAffinity\.|containers\[0\]\.ports )'
   name: ^warning (extra|missing)$
   path: Affinity\.|\.ports\[\]$|^spec\.topologySpreadConstraints\[\]\.labelSelector$
+- gap: >-
+    Of warnings that exceed 4,096 characters together, other ones are left out, because their wording and order differ.
+  case: 'pod-warned: many entries: \S*spec\.(initC|c)ontainers = '
+  name: ^warning (extra|missing)$
 - gap: The answer to a write never has the client's `selfLink`. Neither server stores that field.
   name: other value
   path: ^metadata\.selfLink$

@@ -1,0 +1,25 @@
+# Mistakes of a client to which Kubernetes answers 500. Each entry names Kubernetes' message, so that it hides no other.
+- deliberate: An apply with an unknown field, a wrong type or a repeated list item gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : failed to create typed patch object'
+- deliberate: An apply with a value that cannot be decoded, such as a malformed time, gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : failed to convert new object .* unable to convert unstructured object'
+- deliberate: An invalid apply to the `scale` of a custom resource gets status 400 or 422, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^(400|422) instead of 500$
+  kubernetes: '^500 : failed to convert new object .* request to convert CR to an invalid group/version'
+- deliberate: A strategic merge patch with a list item that cannot be merged gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : (list element types are not identical|map: .* does not contain declared merge key)'
+- deliberate: A `resourceVersion` that is not a number gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : .*strconv\.ParseUint: parsing'
+- deliberate: The options of a deletion get status 400, not 500, if a field has the wrong type.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : json: cannot unmarshal \w+ into Go struct field DeleteOptions'
