@@ -15,10 +15,12 @@ from controlplane.api.ephemeral_containers import EPHEMERAL_CONTAINERS, with_eph
 from controlplane.api.kind import EVERYTHING, Kind, Warn, invalid
 from controlplane.api.namespace_finalizers import FINALIZE, with_finalizers
 from controlplane.api.ownership.entries import read_entries
+from controlplane.api.ownership.recording import record_accepted_definition
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.pod_resize import RESIZE, with_new_size
 from controlplane.api.request import ANY_VERSION
 from controlplane.api.rules import apiextensions
+from controlplane.api.rules.batch import JOB_NAME
 from controlplane.api.signing_requests import APPROVAL, for_approval
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
@@ -63,6 +65,7 @@ POD_PARTS: Final = {EPHEMERAL_CONTAINERS: with_ephemeral_containers, RESIZE: wit
 NODE_LEASE_NAMESPACE: Final = "kube-node-lease"
 #: Namespaces that cannot be deleted.
 PROTECTED_NAMESPACES: Final = ("default", "kube-system", "kube-public", NODE_LEASE_NAMESPACE)
+_DEFINITIONS: Final = "customresourcedefinitions.apiextensions.k8s.io"
 _FOREGROUND: Final = "foregroundDeletion"
 _ORPHAN: Final = "orphan"
 _POLICY_FINALIZERS: Final = {"": None, "Background": None, "Foreground": _FOREGROUND, "Orphan": _ORPHAN}
@@ -124,9 +127,11 @@ def finish_create(
     _drop_repeated_owners(obj.metadata, warn)
     labels = dict(obj.metadata.labels) if keeps_labels and kind.qualified == "jobs.batch" else None
     warn(kind.on_create(obj) or ())
-    if labels:
+    if labels and JOB_NAME not in labels:  # a restored Job gets back the labels with its uid
         obj.metadata.labels.clear()
         obj.metadata.labels.update(labels)
+    if kind.qualified == _DEFINITIONS:
+        record_accepted_definition(kind, obj, kind.message())
     kind.check(obj, warn, by_control_plane=by_control_plane)
 
 
@@ -189,6 +194,8 @@ def finish_update(kind: Kind, new: Any, old: Any, warn: Warn, *, by_control_plan
     InvalidError. ``warn`` gets the warnings."""
     _drop_repeated_owners(new.metadata, warn)
     kind.on_update(new, old)
+    if kind.qualified == _DEFINITIONS and new.status != old.status:
+        record_accepted_definition(kind, new, old)
     kind.check_update(new, old, warn, by_control_plane=by_control_plane)
     if kind.has_generation and any(_differs(kind, name, new, old) for name in kind.desired):
         new.metadata.generation = old.metadata.generation + 1
@@ -389,7 +396,7 @@ def begin_deletion(
         if kind.qualified == "namespaces":
             new.status.phase = "Terminating"
             meta.ClearField("deletionGracePeriodSeconds")
-        elif kind.qualified == "customresourcedefinitions.apiextensions.k8s.io":
+        elif kind.qualified == _DEFINITIONS:
             apiextensions.begin_deletion(new, now_s)
     elif grace_s < meta.deletionGracePeriodSeconds:
         began_s = meta.deletionTimestamp.seconds - min(meta.deletionGracePeriodSeconds, _GRACE_S_MAX)

@@ -50,8 +50,8 @@ _SECTIONS: Final = {
     "deliberate": ("Deliberate differences", "Quarterdeck differs on purpose."),
     "version": (
         "Differences attributed to the release",
-        "Quarterdeck serves the API of Kubernetes 1.37, but the reference is 1.34. Each line says what we take 1.37 to"
-        "\ndo. No run has compared these answers with kube-apiserver 1.37, so they do not count as agreement.",
+        """Quarterdeck serves the API of Kubernetes 1.37, but the reference is 1.34. Each line says what we take 1.37
+to do. No run has compared these answers with kube-apiserver 1.37, so they do not count as agreement.""",
     ),
 }
 

@@ -9,6 +9,7 @@ entries gets new ones only from server-side apply.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, OwnerEntry, after_update, read_entries, write_entries
 from controlplane.api.ownership.fields import ChangedFields, Fields, Path, compare, path_of, up_to_atomic
 from controlplane.api.ownership.go_values import empty_values, go_values, schema_of
+from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.reset_fields import ownable, reset_fields
 from controlplane.api.ownership.shapes import shape_of
 from controlplane.base.byte_limited_cache import ByteLimitedCache
@@ -30,6 +32,7 @@ __all__ = [
     "copy_entries",
     "in_current_schema",
     "keep_times",
+    "record_accepted_definition",
     "record_create",
     "record_update",
 ]
@@ -112,6 +115,18 @@ def record_update(kind: Kind, new: Any, sent: Any, old: Any, writer: FieldWriter
         copy_entries(new, old)
     else:
         write_entries(new.metadata, entries)
+
+
+def record_accepted_definition(kind: Kind, new: Any, old: Any) -> None:
+    """Give the server the accepted names and the conditions that it has set in a CustomResourceDefinition. In
+    Kubernetes, controllers write them through the subresource ``status``."""
+    if entries := read_entries(new.metadata):
+        before, after = (
+            {"status": {"acceptedNames": status.get("acceptedNames", {}), "conditions": status.get("conditions")}}
+            for status in (json.loads(obj.status.text or b"{}") for obj in (old, new))
+        )
+        server = FieldWriter(API_SERVER, new.metadata.creationTimestamp.seconds, "status").entry(kind.api_version)
+        write_entries(new.metadata, after_update(entries, server, compare(before, after, schema_of(kind))))
 
 
 def _changed_parts(

@@ -19,14 +19,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api.extensions.custom_schema import check_custom_schema, schema_warnings
-from controlplane.api.ownership.entries import UPDATE, OwnerEntry, after_update, read_entries, write_entries
-from controlplane.api.ownership.fields import compare
-from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
 from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader, time_text, to_json
-from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
@@ -153,7 +149,6 @@ def _storage_versions(spec: Json) -> list[str]:
 def _accept(definition: Unstructured) -> None:
     spec, status = _spec(definition.fields.text), _status(definition)
     since_s = definition.metadata.creationTimestamp.seconds
-    before = _owned_part(status)
     status["acceptedNames"] = spec["names"]
     status["storedVersions"] = list(dict.fromkeys([*status.get("storedVersions", ()), *_storage_versions(spec)]))
     status["conditions"] = status.get("conditions") or [
@@ -161,16 +156,6 @@ def _accept(definition: Unstructured) -> None:
         _condition("Established", "InitialNamesAccepted", "the initial names have been accepted", since_s),
     ]
     _set_status(definition, status)
-    # The server owns what it has set, as Kubernetes' controllers do. No update begins to record owners.
-    if entries := read_entries(definition.metadata):
-        server = OwnerEntry(API_SERVER, UPDATE, definition.api_version, "status", since_s)
-        changed = compare(before, _owned_part(status), published(definition.api_version, definition.kind))
-        write_entries(definition.metadata, after_update(entries, server, changed))
-
-
-def _owned_part(status: Json) -> Json:
-    """Return a definition that has only the accepted names and the conditions of a status."""
-    return {"status": {"acceptedNames": status.get("acceptedNames", {}), "conditions": status.get("conditions")}}
 
 
 def _condition(type: str, reason: str, message: str, since_s: int) -> dict[str, str]:

@@ -429,4 +429,4 @@ def lacks_status(step: ObjectStep, live: Any) -> bool:
     """Whether an object was created again, and has not got its saved status yet."""
     if step.which.kind == "Job":
         return selection.HELD in live.metadata.annotations and manifests.result_of(live) is None
-    return to_dict(live).get("status", {}) == {} and manifests.lasting_status(step.which, step.saved) != {}
+    return bool(to_dict(live).get("status", {}) == {} and manifests.lasting_status(step.which, step.saved) != {})

@@ -17,3 +17,12 @@
   kind: ^Job$
   case: patch the uid
   name: cause missing
+- deliberate: >-
+    A new Job whose labels equal those of its pod template, and include `batch.kubernetes.io/job-name`, gets the other
+    generated labels too.
+  reason: A Job that is restored from a backup must get back the labels that contain its uid.
+  kind: ^Job$
+  case: batch\.kubernetes\.io/job-name
+  name: other value
+  path: ^metadata\.labels\.(batch\.kubernetes\.io/)?(job-name|controller-uid)$
+  kubernetes: ^absent$
