@@ -15,7 +15,8 @@ object may have. The reference must refuse it, and it is sent without changes.
 ``expected/`` has lists of the known differences. They do not fail a run, but none of them counts as agreement. Each
 entry describes its difference under one of three keys:
 
-- ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that.
+- ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that. Without it, the
+  entry is counted and published as a gap.
 - ``version`` if Kubernetes 1.37 differs from the reference in the same way.
 - ``gap`` for all others, however harmless they are.
 
@@ -92,7 +93,7 @@ def read_entry(entry: Object) -> Expected:
     outcome, reason = outcomes[0], entry.get("reason") or ""
     why = entry[outcome]
     if reason and outcome != "deliberate":
-        raise ValueError(f"{why!r}: a deliberate difference needs a reason, and no other entry has one")
+        raise ValueError(f"{why!r}: only a deliberate difference has a reason")
     if unknown := entry.keys() - _PARTS - {outcome, "reason"}:
         raise ValueError(f"{why!r}: unknown keys {sorted(unknown)}; the patterns are {sorted(_PARTS)}")
     patterns = {part: re.compile(str(text)) for part, text in entry.items() if part in _PARTS}

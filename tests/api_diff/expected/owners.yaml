@@ -47,3 +47,7 @@
   case: spec through the status
   name: owner extra
   path: ^spec\.cidrs$
+- gap: After a merge patch, the obsolete annotation `pod.beta.kubernetes.io/init-containers` has an owner.
+  kind: ^Pod$
+  name: owner extra
+  path: ^metadata\.annotations\.pod\.beta\.kubernetes\.io\.init-containers$
