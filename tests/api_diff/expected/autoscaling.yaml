@@ -5,16 +5,16 @@
   name: other type
   path: ^spec\.maxReplicas$
   quarterdeck: FieldValueInvalid, FieldValueRequired
-- deliberate: No manager owns the annotation in which version v1 of an autoscaler shows its current metrics.
+- gap: No manager owns the annotation in which version v1 of an autoscaler shows its current metrics.
   kind: Autoscaler
   name: owner missing
   kubernetes: autoscaling/v1 owns metadata/annotations/(\.|autoscaling\.alpha\.kubernetes\.io/current-metrics)$
-- deliberate: An update that only writes an amount differently, such as 1e3 for 1k, keeps the stored form.
+- gap: An update that only writes an amount differently, such as 1e3 for 1k, keeps the stored form.
   kind: Autoscaler
   name: other value
   kubernetes: ^"1e3"$
   quarterdeck: ^"1k"$
-- deliberate: >-
+- gap: >-
     When an update empties an annotation that carries fields of a version v1 autoscaler, owners are recorded for the
     request as it was sent, not for the converted object.
   kind: Autoscaler
