@@ -285,8 +285,6 @@ class Startup:
             service = await self._with_address(route.service)
         if machines is None:
             return TargetUrl(url, on_host(service.spec.clusterIP, port), route.service)
-        if any(one.ip == machines.address for one in service.status.loadBalancer.ingress):
-            return TargetUrl(url, (machines.address, port), route.service)
         return TargetUrl(url, (service.spec.clusterIP, port), route.service, inside=True)
 
     async def _with_address(self, key: str) -> Service:

@@ -32,10 +32,12 @@ __all__ = ["ObjectRecorder", "pod_facts", "workload_facts"]
 
 _MESSAGE_MAX: Final = 500
 _PROBE_KILL: Final = re.compile(r"failed (liveness|startup) probe")
-_SETS_PERMISSIONS: Final = re.compile(r"\b(chown|chmod|chgrp)\b")
-_WRITES_FILES: Final = re.compile(r">(?!\s*/dev/|&)|\b(cp|mv|rm|tar|unzip|rsync|tee|git|curl|wget)\b")
+#: Commands that write no data, unless their output is redirected to a file.
+_NO_DATA: Final = re.compile(r"(\S*/)?(chown|chmod|chgrp|mkdir|ls|echo|set|true)(\s|$)")
+_DISCARDED_OUTPUT: Final = re.compile(r"&?>\s*(/dev/null|&\d)")
+_SHELL: Final = re.compile(r"^(\S*/)?(ba|a|da)?sh( -\w+)+ ")
 #: Names of ports that serve a monitor and not the application's users.
-_SIDE_PORT: Final = re.compile(r"metric|prom|exporter|health|debug")
+_SIDE_PORT: Final = re.compile(r"(metrics?|prom|prometheus|exporter|healthz?|healthcheck|debug)\b")
 
 
 class ObjectRecorder:
@@ -179,9 +181,11 @@ def workload_facts(
         v.name: v.volumeSource.persistentVolumeClaim.claimName for v in _volumes(spec, "persistentVolumeClaim")
     } | {name: name for name in own}
     written = {name for container in spec.containers for name in _written(container)}
-    serving = _serving_containers(template, services)
-    unprobed = [one for one in serving if not one.HasField("readinessProbe") and not one.HasField("startupProbe")]
-    main = (unprobed or serving or [Container()])[0]
+    serving = _serving_ports(template, services)
+    unprobed = [
+        (one, port) for one, port in serving if not one.HasField("readinessProbe") and not one.HasField("startupProbe")
+    ]
+    main, port = (unprobed or serving or [(Container(), 0)])[0]
     requests = pod_amounts.of_pod(spec, "requests")
     return RecordedWorkload(
         replicas=workload.spec.replicas if isinstance(workload, Deployment | StatefulSet) else 1,
@@ -191,7 +195,7 @@ def workload_facts(
         surges=may_surge and _text(strategy.rollingUpdate.maxSurge) not in ("0", "0%"),
         pinned_by=() if isinstance(workload, Pod) else tuple(_pins(spec)),
         container=main.name,
-        port=main.ports[0].containerPort if main.ports else 0,
+        port=port,
         unprobed=main.name if unprobed else "",
         readiness=next((field.name for field, _ in main.readinessProbe.handler.ListFields()), ""),
         pre_stop=main.lifecycle.HasField("preStop"),
@@ -203,14 +207,15 @@ def workload_facts(
         host_paths=tuple(volume.name for volume in _volumes(spec, "hostPath") if volume.name in written),
         own_claims=bool(own),
         init_writers=tuple(
-            one.name for one in spec.initContainers if claims.keys() & _written(one) and not _only_sets_permissions(one)
+            one.name for one in spec.initContainers if claims.keys() & _written(one) and _may_write_data(one)
         ),
         autoscaler=next((one.metadata.name for one in autoscalers if _scales(one, workload)), ""),
     )
 
 
-def _serving_containers(template: PodTemplateSpec | Pod, services: Iterable[Service]) -> list[Container]:
-    """Return the containers that get the users' requests, as opposed to sidecars such as an exporter of metrics."""
+def _serving_ports(template: PodTemplateSpec | Pod, services: Iterable[Service]) -> list[tuple[Container, int]]:
+    """Return the containers and ports that get the users' requests, as opposed to sidecars such as an exporter of
+    metrics. A container need not declare its port. An unknown port is 0."""
     labels, containers = _pairs(template.metadata.labels), template.spec.containers
     targets = {
         port.targetPort.strVal or port.targetPort.intVal or port.port
@@ -219,17 +224,23 @@ def _serving_containers(template: PodTemplateSpec | Pod, services: Iterable[Serv
         for port in service.spec.ports
         if not _SIDE_PORT.search(port.name)
     }
+    declared = [(one, port) for one in containers for port in one.ports]
+    without_ports = [one for one in containers if not one.ports][:1]
+    numbers = sorted(target for target in targets if isinstance(target, int))
     return (
-        [one for one in containers if any({port.name, port.containerPort} & targets for port in one.ports)]
-        or [one for one in containers if any(not _SIDE_PORT.search(port.name) for port in one.ports)]
-        or [one for one in containers if not one.ports][:1]
-        or list(containers[:1])
+        [(one, port.containerPort) for one, port in declared if {port.name, port.containerPort} & targets]
+        or [(one, number) for one in without_ports for number in numbers]
+        or [(one, port.containerPort) for one, port in declared if not _SIDE_PORT.search(port.name)]
+        or [(one, 0) for one in without_ports]
+        or [(one, port.containerPort) for one, port in declared[:1]]
     )
 
 
-def _only_sets_permissions(container: Container) -> bool:
-    command = " ".join([*container.command, *container.args])
-    return bool(_SETS_PERMISSIONS.search(command)) and not _WRITES_FILES.search(command)
+def _may_write_data(container: Container) -> bool:
+    """Only a container whose commands are all known to be harmless, such as ``chown``, writes no data."""
+    script = _DISCARDED_OUTPUT.sub("", _SHELL.sub("", " ".join([*container.command, *container.args])))
+    commands = [one for part in re.split(r"[;&|\n]", script) if (one := part.strip()) and not one.startswith("#")]
+    return not commands or ">" in script or not all(map(_NO_DATA.match, commands))
 
 
 def _scales(autoscaler: HorizontalPodAutoscaler, workload: Any) -> bool:

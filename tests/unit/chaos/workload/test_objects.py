@@ -95,12 +95,39 @@ def test_a_sidecar_without_a_probe_is_not_taken_for_the_serving_container(
 
 @pytest.mark.parametrize(
     ("command", "writers"),
-    [("mkdir -p /data/db && chown -R 999 /data 2>/dev/null", ()), ("cp /seed /data/db; chmod 600 /data/db", ("seed",))],
+    [
+        ("mkdir -p /data/db && chown -R 999 /data 2>/dev/null", ()),
+        ("set -e\n# for the database\n/bin/chown 999 /data >/dev/null 2>&1 || true\n", ()),
+        ("cp /seed /data/db; chmod 600 /data/db", ("seed",)),
+        ("python3 seed.py && chown -R 999 /data", ("seed",)),
+        ("echo '[]' > /data/db; chmod 600 /data/db", ("seed",)),
+    ],
 )
 def test_an_init_container_that_only_sets_permissions_writes_no_data(command: str, writers: tuple[str, ...]) -> None:
     database = parsed(StatefulSet, DATABASE)
     database.spec.template.spec.initContainers[0].command[:] = ["sh", "-c", command]
     assert workload_facts(database).init_writers == writers
+
+
+def test_an_init_container_may_set_permissions_without_a_shell() -> None:
+    database = parsed(StatefulSet, DATABASE)
+    database.spec.template.spec.initContainers[0].command[:] = ["chown", "-c", "999", "/data"]
+    assert workload_facts(database).init_writers == ()
+
+
+@pytest.mark.parametrize(
+    ("containers", "service_port"),
+    [
+        ("[{name: main, ports: [{containerPort: 9100}, {containerPort: 8080}]}]", "{port: 80, targetPort: 8080}"),
+        ("[{name: main, ports: [{name: metrics, containerPort: 9100}, {containerPort: 8080}]}]", ""),
+        ("[{name: logs}, {name: main, ports: [{name: promotions, containerPort: 8080}]}]", ""),
+        ("[{name: side, ports: [{containerPort: 9100}]}, {name: main}]", "{port: 80, targetPort: 8080}"),
+    ],
+)
+def test_the_suggested_probe_asks_the_port_that_gets_the_requests(containers: str, service_port: str) -> None:
+    pod = parsed(Pod, f"metadata: {{labels: {{app: a}}}}\nspec: {{containers: {containers}}}")
+    facts = workload_facts(pod, [parsed(Service, f"spec: {{selector: {{app: a}}, ports: [{service_port}]}}")])
+    assert (facts.unprobed, facts.port) == ("main", 8080)
 
 
 def test_the_second_replica_of_an_autoscaled_workload_is_set_in_its_autoscaler() -> None:
@@ -126,6 +153,8 @@ async def test_the_history_has_the_objects_of_the_namespace_and_their_changes(tm
     shop, path = await Shop.create(), tmp_path / "history.jsonl"
     await shop.put("policy/v1", "PodDisruptionBudget", "all", spec={"minAvailable": "100%", "selector": SELECTOR})
     await shop.put("v1", "Service", "cart", spec={"selector": {"app": "web"}, "ports": [{"port": 80}]})
+    scaled = {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db"}}
+    await shop.put("autoscaling/v1", "HorizontalPodAutoscaler", "cpu", spec=scaled)
     with Recorder(path, Header("run", "/", "", []), shop.clock) as recorder:
         part = ObjectRecorder(shop.client, ["shop"], recorder, shop.clock, shop.rand)
         await part.start()
@@ -147,5 +176,6 @@ async def test_the_history_has_the_objects_of_the_namespace_and_their_changes(tm
     assert pods["cart-1"].last.killed_by == "liveness"
     assert [state.deleting for _, state in pods["db-0"].states] == [False, True]
     assert objects.has_service("shop/statefulset/db", began_ns)
+    assert getattr(objects.workload("shop/statefulset/db", began_ns), "autoscaler", None) == "cpu"
     assert objects.workload("shop/pod/chaos-pair", began_ns) is not None
     assert getattr(objects.budget("shop/all", began_ns), "rule", None) == "minAvailable: 100%"
