@@ -88,7 +88,8 @@ def applied(text: bytes, default_namespace: str, of_manifest: Callable[[object, 
         hint = " (apply cannot generate one: use create)" if meta.generateName else ""
         raise bad_request(f"metadata.name: Required value: a manifest to apply needs a name{hint}")
     values = copy.deepcopy(values)
-    values.pop("status", None)
+    if kind.has_status:  # without the subresource, the status is an ordinary field
+        values.pop("status", None)
     for name in _SERVER_SET:
         values["metadata"].pop(name, None)
         if name != "resourceVersion":

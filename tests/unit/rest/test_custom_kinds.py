@@ -6,6 +6,9 @@ from typing import Any
 
 import pytest
 
+from controlplane.base.clock import SystemClock
+from controlplane.base.rand import SeededRand
+from controlplane.client.inprocess import InProcessClient
 from controlplane.kube.encoding.unstructured import check_text, from_values
 from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -124,6 +127,27 @@ async def test_status_that_is_not_a_mapping_is_stored(site: Site, value: Any, is
     assert "status" not in (await site.ask("PATCH", path, {"status": None}, MERGE))[1]
 
 
+async def test_status_that_is_a_list_is_pruned_and_gets_its_defaults(site: Site):
+    voyage = {"type": "object", "properties": {"port": {"type": "string", "default": "Kiel"}}}
+    await site.ask("POST", DEFINITIONS, _with_status({"type": "array", "items": voyage}, status={}))
+    _, made = await site.ask("POST", SHIPS, SHIP)
+    code, written = await site.ask("PUT", f"{SHIPS}/ahoy/status", {**made, "status": [{"unknown": 1}]})
+    assert (code, written["status"]) == (200, [{"port": "Kiel"}])
+
+
+@pytest.mark.parametrize(("subresources", "wanted"), [({}, {"crew": 2}), ({"status": {}}, None)])
+async def test_client_side_apply_changes_the_status_unless_it_is_a_subresource(
+    site: Site, subresources: dict[str, Any], wanted: Any
+):
+    """Regression: `qd apply` reported success, but kept the status of the first manifest."""
+    await site.ask("POST", DEFINITIONS, _with_status({"x-kubernetes-preserve-unknown-fields": True}, **subresources))
+    await site.ask("GET", SHIPS)
+    client = InProcessClient(site.cluster.api, clock=SystemClock(), rand=SeededRand(1))
+    for status in ({"crew": 1, "port": "Kiel"}, {"crew": 2}):
+        await client.apply({**SHIP, "status": status}, default_namespace="default")
+    assert (await site.ask("GET", f"{SHIPS}/ahoy"))[1].get("status") == wanted
+
+
 async def test_status_of_the_wrong_type_is_refused_and_the_stored_status_stays(site: Site):
     """Regression: the write succeeded, and removed the stored status."""
     await site.ask("POST", DEFINITIONS, definition())
@@ -159,6 +183,14 @@ async def test_apply_conflicts_with_the_status_that_the_server_gave_a_definition
     assert code == 409
     assert 'conflict with "kube-apiserver" with subresource "status"' in refusal["message"]
     assert (await site.ask("PATCH", f"{path}/status?fieldManager=a&force=true", config, APPLY))[0] == 200
+
+
+async def test_generated_definition_with_an_empty_status_can_be_applied_again(site: Site):
+    """Older versions of controller-gen write this status into each definition."""
+    config = {**definition(), "status": {"acceptedNames": {"kind": "", "plural": ""}, "conditions": []}}
+    path = f"{DEFINITIONS}/{config['metadata']['name']}?fieldManager=a"
+    (first, made), (second, again) = [await site.ask("PATCH", path, config, APPLY) for _ in range(2)]
+    assert (first, second, again["status"]) == (201, 200, made["status"])
 
 
 async def test_definition_without_owners_gets_none_from_its_accepted_names(site: Site):
