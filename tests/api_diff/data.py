@@ -15,8 +15,7 @@ object may have. The reference must refuse it, and it is sent without changes.
 ``expected/`` has lists of the known differences. They do not fail a run, but none of them counts as agreement. Each
 entry describes its difference under one of three keys:
 
-- ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that. Without it, the
-  entry is counted and published as a gap.
+- ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that.
 - ``version`` if Kubernetes 1.37 differs from the reference in the same way.
 - ``gap`` for all others, however harmless they are.
 
@@ -94,9 +93,11 @@ def read_entry(entry: Object) -> Expected:
     why = entry[outcome]
     if reason and outcome != "deliberate":
         raise ValueError(f"{why!r}: only a deliberate difference has a reason")
+    if outcome == "deliberate" and not reason:
+        raise ValueError(f"{why!r}: a deliberate difference needs a reason; add one, or list it as a gap")
     if unknown := entry.keys() - _PARTS - {outcome, "reason"}:
         raise ValueError(f"{why!r}: unknown keys {sorted(unknown)}; the patterns are {sorted(_PARTS)}")
     patterns = {part: re.compile(str(text)) for part, text in entry.items() if part in _PARTS}
     if not patterns.keys() - {"mode", "kind"}:
         raise ValueError(f"{why!r}: add a pattern besides mode and kind, so that the entry hides no other difference")
-    return Expected("gap" if outcome == "deliberate" and not reason else outcome, why, patterns, reason)
+    return Expected(outcome, why, patterns, reason)

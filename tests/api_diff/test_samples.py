@@ -37,6 +37,7 @@ def test_samples_and_fixtures_of_one_kind_have_different_names():
     ("entry", "error"),
     [
         ({"gap": "text", "reason": "text", "path": "spec"}, "only a deliberate"),
+        ({"deliberate": "text", "path": "spec"}, "needs a reason"),
         ({"gap": "text", "version": "text", "path": "spec"}, "exactly one of"),
         ({"gap": "", "path": "spec"}, "exactly one of"),
         ({"gap": "text", "path": "spec", "knid": "Pod"}, "unknown keys"),
@@ -46,11 +47,6 @@ def test_samples_and_fixtures_of_one_kind_have_different_names():
 def test_malformed_entry_of_a_known_difference_is_refused(entry, error):
     with pytest.raises(ValueError, match=error):
         data.read_entry(entry)
-
-
-def test_difference_is_deliberate_only_with_a_reason():
-    entry = {"deliberate": "text", "path": "spec"}
-    assert [data.read_entry(one).outcome for one in (entry, {**entry, "reason": "text"})] == ["gap", "deliberate"]
 
 
 def test_page_lists_every_known_difference_with_its_reason():
