@@ -57,9 +57,12 @@ def of_replicas(
         known: name → state and remedy, for processes that are known to be stopped or frozen.
     """
     heard = {r.name: r.status for r in replicas if r.status is not None}
+    leaderless = list(_leaderless(replicas, heard)) if replicas and leader is None else []
+    has_majority = all(one.cause != "no_majority" for one in leaderless)
+    effect = "the cluster survives one failure less" if has_majority else "the cluster has no majority"
     blocking = [
-        *(_leaderless(replicas, heard) if replicas and leader is None else ()),
-        *_silent(replicas, heard, known),
+        *leaderless,
+        *_silent(replicas, heard, known, effect),
         *_catching_up(heard),
         *_strangers(heard),
         *_unlinked(heard),
@@ -113,7 +116,7 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: _Heard) -> Iterator[Cl
 
 
 def _silent(
-    replicas: Sequence[ReplicaAnswer], heard: _Heard, known: Mapping[str, tuple[str, str]]
+    replicas: Sequence[ReplicaAnswer], heard: _Heard, known: Mapping[str, tuple[str, str]], effect: str
 ) -> Iterator[ClusterFinding]:
     # Replicas of older releases, and replicas on an etcd cluster, do not report which members they can reach.
     telling = [status for status in heard.values() if status.wall_ms and not status.store_members]
@@ -121,15 +124,17 @@ def _silent(
     linked = set.intersection(*reached) if reached else set()
     for replica in replicas:
         if replica.status is None:
-            yield replace(_why_silent(replica, replica.name in linked, known), since_ms=replica.heard_ms)
+            yield replace(_why_silent(replica, replica.name in linked, known, effect), since_ms=replica.heard_ms)
 
 
-def _why_silent(replica: ReplicaAnswer, is_linked: bool, known: Mapping[str, tuple[str, str]]) -> ClusterFinding:
+def _why_silent(
+    replica: ReplicaAnswer, is_linked: bool, known: Mapping[str, tuple[str, str]], effect: str
+) -> ClusterFinding:
     name = replica.name
-    about, fewer = f"Replica {name}", "the cluster survives one failure less"
+    about = f"Replica {name}"
     if name in known:
         state, remedy = known[name]
-        return ClusterFinding("replica_down", fewer, remedy, about, state)
+        return ClusterFinding("replica_down", effect, remedy, about, state)
     if replica.closed:
         remedy = "Free space on that disk, or repair it; the replica then opens by itself"
         return ClusterFinding("disk_refuses", f"{name} is {replica.closed}", remedy, critical=True)
@@ -147,7 +152,7 @@ def _why_silent(replica: ReplicaAnswer, is_linked: bool, known: Mapping[str, tup
             "client port",
         )
     remedy = f"{_RESTART}, or check its network. If its disk is lost, run `qd member remove {name}` and join again"
-    return ClusterFinding("replica_down", fewer, remedy, about, "does not answer")
+    return ClusterFinding("replica_down", effect, remedy, about, "does not answer")
 
 
 def _catching_up(heard: _Heard) -> Iterator[ClusterFinding]:

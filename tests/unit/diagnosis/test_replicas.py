@@ -74,6 +74,14 @@ def test_a_lost_majority_is_named_with_both_ways_out() -> None:
     assert "qd recover" in said
 
 
+def test_without_a_majority_no_replica_claims_that_the_cluster_survives() -> None:
+    cut = {"r2": "refused", "r3": "refused"}
+    _, *silent = diagnose([up("r1", unreached=cut), down("r2"), down("r3")], None)
+    assert [said.partition(". ")[0] for said in silent] == [
+        f"Replica {name}: does not answer: the cluster has no majority" for name in cut
+    ]
+
+
 def test_a_closed_peer_port_is_named_by_who_meets_it() -> None:
     """Regression: if a firewall closed a peer port, the status was "link up", and there was never a leader."""
     closed = "no answer from 10.0.0.3:7412 in 1 s; it reaches us, so its peer port seems closed by a firewall"
