@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from controlplane.console.rows import BAD, GOOD, IDLE, UNSURE, Row, counted
-from controlplane.console.services import API_SERVICE
+from controlplane.console.services import API_SERVICE, ENDPOINTS_UNKNOWN
 from controlplane.diagnosis.workload import natural
 
 __all__ = ["applications_view", "unknown"]
@@ -28,7 +28,9 @@ def applications_view(services: Sequence[Row], workloads: Sequence[Row], unread:
         ``serve`` is ``yes``, ``partly``, ``no``, ``none`` if there is no application, or ``unknown``. ``why`` has the
         facts, and ``evidence`` says how they were found.
     """
-    services = [row for row in services if row["state"] != IDLE and row["name"] != API_SERVICE]
+    services = [row for row in services if row["name"] != API_SERVICE]
+    hidden = [row for row in services if row["status"] == ENDPOINTS_UNKNOWN]
+    services = [row for row in services if row["state"] != IDLE]
     servers = [row for row in workloads if row["kind"] != "Job" and row["wanted"]]
     down = [row for row in services if row["state"] == BAD] + [row for row in servers if not row["ready"]]
     if down:
@@ -39,6 +41,8 @@ def applications_view(services: Sequence[Row], workloads: Sequence[Row], unread:
         return _view("partly" if is_up else "no", BAD, f"Down: {_named(down)}.")
     if unread:
         return unknown(f"You may not read {', '.join(unread)}.")
+    if hidden:
+        return unknown(f"You may not read the endpoints of {_named(hidden)}.")
     if not services and not servers:
         return _view("none", IDLE, "No Service or workload should run.") | {"evidence": ""}
     if short := [row for row in servers if row["ready"] < row["wanted"]]:

@@ -10,6 +10,7 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, Metr
 
 __all__ = ["autoscaler_row"]
 
+_TYPES: Final = ("Resource", "ContainerResource", "Pods", "Object", "External")
 _METRICS_MAX: Final = 10
 #: A new autoscaler may wait this long for its first measurements.
 _PATIENCE_MS: Final = 60_000
@@ -82,8 +83,7 @@ def _judge(autoscaler: HorizontalPodAutoscaler, now_ms: int) -> tuple[str, str, 
 
 def _source(metric: MetricSpec | MetricStatus) -> Any:
     """The field that the metric's type names. None for the empty status of a metric that could not be read."""
-    field = metric.type[:1].lower() + metric.type[1:]
-    return getattr(metric, field) if field != "type" and field in metric.DESCRIPTOR.fields_by_name else None
+    return getattr(metric, metric.type[0].lower() + metric.type[1:]) if metric.type in _TYPES else None
 
 
 def _name(metric: MetricSpec | MetricStatus) -> str:

@@ -221,7 +221,16 @@ class LiveSections:
         is_silent = serving["serves"] is False or (self._replicas.view and not self._replicas.view["leader"])
         if access["as_of_ms"] is not None or (never_current and is_silent):
             return "The cluster does not answer. Pods may still serve, but this page cannot tell."
+        if self._are_controllers_down():
+            return "The controllers do not run, so a failed node or pod may still count as ready."
         return "The objects are not read yet." if access["loading"] or never_current else ""
+
+    def _are_controllers_down(self) -> bool:
+        """Writes need no controllers. If etcd is the store, they need no elected replica either."""
+        view, answers = self._replicas.view, self._replicas.latest
+        if view.get("external") and answers and not view["leader"]:
+            return True
+        return any(one.name == view.get("leader") and one.status and one.status.manager == "down" for one in answers)
 
     def _workload(self, selection: Selection) -> _View:
         began_s = self._clock.monotonic()
@@ -232,7 +241,7 @@ class LiveSections:
             or (began_s >= view.not_before_s and (view.changes != self._changes or began_s >= view.not_after_s))
         ):
             changes, now_ms, is_loading = self._changes, self._clock.wall_ms(), self._objects.loading()
-            judged = JudgedObjects.of(self._objects, now_ms, self._objects.refused)
+            judged = JudgedObjects.of(self._objects, now_ms, self._objects.refused, self._objects.covers)
             found = workload_view(self._objects, selection, judged)
             onsets = self._onsets.update(self._objects.list(Pod), now_ms)
             # A Service seems to be down while its endpoints are not read yet.

@@ -84,6 +84,10 @@ class ReadableObjects:
         single = {namespace for _, namespace in self._informers if namespace}
         return sorted(single or listed)
 
+    def covers(self, kind: type[Any], namespace: str) -> bool:
+        """Whether the objects of a kind in this namespace are cached."""
+        return (kind, "") in self._informers or (kind, namespace) in self._informers
+
     def limited(self) -> bool:
         """Whether some kind can be read only in certain namespaces."""
         return any(namespace for _, namespace in self._informers)

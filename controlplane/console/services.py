@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from controlplane.console.controllers import Server, wanted_pods
@@ -14,10 +14,12 @@ from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 
-__all__ = ["API_SERVICE", "service_rows"]
+__all__ = ["API_SERVICE", "ENDPOINTS_UNKNOWN", "service_rows"]
 
 #: The Service of the cluster's API. It is not an application.
 API_SERVICE: Final = "default/kubernetes"
+#: The status of a Service whose EndpointSlices the user may not read.
+ENDPOINTS_UNKNOWN: Final = "its endpoints are unknown"
 
 _TARGETS_MAX: Final = 20
 #: The label of an EndpointSlice that contains the name of its Service.
@@ -25,15 +27,19 @@ _SERVICE_LABEL: Final = "kubernetes.io/service-name"
 
 
 def service_rows(
-    services: Iterable[Service], slices: Iterable[EndpointSlice] | None, servers: Sequence[Server], health: PodHealth
+    services: Iterable[Service],
+    slices: Iterable[EndpointSlice],
+    are_slices_read: Callable[[str], bool],
+    servers: Sequence[Server],
+    health: PodHealth,
 ) -> list[Row]:
-    """The rows of all Services. ``slices`` is None if they could not be read."""
+    """The rows of all Services. ``are_slices_read`` says whether the slices of a namespace are known."""
     of_service: defaultdict[str, list[EndpointSlice]] = defaultdict(list)
-    for one in slices or ():
+    for one in slices:
         of_service[f"{one.metadata.namespace}/{one.metadata.labels.get(_SERVICE_LABEL, '')}"].append(one)
     rows = [
-        _row(service, None if slices is None else of_service[queue_key(service)], servers, health)
-        for service in services
+        _row(one, of_service[queue_key(one)] if are_slices_read(one.metadata.namespace) else None, servers, health)
+        for one in services
     ]
     return [row | {"is_problem": row["state"] == BAD} for row in rows]
 
@@ -56,7 +62,7 @@ def _row(service: Service, slices: Sequence[EndpointSlice] | None, servers: Sequ
     if spec.type == "ExternalName":
         return row | {"status": "external name"}
     if slices is None:
-        return row | {"status": "its endpoints are unknown"}
+        return row | {"status": ENDPOINTS_UNKNOWN}
     if serving:
         routed = {port.name for one in slices for port in one.ports}
         lost = [one.targetPort.strVal for one in spec.ports if one.targetPort.strVal and one.name not in routed]

@@ -7,7 +7,7 @@ limits, because nobody can read thousands of pods. They omit healthy rows first,
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self
 
@@ -84,16 +84,30 @@ class JudgedObjects:
     unread: Sequence[str]
 
     @classmethod
-    def of(cls, objects: KnownObjects, now_ms: int, refused: Collection[str] = ()) -> Self:
-        """Judge the cached objects. ``refused``: the resources that the user may not read."""
+    def of(
+        cls,
+        objects: KnownObjects,
+        now_ms: int,
+        refused: Collection[str] = (),
+        covers: Callable[[type[Any], str], bool] = lambda _kind, _namespace: True,
+    ) -> Self:
+        """Judge the cached objects.
+
+        Args:
+            refused: the resources that the user may not read in any namespace.
+            covers: says whether the objects of a kind in a namespace are cached.
+        """
         health = PodHealth(objects.list(Pod), objects.list(Node), now_ms)
         servers = [one for kind in _SERVERS for one in objects.list(kind)]
-        slices = None if "endpointslices" in refused else objects.list(EndpointSlice)
+
+        def are_slices_read(namespace: str) -> bool:
+            return "endpointslices" not in refused and covers(EndpointSlice, namespace)
+
         return cls(
             health,
             [*(server_row(one, health) for one in servers), *(job_row(one, health) for one in objects.list(Job))],
             [autoscaler_row(one, now_ms) for one in objects.list(HorizontalPodAutoscaler)],
-            service_rows(objects.list(Service), slices, servers, health),
+            service_rows(objects.list(Service), objects.list(EndpointSlice), are_slices_read, servers, health),
             [resource for resource in _EVIDENCE if resource in refused],
         )
 

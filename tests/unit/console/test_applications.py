@@ -189,3 +189,10 @@ def test_each_metric_gets_its_own_value_if_another_one_is_missing() -> None:
         {"name": "queue per pod", "current": "12.5", "target": "30"},
     ]
     assert row["status"] == "a metric is missing"
+
+
+def test_a_misspelled_type_in_the_status_of_an_autoscaler_does_not_break_the_page() -> None:
+    """The API does not validate the metrics in a status."""
+    made = autoscaler("web", ACTIVE)
+    made.status.currentMetrics[0].type = "resource"
+    assert autoscaler_row(made, NOW_S * 1000)["status"] == "a metric is missing"

@@ -20,9 +20,11 @@ from controlplane.console.live import LiveSections
 from controlplane.console.workload import Selection
 from controlplane.console.writer import LEASE, NAME
 from controlplane.diagnosis import cloud
+from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from tests.fakes.api import FakeApi
 from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod, service
 
@@ -238,6 +240,44 @@ async def test_without_a_majority_objects_are_as_of_the_last_write(cluster: Clus
         assert cluster.live.sections()["applications"]["serve"] == "unknown"
         await cluster.pass_s(2)
         assert cluster.live.sections()["access"]["as_of_ms"] is None
+
+
+async def test_it_is_unknown_whether_applications_serve_while_no_controller_runs(cluster: Cluster) -> None:
+    """Regression: the answer stayed Yes, although nothing would have noticed the death of a node."""
+    for one in (node("node-1"), *service("web", "web-1")):
+        cluster.api.put(one)
+
+    def serve_without_the_manager_of(name: str) -> str:
+        cluster.replicas.latest = [ReplicaAnswer(name, StatusResponse(name=name, manager="down"))]
+        return str(cluster.live.sections()["applications"]["serve"])
+
+    with cluster.live.watched():
+        await cluster.pass_s(1)
+        assert [serve_without_the_manager_of(name) for name in ("r1", "r2")] == ["yes", "unknown"]
+        cluster.replicas.answer("r1", "r2", "r3", leader=None)
+        cluster.replicas.view["external"] = True  # etcd answers the writes even without an elected replica
+        assert cluster.live.sections()["applications"]["serve"] == "unknown"
+
+
+async def test_a_service_is_not_down_because_its_endpoints_may_be_read_only_in_another_namespace(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unrestricted = cluster.api.list
+
+    async def restricted(kind: Any, *, namespace: str = "", **options: Any) -> Any:
+        if info_of(kind).resource == "endpointslices" and namespace != "default":
+            raise ApiError(Code.PERMISSION_DENIED, "forbidden")
+        return await unrestricted(kind, namespace=namespace, **options)
+
+    monkeypatch.setattr(cluster.api, "list", restricted)
+    other, _ = service("db")
+    other.metadata.namespace, other.spec.selector["app"] = "team", "db"
+    for one in (*service("web", "web-1"), other):
+        cluster.api.put(one)
+    with cluster.live.watched():
+        await cluster.pass_s(1)
+        assert cluster.live.sections()["applications"]["why"] == "You may not read the endpoints of team/db."
+        assert cluster.live.sections(Selection("default"))["applications"]["serve"] == "yes"
 
 
 async def test_a_process_that_died_while_nobody_looked_did_not_die_when_the_page_opened(cluster: Cluster) -> None:
