@@ -556,14 +556,14 @@ class LocalCluster:
 
     def add_node(self) -> NodeSpec:
         """Add a node to the cluster and start its agent."""
-        with self._changing_nodes():
+        with self._changing_spec():
             self.spec, node = self.spec.with_node()
             self.spec.save(self.root / "cluster.json")
             self.start(node.name)
         return node
 
     @contextlib.contextmanager
-    def _changing_nodes(self) -> Iterator[None]:
+    def _changing_spec(self) -> Iterator[None]:
         """Lock the folder, and read the specification again. The cloud provider adds and removes nodes concurrently."""
         folder = os.open(self.root, os.O_RDONLY)
         try:
@@ -575,25 +575,25 @@ class LocalCluster:
 
     def add_replica(self) -> ReplicaSpec:
         """Add a replica to the specification. The caller must add it as a member, and then start it."""
-        self.spec, replica = self.spec.with_replica()
-        self.spec.save(self.root / "cluster.json")
+        with self._changing_spec():
+            spec, replica = self.spec.with_replica()
+            self.become(spec)
         return replica
 
     def remove_replica(self, name: str) -> None:
         """Kill a replica that is no longer a member, delete its data and remove it from the specification."""
         self.kill(self.replica(name).name)
         self.destroy_replica_data(name)
-        self.spec = self.spec.without_replica(name)
-        self.spec.save(self.root / "cluster.json")
+        with self._changing_spec():
+            self.become(self.spec.without_replica(name))
 
     def prepare_rejoin(self, name: str) -> None:
         """Kill a replica that is no longer a member, and delete its data. Its next start is that of a new member. The
         caller must add the member before."""
         self.kill(self.replica(name).name)
         self.destroy_replica_data(name)
-        joined = (*(other for other in self.spec.joined if other != name), name)
-        self.spec = replace(self.spec, joined=joined)
-        self.spec.save(self.root / "cluster.json")
+        with self._changing_spec():
+            self.become(replace(self.spec, joined=(*(other for other in self.spec.joined if other != name), name)))
 
     def remove_node(self, name: str) -> None:
         """Stop an agent and its pods, and remove it from the specification. The caller must delete its Node object."""
@@ -603,7 +603,7 @@ class LocalCluster:
         if self.spec.has_images:
             self.containerd.remove_pods(self.node_dir(name))
             unmount_below(self.node_dir(name))
-        with self._changing_nodes():
+        with self._changing_spec():
             self.become(self.spec.without_node(name))
             with contextlib.suppress(OSError):  # files that cannot be removed do no harm
                 remove_tree(self.node_dir(name))

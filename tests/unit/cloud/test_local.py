@@ -167,9 +167,10 @@ def test_programs_that_add_and_remove_nodes_keep_the_changes_of_each_other(tmp_p
             return 0
 
     Idle.create(tmp_path, plan(replicas=1, nodes=1, port_base=22000, tls=False))
-    first, second, third = (Idle.open(tmp_path) for _ in range(3))
+    first, second, third, fourth = (Idle.open(tmp_path) for _ in range(4))
     assert (first.add_node().name, second.add_node().name) == ("node-2", "node-3")
     third.remove_node("node-1")
+    fourth.add_replica()
     assert [one.name for one in Idle.open(tmp_path).spec.nodes] == ["node-2", "node-3"]
 
 
