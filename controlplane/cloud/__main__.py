@@ -25,6 +25,7 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.manager import CloudControllers
 from controlplane.cloud.provider import CloudProvider, load_provider
+from controlplane.pb.k8s.core_v1_pb2 import Node, Service
 from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["main"]
@@ -41,10 +42,13 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, provider: Callabl
     async with GrpcClient(endpoints, field_manager="cloud", credentials=tls, clock=clock, rand=rand) as client:
         events = EventRecorder(client, "cloud-controller-manager", clock=clock, rand=rand)
         caches = SharedInformers(client, clock=clock, rand=rand)
-        controllers = CloudControllers(provider, client, caches, events=events, clock=clock)
+        made = provider()
+        scales = made.node_groups is not None
+        controllers = CloudControllers(lambda: made, client, caches, events=events, clock=clock, scales=scales)
 
         async def work() -> None:
-            await caches.wait_synced()
+            await caches.of(Node).wait_synced()  # the scaler checks its other caches itself
+            await caches.of(Service).wait_synced()
             log.info("event=at_work endpoints=%s", ",".join(endpoints))
             await controllers.run()
 
@@ -64,7 +68,7 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, provider: Callabl
 @click.option("--provider", required=True, help="local, or MODULE:CLASS of a CloudProvider.")
 @click.option("--config", type=click.Path(path_type=Path), help="File with the provider's settings.")
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
-@click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of an administrator of the cluster.")
+@click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of the user that the process acts as.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))
 def main(

@@ -10,23 +10,33 @@ from functools import partial
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.errors import QuarterdeckError
 from controlplane.cloud import templates
-from controlplane.cloud.node_groups import COMING_S
-from controlplane.cloud.provider import CALL_S, CloudError, NodeGroup, NodeGroups
+from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
 from controlplane.cloud.scale_up import GroupState
 from controlplane.cloud.status import CloudStatus, GroupRecord
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
-__all__ = ["NewMachines", "call_provider", "run_calls"]
+__all__ = ["NewMachines", "call_provider", "describe_failure", "run_calls"]
 
 log = logging.getLogger("quarterdeck.cloud")
 
 #: For this time, a requested machine counts as coming although the provider does not list it. The call of an earlier
 #: leader may be in flight.
 _UNLISTED_S: Final = 10.0
+#: A machine without a Node that no leader has requested counts as coming for at most this time.
+_UNREQUESTED_S: Final = 120.0
 #: The first and the longest pause after a failed attempt to grow. It doubles with each failure.
 _BACKOFF_S, _BACKOFF_S_MAX = 15.0, 300.0
+
+
+def describe_failure(error: Exception) -> str:
+    """Describe any exception of a provider for its user. An unexpected one is also logged with its traceback."""
+    if isinstance(error, QuarterdeckError | TimeoutError):
+        return str(error) or "the cloud provider does not respond"
+    log.error("event=provider_raised", exc_info=error)
+    return f"the cloud provider raised {type(error).__name__}: {error}"
 
 
 async def call_provider(call: Callable[[], Awaitable[object]]) -> str:
@@ -34,8 +44,8 @@ async def call_provider(call: Callable[[], Awaitable[object]]) -> str:
     try:
         async with asyncio.timeout(CALL_S):
             await call()
-    except (CloudError, TimeoutError) as error:
-        return str(error) or "the cloud provider does not respond"
+    except Exception as error:  # noqa: BLE001 - a provider is foreign code
+        return describe_failure(error)
     return ""
 
 
@@ -150,4 +160,4 @@ class NewMachines:
 
 def _is_lost(group: NodeGroup, record: GroupRecord, name: str, now_s: float) -> bool:
     limit_s = group.max_node_provision_time_s
-    return now_s - record.absent[name] > (limit_s if name in record.requested else min(limit_s, COMING_S))
+    return now_s - record.absent[name] > (limit_s if name in record.requested else min(limit_s, _UNREQUESTED_S))

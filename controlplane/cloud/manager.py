@@ -21,13 +21,15 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock
-from controlplane.base.errors import Code, QuarterdeckError
+from controlplane.base.errors import Code
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import NotFoundError, UnavailableError
 from controlplane.client.workqueue import WorkQueue
+from controlplane.cloud import node_marks
 from controlplane.cloud.client import CloudClient
+from controlplane.cloud.machines import describe_failure
 from controlplane.cloud.provider import CALL_S, CloudError, CloudProvider
-from controlplane.cloud.scaler import GroupScaler, ScalerCaches
+from controlplane.cloud.scaler import GroupScaler, ScalerCaches, give_back_all
 from controlplane.cloud.status import CloudStatus
 from controlplane.kube.objects import node_is_ready, queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Service
@@ -60,6 +62,7 @@ class CloudControllers:
         provider: creates the provider. It is called for each :meth:`run`.
         client, caches, events: the API client, the shared informers (which the caller runs), and the recorder for
             Events.
+        scales: False ignores the provider's node groups. The controllers then read only Nodes and Services.
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class CloudControllers:
         *,
         events: EventSink,
         clock: Clock,
+        scales: bool = True,
     ) -> None:
         self._make = provider
         self._client = client
@@ -77,7 +81,7 @@ class CloudControllers:
         self._clock = clock
         self._nodes = caches.of(Node)
         self._services = caches.of(Service)
-        self._scaler_caches = ScalerCaches(caches)
+        self._scaler_caches = ScalerCaches(caches) if scales else None
         self._at_work = False
         self._forget()
         self._nodes.on_change(self._node_changed)
@@ -89,12 +93,13 @@ class CloudControllers:
         status = CloudStatus(self._client, self._events)
         try:
             provider = self._make()
-        except QuarterdeckError as error:
-            await status.report(str(error))
+        except Exception as error:
+            await status.report(describe_failure(error))
+            await give_back_all(self._nodes.list(), "the cloud provider cannot start", self._client, self._events)
             raise
         groups, caches = provider.node_groups, self._scaler_caches
         scaler = None
-        if groups is not None:
+        if groups is not None and caches is not None:
             scaler = GroupScaler(groups, self._client, caches, status, events=self._events, clock=self._clock)
 
         async def work(key: str) -> float | None:
@@ -102,6 +107,7 @@ class CloudControllers:
                 return await self._node(provider, key)
             if scaler is not None:
                 return await scaler.scan()
+            await give_back_all(self._nodes.list(), "the cloud provider has no groups", self._client, self._events)
             await status.report("")
             return None
 
@@ -116,7 +122,8 @@ class CloudControllers:
                     self._service_keys.add(queue_key(service))
             if provider.routes is not None:
                 self._node_keys.add(_ROUTES)
-            self._node_keys.add(_GROUPS)
+            if caches is not None:
+                self._node_keys.add(_GROUPS)
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._node_keys.run_workers(work, _NODES_AT_ONCE))
                 group.create_task(self._service_keys.run_workers(lambda key: self._service(provider, key), 1))
@@ -294,8 +301,10 @@ def _asked_about(node: Node) -> tuple[object, ...]:
 
 
 def _is_balanced(node: Node | None) -> bool:
-    """Whether load balancers may send traffic to the node."""
-    return node is not None and node_is_ready(node) and _NOT_BALANCED not in node.metadata.labels
+    """Whether load balancers may send traffic to the node. They leave a node as soon as its drain begins."""
+    if node is None or node_marks.closed_at_s(node) is not None:
+        return False
+    return node_is_ready(node) and _NOT_BALANCED not in node.metadata.labels
 
 
 def _copy(obj: _T) -> _T:

@@ -1,6 +1,5 @@
-"""The public rules for node groups of release 0.5.0, for the programs that import them. ``scaler`` scales the groups.
-
-:func:`decide` adds one machine at a time, and removes only empty machines.
+"""The rules for node groups of release 0.5.0. They are kept only for programs that import them: Quarterdeck uses none
+of them, so do not extend them. ``scaler`` scales the groups.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from typing import Final
 
 from controlplane.client.storage_objects import StorageObjects
 from controlplane.cloud.provider import NodeGroup
+from controlplane.cloud.view import waits
 from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_pod, unsupported_in_volume
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.node_selection import selects_node
@@ -61,17 +61,6 @@ class StableSince:
         least ``seconds``. All other keys are forgotten."""
         self._since_s = {key: self._since_s.get(key, now_s) for key in keys}
         return {key for key, since_s in self._since_s.items() if now_s - since_s >= seconds}
-
-
-def waits(pod: Pod) -> bool:
-    """Whether the scheduler found no node for the pod. Pods with ResourceClaims do not count, because the devices of a
-    new machine are unknown."""
-    return (
-        not pod.spec.nodeName
-        and not pod.spec.resourceClaims
-        and not pod.metadata.HasField("deletionTimestamp")
-        and any(one.type == "PodScheduled" and one.reason == "Unschedulable" for one in pod.status.conditions)
-    )
 
 
 def needs_kubelet(pod: Pod, storage: StorageObjects) -> bool:

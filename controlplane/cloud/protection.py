@@ -19,6 +19,7 @@ from controlplane.kube.objects import REMOVAL_TAINT, node_serves, pod_is_ready, 
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.kube.tolerations import UNSCHEDULABLE, tolerates
 from controlplane.kube.volume_groups import claim_keys
+from controlplane.kube.volume_history import history_of
 from controlplane.kube.volumes import LOCAL_PROVISIONER, SELECTED_NODE, is_bound
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -43,7 +44,9 @@ def protected_nodes(
     found, hosts = _with_data(nodes, storage), api_service.replica_hosts(slices)
     for name, node in nodes.items():
         let_others_run()
-        if name in hosts or any(one.address in hosts for one in node.status.addresses):
+        if hosts is None:
+            found[name] = "the replicas are unknown, because the Service kubernetes does not list them; upgrade them"
+        elif name in hosts or any(one.address in hosts for one in node.status.addresses):
             found[name] = "its machine runs a replica of the control plane"
         elif label := next((one for one in _CONTROL_PLANE_LABELS if one in node.metadata.labels), ""):
             found[name] = f"it has the label {label}"
@@ -66,6 +69,9 @@ def _with_data(nodes: Mapping[str, Node], storage: StorageTables) -> dict[str, s
         let_others_run()
         homes = []
         if volume.spec.persistentVolumeSource.csi.driver == LOCAL_PROVISIONER:
+            for files in history_of(volume).replaced:
+                if files.handle and not files.saved:
+                    found.setdefault(files.node, f"it has replaced files of volume {name}, which no backup has")
             order = order_of(volume)
             homes = [node_of(volume), *((order.node, order.old_node) if order is not None else ())]
         elif _is_on_machine(volume):

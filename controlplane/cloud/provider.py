@@ -70,6 +70,7 @@ class LoadBalancers(Protocol):
 
         Args:
             nodes: the ready nodes that take part in load balancing. Each of them serves the node ports of the Service.
+                A node is left out while it is drained for removal.
         """
         ...
 

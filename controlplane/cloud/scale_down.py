@@ -13,16 +13,15 @@ from typing import Final
 
 from controlplane.base.cooperative import let_others_run
 from controlplane.cloud import node_marks, protection
-from controlplane.cloud.node_groups import waits
 from controlplane.cloud.provider import CALL_S
 from controlplane.cloud.scale_up import GroupState, asks_for_node
-from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_daemon, is_expendable, is_fixed
+from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_daemon, is_expendable, is_fixed, waits
 from controlplane.controllers.ownership import controller_of
 from controlplane.kube.objects import node_is_ready, pod_is_ready, queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.scheduler.resources import CPU, MEMORY, allocatable, pod_requests
 
-__all__ = ["DrainHistory", "ScaleDown", "delays_removal", "may_be_vanishing"]
+__all__ = ["VANISHING_S", "DrainHistory", "ScaleDown", "delays_removal", "may_be_vanishing"]
 
 #: The most nodes that are drained at once, and the most that are marked as unneeded.
 _DRAINS_MAX: Final = 10
@@ -37,6 +36,8 @@ _REMOVALS_MAX: Final = 3
 _UNREADY_MAX, _UNREADY_SHARE_MAX = 3, 0.45
 #: A drain takes at most one in this many pods of a workload at a time, but at least one pod.
 _DISRUPTED_ONE_IN: Final = 4
+#: A call of the provider's ``remove`` may take effect for this time after the node was marked for it.
+VANISHING_S: Final = 2 * CALL_S
 #: The clocks of two leaders may differ by this much.
 _SKEW_S: Final = 5
 
@@ -63,7 +64,7 @@ class DrainHistory:
 def may_be_vanishing(node: Node, now_s: float) -> bool:
     """Whether a call of the provider's ``remove`` may still take effect. Such a node must not be given back."""
     requested_s = node_marks.removal_requested_at_s(node)
-    return requested_s is not None and abs(now_s - requested_s) < 2 * CALL_S
+    return requested_s is not None and abs(now_s - requested_s) < VANISHING_S
 
 
 def delays_removal(pod: Pod, now_s: float) -> bool:

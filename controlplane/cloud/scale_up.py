@@ -11,9 +11,8 @@ from typing import Final
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.options import parse_duration_s
 from controlplane.cloud import templates
-from controlplane.cloud.node_groups import waits
 from controlplane.cloud.provider import NodeGroup
-from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_fixed
+from controlplane.cloud.view import PREFIX, ClusterView, Notice, ScalingPlan, is_fixed, waits
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workloads import daemonset_decide
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod

@@ -28,10 +28,10 @@ from controlplane.client.interface import ApiError, ConflictError, FencedError, 
 from controlplane.client.storage_objects import StorageObjects, read
 from controlplane.cloud import node_marks
 from controlplane.cloud.client import CloudClient
-from controlplane.cloud.machines import NewMachines, call_provider, run_calls
+from controlplane.cloud.machines import NewMachines, call_provider, describe_failure, run_calls
 from controlplane.cloud.protection import protected_nodes
-from controlplane.cloud.provider import CALL_S, CloudError, NodeGroup, NodeGroups
-from controlplane.cloud.scale_down import DrainHistory, ScaleDown, delays_removal, may_be_vanishing
+from controlplane.cloud.provider import CALL_S, NodeGroup, NodeGroups
+from controlplane.cloud.scale_down import VANISHING_S, DrainHistory, ScaleDown, delays_removal, may_be_vanishing
 from controlplane.cloud.scale_up import GroupState, ScaleUp
 from controlplane.cloud.status import CloudStatus
 from controlplane.cloud.view import CachedObjects, ClusterView, Notice, ScalingPlan, is_daemon
@@ -43,8 +43,9 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, ReplicaSet, StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
-__all__ = ["GroupScaler", "ScalerCaches", "plan_scaling"]
+__all__ = ["GroupScaler", "ScalerCaches", "give_back_all", "plan_scaling"]
 
 log = logging.getLogger("quarterdeck.cloud")
 
@@ -56,8 +57,24 @@ _REST_FACTOR: Final = 4
 _OBJECT_BYTES: Final = 300
 #: The pauses after a failed drain, and after a failed call of the provider's ``remove``.
 _DRAIN_RETRY_S, _REMOVAL_RETRY_S = 180.0, 10.0
-#: All drains end if the provider has not listed its groups for this time.
-_UNLISTED_S_MAX: Final = 120.0
+#: All drains end if no scan has succeeded for this time.
+_FAILING_S_MAX: Final = 120.0
+#: A cache that is still empty after this time is reported.
+_FILL_S_MAX: Final = 30.0
+#: The kinds that a scan reads.
+_KINDS: Final = (
+    Node,
+    Pod,
+    Namespace,
+    EndpointSlice,
+    ReplicaSet,
+    StatefulSet,
+    DaemonSet,
+    PodDisruptionBudget,
+    PersistentVolume,
+    PersistentVolumeClaim,
+    StorageClass,
+)
 #: The most Events about waiting pods and kept nodes in one scan, and when a lasting one is repeated.
 _NOTICES_MAX: Final = 100
 _NOTICE_AGAIN_S: Final = 1_800.0
@@ -75,23 +92,37 @@ def plan_scaling(
     shrinking = ScaleDown(view, states, history, plan)
     unplaced = shrinking.continue_drains(view.place(view.pending, preempts=True))
     ScaleUp(view, states, plan).decide(unplaced)
+    if plan.grow:  # adding machines may take minutes, and the workloads may then have no pod to spare
+        plan.evict.clear()
     shrinking.find_unneeded()
     return plan
+
+
+async def give_back_all(nodes: Iterable[Node], why: str, client: CloudClient, events: EventSink) -> None:
+    """Give back the marked nodes when no drain can finish. A node stays closed if the removal of its machine was
+    requested, because only the provider knows whether that has happened. Raises ApiError."""
+    for node in nodes:
+        if node_marks.is_marked_by_us(node) and node_marks.removal_requested_at_s(node) is None:
+            await client.update(node_marks.opened(node))
+            log.info("event=node_given_back node=%s reason=%s", node.metadata.name, why)
+            events.event(node, "Normal", "ScaleDownCancelled", f"the node stays: {why}")
 
 
 class ScalerCaches:
     """The caches that a scan reads. Create this before the informers run."""
 
     def __init__(self, caches: Caches) -> None:
-        self.all = caches
-        self.nodes, self._pods = caches.of(Node), caches.of(Pod)
-        self._namespaces, self._slices = caches.of(Namespace), caches.of(EndpointSlice)
-        self._replica_sets = caches.of(ReplicaSet)
-        self._stateful_sets = caches.of(info_of(StatefulSet).as_type)
-        self._daemon_sets = caches.of(info_of(DaemonSet).as_type)
-        self._budgets = caches.of(info_of(PodDisruptionBudget).as_type)
+        self._caches = {kind: caches.of(info_of(kind).as_type) for kind in _KINDS}
         self._storage = StorageObjects(caches)
         self._storage.follow(lambda _old, _new: None)
+
+    def all(self, kind: Any) -> Sequence[Any]:
+        """The cached objects of a kind."""
+        return self._caches[kind].list()
+
+    def unfilled(self) -> list[str]:
+        """The resources whose caches lack their first list."""
+        return [info_of(kind).resource for kind, cache in self._caches.items() if not cache.resource_version]
 
     def read(self, nodes: Mapping[str, Node]) -> CachedObjects:
         """Take the present content of the caches."""
@@ -99,8 +130,8 @@ class ScalerCaches:
         storage.claims, storage.volumes = dict(self._storage.claims), dict(self._storage.volumes)
         storage.classes = dict(self._storage.classes)
         return CachedObjects(
-            nodes, self._pods.list(), self._namespaces.list(), self._replica_sets.list(), self._stateful_sets.list(),
-            self._daemon_sets.list(), self._budgets.list(), self._slices.list(), storage,
+            nodes, self.all(Pod), self.all(Namespace), self.all(ReplicaSet), self.all(StatefulSet), self.all(DaemonSet),
+            self.all(PodDisruptionBudget), self.all(EndpointSlice), storage,
         )  # fmt: skip
 
 
@@ -120,7 +151,8 @@ class GroupScaler:
         self._provider, self._client, self._caches, self._status = provider, client, caches, status
         self._events, self._clock = events, clock
         self._machines = NewMachines(provider, status, clock)
-        self._listed_s = clock.monotonic()
+        #: When the first scan began that has not succeeded since.
+        self._failing_since_s: float | None = None
         self._history: dict[str, DrainHistory] = {}
         #: The Nodes and the uids of evicted pods that this leader has written, until the cache shows the change.
         self._written: dict[str, Node] = {}
@@ -133,22 +165,33 @@ class GroupScaler:
 
     async def scan(self) -> float:
         """Scale all groups once, and return the seconds until the next scan. Raises ApiError."""
+        if self._failing_since_s is None:
+            self._failing_since_s = self._clock.monotonic()
+        failing_s = self._clock.monotonic() - self._failing_since_s
+        if failing_s > _FAILING_S_MAX:
+            await give_back_all(self._current_nodes().values(), "scaling keeps failing", self._client, self._events)
         try:
             async with asyncio.timeout(CALL_S):
                 groups = await self._provider.list()
-        except (CloudError, TimeoutError) as error:
-            why = str(error) or "the cloud provider does not respond"
-            log.warning("event=groups_failed reason=%s", why)
-            await self._status.report(why)
-            if self._clock.monotonic() - self._listed_s > _UNLISTED_S_MAX:
-                await self._release_all()
-            return _IDLE_SCAN_S
-        self._listed_s = self._clock.monotonic()
+        except Exception as error:  # noqa: BLE001 - a provider is foreign code
+            return await self._report(describe_failure(error))
+        if groups and (unfilled := ", ".join(self._caches.unfilled())):
+            if failing_s < _FILL_S_MAX:
+                return _DRAIN_SCAN_S
+            return await self._report(f"the cloud controllers cannot list {unfilled}; check their permissions")
         await self._status.report("")
-        if groups:
-            await self._caches.all.wait_for_all_kinds()
+        pause_s = await self._scale(groups)
+        self._failing_since_s = None
+        return pause_s
+
+    async def _report(self, problem: str) -> float:
+        log.warning("event=groups_failed reason=%s", problem)
+        await self._status.report(problem)
+        return _IDLE_SCAN_S
+
+    async def _scale(self, groups: Sequence[NodeGroup]) -> float:
         nodes = self._current_nodes()
-        await self._release_strays(groups, nodes)
+        await self._give_back_ungrouped(groups, nodes)
         states = [
             await call_cooperatively(
                 _OBJECT_BYTES * len(group.nodes), self._machines.observe, group, nodes, self._now_s()
@@ -172,7 +215,7 @@ class GroupScaler:
         return max(rest_s, min(interval_s, _DRAIN_SCAN_S) if plan.is_draining else interval_s)
 
     def _current_nodes(self) -> dict[str, Node]:
-        nodes = {node.metadata.name: node for node in self._caches.nodes.list()}
+        nodes = {node.metadata.name: node for node in self._caches.all(Node)}
         self._written = {
             name: node
             for name, node in self._written.items()
@@ -181,7 +224,7 @@ class GroupScaler:
         self._history = {name: one for name, one in self._history.items() if name in nodes}
         return nodes | self._written
 
-    async def _release_strays(self, groups: Sequence[NodeGroup], nodes: Mapping[str, Node]) -> None:
+    async def _give_back_ungrouped(self, groups: Sequence[NodeGroup], nodes: Mapping[str, Node]) -> None:
         """Give back the marked nodes that are in no group any more, unless their machine was removed."""
         members = {name for group in groups for name in group.nodes}
         for name, node in nodes.items():
@@ -190,14 +233,8 @@ class GroupScaler:
                 if not (was_removed or may_be_vanishing(node, self._now_s())):
                     await self._write(node_marks.opened(node))
 
-    async def _release_all(self) -> None:
-        """Give back the marked nodes, because no drain can finish without the provider."""
-        for node in self._current_nodes().values():
-            if node_marks.is_marked_by_us(node) and node_marks.removal_requested_at_s(node) is None:
-                await self._give_back(node, "the cloud provider fails")
-
     async def _carry_out(self, plan: ScalingPlan, states: Sequence[GroupState], nodes: Mapping[str, Node]) -> None:
-        self._tell(plan.notices)
+        self._record_notices(plan.notices)
         for name, why in (plan.cancel | plan.fail).items():
             await self._give_back(nodes[name], why, has_failed=name in plan.fail)
         for state in states:
@@ -221,7 +258,7 @@ class GroupScaler:
             overdue = self._machines.take_overdue(group)
             await run_calls(group, [*calls, *(partial(self._remove_unregistered, group, name) for name in overdue)])
 
-    def _tell(self, notices: Iterable[Notice]) -> None:
+    def _record_notices(self, notices: Iterable[Notice]) -> None:
         """Record an Event for each notice that is new, or has another cause than before."""
         before, self._noticed, now_s, told = self._noticed, {}, self._clock.monotonic(), 0
         for one in notices:
@@ -273,8 +310,16 @@ class GroupScaler:
         history = self._history.setdefault(name, DrainHistory())
         if (marked := await self._write(node_marks.removal_requested(node, self._now_s()))) is None:
             return
-        if why := await self._why_needed(marked):
-            if not may_be_vanishing(node, self._now_s()):
+        try:
+            why = await self._why_needed(marked)
+        except (FencedError, UnavailableError):
+            raise
+        except ApiError as error:
+            why = f"its pods and volumes cannot be checked: {error}"
+        if why:
+            if may_be_vanishing(node, self._now_s()):  # another attempt would renew the mark, so let it expire first
+                history.rests_until_s = self._now_s() + VANISHING_S
+            else:
                 await self._give_back(marked, why)
             return
         if self._clock.monotonic() - began_s > CALL_S / 2:  # the mark could expire during the call

@@ -32,7 +32,17 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.scheduler.preemption import DisruptionBudgets
 from controlplane.scheduler.simulation import Simulation, replacement_of
 
-__all__ = ["PREFIX", "CachedObjects", "ClusterView", "Notice", "ScalingPlan", "is_daemon", "is_expendable", "is_fixed"]
+__all__ = [
+    "PREFIX",
+    "CachedObjects",
+    "ClusterView",
+    "Notice",
+    "ScalingPlan",
+    "is_daemon",
+    "is_expendable",
+    "is_fixed",
+    "waits",
+]
 
 log = logging.getLogger("quarterdeck.cloud")
 
@@ -94,6 +104,17 @@ class ScalingPlan:
     remove: dict[str, str] = field(default_factory=dict)
     notices: list[Notice] = field(default_factory=list)
     is_draining: bool = False
+
+
+def waits(pod: Pod) -> bool:
+    """Whether the scheduler found no node for the pod. Pods with ResourceClaims do not count, because the devices of a
+    new machine are unknown."""
+    return (
+        not pod.spec.nodeName
+        and not pod.spec.resourceClaims
+        and not pod.metadata.HasField("deletionTimestamp")
+        and any(one.type == "PodScheduled" and one.reason == "Unschedulable" for one in pod.status.conditions)
+    )
 
 
 def is_daemon(pod: Pod) -> bool:

@@ -24,14 +24,18 @@ LABELS: Final = {"component": "apiserver", "provider": "kubernetes"}
 REPLICA_HOSTS: Final = "quarterdeck.dev/replica-hosts"
 
 
-def replica_hosts(slices: Iterable[EndpointSlice]) -> set[str]:
-    """The names and addresses of the machines that have a replica. Slices of other Services are ignored."""
-    found = set[str]()
+def replica_hosts(slices: Iterable[EndpointSlice]) -> set[str] | None:
+    """The names and addresses of the machines that have a replica. Slices of other Services are ignored.
+
+    Returns None if the Service's slices lack the annotation, as they do while a replica of release 0.5.0 leads.
+    """
+    found, annotated = set[str](), []
     for one in slices:
         if (one.metadata.namespace, one.metadata.labels.get("kubernetes.io/service-name")) == (NAMESPACE, NAME):
             found.update(address for endpoint in one.endpoints for address in endpoint.addresses)
             found.update(filter(None, one.metadata.annotations.get(REPLICA_HOSTS, "").split(",")))
-    return found
+            annotated.append(REPLICA_HOSTS in one.metadata.annotations)
+    return found if any(annotated) or not annotated else None
 
 
 def api_address(service: Service) -> tuple[str, int] | None:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from unittest.mock import patch
 
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.client.shared import SharedInformers
@@ -36,6 +36,8 @@ class Cloud(CloudProvider):
     def __init__(self, site):
         super().__init__()
         self._site = site
+        if site.problem and site.checks_settings:
+            raise ConfigError(site.problem)
 
     async def instance(self, node):
         return Instance(f"fake://{node.metadata.name}") if node.metadata.name in self._site.machines else None
@@ -46,7 +48,7 @@ class Cloud(CloudProvider):
 
     async def list(self):
         if self._site.problem:
-            raise CloudError(self._site.problem)
+            raise self._site.error_class(self._site.problem)
         return [replace(self._site.group, nodes=tuple(self._site.machines))] if self._site.group else []
 
     async def grow(self, group):
@@ -64,6 +66,8 @@ class FaultyClient:
 
     def __getattr__(self, verb):
         site, call = self._site, getattr(self._site.client, verb)
+        if verb == "list":
+            return self._list
         if verb not in ("create", "update", "evict"):
             return call
 
@@ -75,6 +79,11 @@ class FaultyClient:
             return result
 
         return write
+
+    async def _list(self, kind, **options):
+        if kind in self._site.forbidden:
+            raise ApiError(Code.PERMISSION_DENIED, "forbidden")
+        return await self._site.client.list(kind, **options)
 
     @asynccontextmanager
     async def watch(self, kind, **options):
@@ -89,12 +98,14 @@ class FaultyClient:
 
 
 class Site:
-    """``frozen_until_s`` stops the leaders' caches of some kinds. ``boot_s`` is None if machines never come."""
+    """``frozen_until_s`` stops the leaders' caches of some kinds, and they cannot list those in ``forbidden``.
+    ``boot_s`` is None if machines never come. With ``checks_settings``, a problem prevents creating the provider."""
 
     def __init__(self, replica, seed):
         self.replica, self.client, self.clock, self.events = replica, replica.client, replica.clock, replica.events
         self.random, self.failure_rate, self.frozen_until_s = random.Random(seed), 0.0, {}
         self.group, self.problem, self.boot_s = QUICK, "", 2.0
+        self.error_class, self.checks_settings, self.forbidden = CloudError, False, set()
         self.machines, self.added, self.removed = [], [], []
         self.fewest_ready = 0
         self._tasks, self._leaders = [], []
@@ -112,9 +123,9 @@ class Site:
         put = etcd.RequestOp(request_put=etcd.PutRequest(key=_FENCE_KEY))
         written = await self.replica.cluster.kv.txn(etcd.TxnRequest(success=[put]))
         await leader.lead(api_pb2.Fence(key=_FENCE_KEY, mod_revision=written.header.revision))
-        await self._stop_leaders(keep=2)
+        await self.stop_leaders(keep=2)
 
-    async def _stop_leaders(self, keep):
+    async def stop_leaders(self, keep):
         while len(self._leaders) > keep:
             leader, following = self._leaders.pop(0)
             await leader.stop_leading()
@@ -179,7 +190,7 @@ class Site:
                 await asyncio.sleep(0.25)
 
     async def stop(self):
-        await self._stop_leaders(keep=0)
+        await self.stop_leaders(keep=0)
         await self.replica.stop()
         for task in self._tasks:
             if task.done() and not task.cancelled():

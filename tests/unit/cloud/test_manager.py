@@ -11,6 +11,7 @@ import pytest
 
 from controlplane.base.rand import SeededRand
 from controlplane.client.shared import SharedInformers
+from controlplane.cloud import node_marks
 from controlplane.cloud.local import LocalProvider
 from controlplane.cloud.manager import CloudControllers
 from controlplane.cloud.provider import CloudError, CloudProvider, Instance, NodeGroup
@@ -299,6 +300,36 @@ async def test_each_node_has_a_route_to_its_pods_and_one_that_is_gone_has_none(w
         await world.until(lambda: there == {"node-1": "10.1.1.0/24", "node-2": "10.1.2.0/24"})
         world.api.remove(Node, "node-2")
         await world.until(lambda: there == {"node-1": "10.1.1.0/24"})
+
+
+async def test_a_load_balancer_leaves_a_node_that_is_drained_for_removal(world: World) -> None:
+    targets: list[list[str]] = []
+
+    class Balancing(shown()):
+        async def ensure(self, service: Service, nodes: Any) -> Any:
+            targets.append([one.metadata.name for one in nodes])
+            return await super().ensure(service, nodes)
+
+    for one in (node("node-1"), node("node-2"), balanced()):
+        world.api.put(one)
+    async with at_work(world, Balancing):
+        await world.pass_time(1)
+        world.api.put(node_marks.closed(world.node("node-2"), 0))
+        await world.pass_time(1)
+    assert (targets[0], targets[-1]) == (["node-1", "node-2"], ["node-1"])
+
+
+async def test_a_provider_without_groups_gives_back_the_nodes_that_another_one_was_draining(world: World) -> None:
+    world.api.put(node_marks.closed(node("node-1"), 0))
+    async with at_work(world, shown()):
+        await world.pass_time(5)
+    assert not world.node("node-1").spec.unschedulable
+
+
+async def test_controllers_that_do_not_scale_watch_only_nodes_and_services(world: World) -> None:
+    caches = SharedInformers(world.api, clock=world.api.clock, rand=SeededRand(1))
+    CloudControllers(shown(), world.api, caches, events=world.events, clock=world.api.clock, scales=False)
+    assert [info.resource for info, _ in caches.all()] == ["nodes", "services"]
 
 
 async def test_no_pod_is_examined_while_the_cloud_has_no_groups(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

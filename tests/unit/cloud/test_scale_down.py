@@ -11,6 +11,7 @@ from controlplane.cloud.scale_down import DrainHistory
 from controlplane.kube import movable_addresses
 from controlplane.kube.api_service import REPLICA_HOSTS
 from controlplane.kube.storage_tables import StorageTables
+from controlplane.kube.volume_history import HISTORY, ReplacedFiles, VolumeHistory
 from controlplane.kube.volumes import LOCAL_PROVISIONER, SELECTED_NODE
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -133,13 +134,22 @@ def test_a_budget_that_is_used_up_for_a_moment_does_not_restart_the_timer():
 def api_slice(hosts="", address=""):
     made = EndpointSlice()
     made.metadata.namespace, made.metadata.labels["kubernetes.io/service-name"] = "default", "kubernetes"
-    made.metadata.annotations[REPLICA_HOSTS] = hosts
+    if hosts is not None:
+        made.metadata.annotations[REPLICA_HOSTS] = hosts
     made.endpoints.add(addresses=[address])
     return {"slices": [made]}
 
 
 def stored(*args):
     return {"storage": StorageTables([], [make.volume(*args)])}
+
+
+def failed_over(*, saved):
+    """A volume that has left its old directory on node b."""
+    made = make.volume({"csi": {"driver": LOCAL_PROVISIONER, "volumeAttributes": {"node": "a"}}})
+    files = ReplacedFiles(node="b", handle="old", saved=saved)
+    made.metadata.annotations[HISTORY] = VolumeHistory(replaced=(files,)).encode()
+    return {"storage": StorageTables([], [made])}
 
 
 @pytest.mark.parametrize(
@@ -151,6 +161,9 @@ def stored(*args):
         (stored({"csi": {"driver": "lvm.example.com"}}, HOSTNAME, "b"), "volume data"),
         (stored({"csi": {"driver": "disks.example.com"}}, ZONE, "x"), ""),
         ({"storage": StorageTables([make.claim(**{SELECTED_NODE: "b"})])}, "claim default/data"),
+        (failed_over(saved=False), "replaced files of volume data"),
+        (failed_over(saved=True), ""),
+        (api_slice(None, "10.0.0.1"), "the replicas are unknown"),
         (api_slice("r1,b"), "replica"),
         (api_slice("r1,10.0.0.2"), "replica"),
         (api_slice(address="10.0.0.2"), "replica"),
@@ -204,6 +217,13 @@ def test_pods_end_before_those_of_daemon_sets_and_those_before_the_machine():
         assert (names(made.evict), made.remove) == (evicted, {})
     assert plan(nodes, [kept]).remove
     assert not plan([node("a"), closed("b", 4)]).remove
+
+
+def test_no_pod_is_evicted_after_the_slow_calls_that_add_machines():
+    nodes, large = [node("a"), closed("b")], node("large")
+    large.status.allocatable["cpu"].string = "8"
+    made = plan(nodes, [pod("p", "b"), pod("huge", cpu="5")], [state(nodes), state([], "large", template=large)])
+    assert (made.grow, made.evict) == ({"large": 1}, [])
 
 
 def test_a_drain_that_cannot_finish_gives_the_node_back():

@@ -15,11 +15,12 @@ from controlplane.kube.api_service import REPLICA_HOSTS
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from tests.unit.cloud.elastic_support import QUICK, Site, play
 from tests.unit.cloud.scaling_support import HOSTNAME
 from tests.unit.controllers.workloads.disruption_support import budget
 
-VOLUMES = info_of(PersistentVolume).as_type
+VOLUMES, BUDGETS = info_of(PersistentVolume).as_type, info_of(PodDisruptionBudget).as_type
 
 
 def closed(site):
@@ -114,11 +115,12 @@ def test_a_machine_that_never_comes_is_replaced_but_an_old_one_without_a_node_is
     play(story)
 
 
-def test_a_cloud_that_refuses_to_grow_is_asked_less_and_less_often():
+@pytest.mark.parametrize("error_class", [CloudError, OSError])
+def test_a_cloud_that_refuses_to_grow_is_asked_less_and_less_often(error_class):
     class Refusing(Site):
         async def add_machine(self):
             if self.machines:
-                raise CloudError("quota exceeded")
+                raise error_class("quota exceeded")
             await super().add_machine()
 
     async def story(site):
@@ -187,11 +189,78 @@ def test_a_failing_provider_gives_one_event_and_a_finding_until_it_works():
     play(story)
 
 
-def test_a_node_is_given_back_if_the_provider_keeps_failing():
+@pytest.mark.parametrize("error_class", [CloudError, OSError])
+def test_a_node_is_given_back_if_the_provider_keeps_failing(error_class):
     async def story(site):
         await site.until(lambda: closed(site), 15)
-        site.problem = "no route to the cloud"
+        site.problem, site.error_class = "no route to the cloud", error_class
         await site.until(lambda: is_clean(site), 130)
+        assert site.problem in (await read_cloud_findings(site.client))[0].what
+
+    play(story, machines=2)
+
+
+def test_a_node_is_given_back_if_the_next_leader_cannot_create_the_provider():
+    async def story(site):
+        await site.until(lambda: closed(site), 15)
+        site.problem, site.checks_settings = "cloud.yaml, line 3: unknown key 'node'", True
+        await site.elect()
+        await site.until(lambda: is_clean(site), 5)
+
+    play(story, machines=2)
+
+
+def test_a_node_is_given_back_if_its_removal_raises_an_unexpected_exception():
+    class Broken(Site):
+        async def remove_machine(self, name):
+            raise KeyError(name)
+
+    async def story(site):
+        await site.until(lambda: closed(site), 15)
+        await site.until(lambda: not closed(site), 160)
+
+    play(story, machines=2, site_class=Broken)
+
+
+def test_a_node_is_given_back_if_the_api_refuses_the_last_check():
+    async def story(site):
+        await site.until(lambda: closed(site), 15)
+        site.forbidden.add(VOLUMES)
+        await site.until(lambda: not closed(site), 10)
+        assert not site.removed
+
+    play(story, machines=2)
+
+
+def test_a_node_is_given_back_if_only_the_api_shows_its_volume_after_a_failed_removal():
+    """Regression: each check renewed the mark that forbids giving the node back."""
+
+    class Refusing(Site):
+        async def remove_machine(self, name):
+            self.frozen_until_s[VOLUMES] = self.clock.monotonic() + 1000
+            await add_volume(self, name)
+            raise CloudError("try again")
+
+    async def story(site):
+        await site.until(lambda: closed(site), 15)
+        await site.until(lambda: not closed(site), 150)
+
+    play(story, machines=2, site_class=Refusing)
+
+
+def test_no_node_is_marked_while_the_budgets_cannot_be_listed_and_a_finding_says_so():
+    async def story(site):
+        site.group = None
+        site.forbidden.add(BUDGETS)
+        await site.elect()
+        await site.stop_leaders(keep=1)
+        site.group = QUICK
+        await asyncio.sleep(70)
+        assert is_clean(site)
+        assert "cannot list poddisruptionbudgets" in (await read_cloud_findings(site.client))[0].what
+        site.forbidden.clear()
+        await site.until(lambda: site.removed, 60)
+        assert await read_cloud_findings(site.client) == []
 
     play(story, machines=2)
 
