@@ -26,6 +26,7 @@ _ASSIGNED_ANNOTATIONS: Final = {
     CLAIM: ("pv.kubernetes.io/", "volume.kubernetes.io/", "volume.beta.kubernetes.io/storage-provisioner"),
     "CronJob": ("quarterdeck.dev/schedule-since",),
     "Deployment": ("deployment.kubernetes.io/revision",),
+    "HorizontalPodAutoscaler": ("quarterdeck.dev/scale-history",),
     "Secret": ("kubernetes.io/service-account.uid",),
 }
 _ASSIGNED_TO_POD: Final = ("priority", "preemptionPolicy", "overhead", "ephemeralContainers")
