@@ -136,7 +136,7 @@ class _Side:
         events = defaultdict(set)
         for one in (await self.send("GET", f"{_CORE}/events"))["items"]:
             # A kube-controller-manager that reads its own status too late from its cache reports a conflict.
-            if one["reason"] != "FailedUpdateStatus":
+            if one["reason"] != "FailedUpdateStatus" or "the object has been modified" not in one["message"]:
                 events[one["involvedObject"]["name"]].add(f"{one['type']} {one['reason']}: {_message(one['message'])}")
         found = {}
         for name, case in cases.items():
@@ -174,11 +174,13 @@ def _message(text: str) -> str:
 
 
 def _comparable(statuses: Sequence[Object]) -> list[Object]:
-    """Replace each time with whether it has changed, and leave out generations, which autoscalers lack in 1.34."""
+    """Replace each time with whether it has changed. Leave out generations, which autoscalers lack in 1.34, and nulls,
+    which ``tests/api_diff`` compares."""
     found: list[Object] = []
     for before, status in zip([{}, *statuses], statuses, strict=False):
         times = {one["type"]: one["lastTransitionTime"] for one in before.get("conditions", ())}
-        made: dict[str, Any] = {name: value for name, value in status.items() if name != "observedGeneration"}
+        made: dict[str, Any] = {name: value for name, value in status.items() if value is not None}
+        made.pop("observedGeneration", None)
         made["lastScaleTime"] = status.get("lastScaleTime") != before.get("lastScaleTime")
         made["conditions"] = [
             (c["type"], c["status"], c["reason"], c["message"], c["lastTransitionTime"] != times.get(c["type"]))
