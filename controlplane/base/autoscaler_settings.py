@@ -81,9 +81,7 @@ class AutoscalerSettings:
 def autoscaler_options(command: F) -> F:
     """Add the flags to a command."""
     for flag in reversed(_FLAGS):
-        default, variable = (
-            flag.text(getattr(AutoscalerSettings(), flag.field)),
-            f"QUARTERDECK_{flag.parameter.upper()}",
-        )
+        default = flag.text(getattr(AutoscalerSettings(), flag.field))
+        variable = f"QUARTERDECK_{flag.parameter.upper()}"
         command = click.option(flag.name, default=default, envvar=variable, help=flag.help)(command)
     return command

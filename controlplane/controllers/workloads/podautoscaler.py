@@ -2,8 +2,8 @@
 ``podautoscaler_decide`` makes the decisions.
 
 While an autoscaler waits for a stabilization window or a policy, its history is stored in an annotation, together with
-the status. So the next leader continues the wait. An idle autoscaler has no record and writes nothing. A leader that
-finds no record begins the windows again, which is always safe. A change of the target is recorded before it is made.
+the status. So the next leader continues the wait. An idle autoscaler has no record, and writes only a changed status. A
+leader that finds no record begins the windows again. A change of the target is recorded before it is made.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final
 
 from controlplane.api.rules.autoscaling import default_pod_autoscaler
 from controlplane.base.autoscaler_settings import SYNC_PERIOD_MAX_S, SYNC_PERIOD_MIN_S, AutoscalerSettings
+from controlplane.base.loop_share import share_loop
 from controlplane.base.options import parse_duration_s
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
@@ -39,7 +40,7 @@ from controlplane.kube.encoding.presence import same
 from controlplane.kube.errors import ApiError, ConflictError, FencedError
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["HISTORY", "SYNC_PERIOD", "PodAutoscaler", "Usage"]
@@ -90,7 +91,7 @@ class PodAutoscaler(Controller):
     ) -> None:
         super().__init__(env)
         self._settings = settings or AutoscalerSettings()
-        self._metrics = MetricsClient(read_extension, AgentUsage(usage, env.clock), env.kinds)
+        self._metrics = MetricsClient(read_extension, AgentUsage(usage, env.caches.of(Node), env.clock), env.kinds)
         self._autoscalers = WorkloadObjects(env, HorizontalPodAutoscaler, default_pod_autoscaler)
         self._scales = Scales(env)
         self._selectors = TargetSelectors(env.caches.of(Pod))
@@ -126,10 +127,8 @@ class PodAutoscaler(Controller):
         clock, meta = self.env.clock, autoscaler.metadata
         if meta.uid not in self._progress:
             self._progress[meta.uid] = self._inherit(autoscaler)
-        progress, timers = (
-            self._progress[meta.uid],
-            Timers.of(autoscaler.spec, self._settings, self._period_s(autoscaler)),
-        )
+        progress = self._progress[meta.uid]
+        timers = Timers.of(autoscaler.spec, self._settings, self._period_s(autoscaler))
         status = HorizontalPodAutoscalerStatus()
         status.CopyFrom(autoscaler.status)
         is_due = clock.monotonic() >= progress.due_s or progress.decided_for != (meta.generation, timers)
@@ -278,6 +277,7 @@ class PodAutoscaler(Controller):
         two autoscalers of the same pods would act once after each election."""
         for key in sorted(self._unread.get(namespace, set()) - {but}):
             if key in self._unread.get(namespace, ()) and (other := self._autoscalers.get(key)) is not None:
+                await share_loop()
                 with suppress(NotScalableError, ApiError):  # the other autoscaler reports this in its own status
                     self._put_selector(other, await self._read_target(other))
             self._mark_read(namespace, key)
@@ -345,8 +345,8 @@ def _is_waiting(autoscaler: HorizontalPodAutoscaler, progress: _Progress) -> boo
     history, spec = progress.history, autoscaler.spec
     if history.changes or history.scaling:
         return True
-    if history.latest is None or progress.replicas is None:
-        return False
+    if history.latest is None or progress.replicas is None:  # a target that cannot be read may still have to shrink
+        return history.is_aging
     wanted = history.latest.replicas
     return progress.replicas not in (wanted, min(max(wanted, spec.minReplicas), spec.maxReplicas))
 

@@ -11,10 +11,12 @@ from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.options import parse_duration_s
+from controlplane.client.caches import Cache
 from controlplane.controllers.workloads.podautoscaler_metric_decide import MetricSample
 from controlplane.kube.errors import ApiError
+from controlplane.kube.objects import node_is_silent
 from controlplane.kube.quantity import to_nano
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["AgentUsage", "PodUsage", "Usage", "parse_pod_metrics", "samples_of"]
@@ -47,10 +49,11 @@ _ByPod = Mapping[tuple[str, str], PodUsage]
 
 class AgentUsage:
     """Asks the agents of the nodes on which pods run. Autoscalers with the same period share an answer for a third of
-    that period."""
+    that period. Dead nodes are not asked, because each request would occupy a worker until its timeout."""
 
-    def __init__(self, usage: Usage, clock: Clock) -> None:
+    def __init__(self, usage: Usage, nodes: Cache[Node], clock: Clock) -> None:
         self._usage = usage
+        self._nodes = nodes
         self._clock = clock
         self._turn = asyncio.Semaphore(_ASKED_AT_ONCE)
         #: For each period in whole seconds: the time at which its answers expire, and the answers by node.
@@ -69,6 +72,8 @@ class AgentUsage:
         return {key[1]: on_node[key] for key, on_node in places if key in on_node}
 
     async def _ask(self, node: str, window_s: int) -> _ByPod:
+        if (known := self._nodes.get(node)) is not None and node_is_silent(known):
+            return {}
         try:
             async with self._turn:
                 answer = await self._usage(api_pb2.UsageRequest(node=node, window_ms=window_s * 1000))

@@ -10,7 +10,7 @@ import pytest
 from controlplane.client.interface import InvalidError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.real_api_support import web
 from tests.unit.controllers.workload_rig import add_node
@@ -74,7 +74,7 @@ async def test_an_invalid_period_is_reported_and_ignored(site: Scaled, text: str
     assert site.events.reasons().count("InvalidSyncPeriod") == 1
 
 
-async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) -> None:
+async def test_a_missing_target_is_reported_and_no_agent_is_asked(site: Scaled) -> None:
     await site.client.apply(MANIFEST)
     await site.pass_time(2)
     condition = (await site.status())["conditions"][0]
@@ -104,7 +104,7 @@ async def test_a_target_that_is_not_there_is_said_and_tried_again(site: Scaled) 
     ],
     ids=["range", "metric", "target", "window", "policies"],
 )
-async def test_one_that_makes_no_sense_is_refused(site: Scaled, changes: dict[str, Any], field: str) -> None:
+async def test_an_invalid_autoscaler_is_refused(site: Scaled, changes: dict[str, Any], field: str) -> None:
     with pytest.raises(InvalidError, match=field.replace("[", r"\[")):
         await site.client.apply({**MANIFEST, "spec": MANIFEST["spec"] | changes})
 
@@ -208,6 +208,18 @@ async def test_metrics_server_replaces_the_figures_of_agents(site: Scaled) -> No
     site.clock.advance(15)
     await site.live(0.2)
     assert (await site.replicas(), site.questions) == (4, 0)
+
+
+async def test_the_agent_of_a_dead_node_is_not_asked(site: Scaled) -> None:
+    """Regression: each decision waited for the timeout, so the loss of a zone delayed all autoscalers by minutes."""
+    await scale_by(site, "Resource", MEMORY, "")
+    node = await site.client.get(Node, "node-0")
+    node.status.conditions[0].status = "Unknown"
+    await site.client.update_status(node)
+    await site.live(0.1)
+    site.clock.advance(15)
+    await site.live(0.2)
+    assert (site.questions, (await reasons(site))["ScalingActive"]) == (1, "FailedGetResourceMetric")
 
 
 async def test_a_malformed_answer_of_metrics_server_changes_nothing(site: Scaled) -> None:

@@ -8,11 +8,13 @@ import json
 import random
 from collections.abc import AsyncIterator, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
+from controlplane.base.loop_share import STEPS_A_PASS
 from controlplane.base.rand import SeededRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
@@ -20,9 +22,11 @@ from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import add_indexes
 from controlplane.controllers.workloads.podautoscaler import HISTORY, SYNC_PERIOD, PodAutoscaler
 from controlplane.controllers.workloads.podautoscaler_history import ReplicaChange, ScaleHistory
-from controlplane.kube.errors import FencedError
+from controlplane.controllers.workloads.scales import CurrentScale, Scales
+from controlplane.kube.errors import FencedError, UnavailableError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.fakes.world import RecordedEvents
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.real_api_support import web
@@ -180,7 +184,49 @@ async def test_the_window_begins_again_after_a_controller_that_keeps_no_record(s
     assert site.replicas == 3
 
 
-@pytest.mark.parametrize("record", ["", "[]", '{"higher":[[-1,2]]}', '{"changes":[[1e999,2]]}', '{"scaling":[1]}'])
+async def test_a_leader_that_cannot_read_the_target_keeps_the_record(site: Elections) -> None:
+    """Regression: one failed read of a custom target's scale removed the record, so the window began again."""
+    await site.create(3, behavior=BEHAVIOR)
+    await site.term(WINDOW_S - 10)
+    with mock.patch.object(Scales, "read", side_effect=UnavailableError(Code.UNAVAILABLE, "no leader")):
+        await site.term(2)
+    await site.term(20)
+    assert site.replicas == 1
+
+
+async def test_other_tasks_run_while_a_new_leader_reads_the_selectors_of_a_namespace(site: Elections) -> None:
+    """Regression: with a thousand autoscalers, the first decision blocked all controllers for 0.3 s."""
+    await site.create(3)
+    for number in range(3 * STEPS_A_PASS):
+        await site.client.apply({**MANIFEST, "metadata": {"name": f"other-{number}", "namespace": "default"}})
+    reads: list[int] = []  # for each read of a target: how many others have begun in the same iteration of the loop
+    recent: list[None] = []
+
+    async def read(*_: object) -> CurrentScale:
+        reads.append(len(recent))
+        recent.append(None)
+        asyncio.get_running_loop().call_soon(recent.clear)
+        return CurrentScale(mock.Mock(), ObjectMeta(), 3, "app=web", 3)
+
+    with mock.patch.object(Scales, "read", read):
+        await site.term(1)
+    assert max(reads) <= STEPS_A_PASS < len(reads)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        "",
+        "[]",
+        '{"higher":[[-1,2]]}',
+        '{"higher":[[NaN,2]]}',
+        '{"changes":[[1e999,2]]}',
+        '{"changes":[[1,2.5]]}',
+        '{"scaling":[1]}',
+        '{"status":"of another autoscaler","latest":1}',
+        pytest.param("[" * 100_000, id="nested"),
+    ],
+)
 async def test_a_malformed_record_is_replaced(site: Elections, record: str) -> None:
     await site.create(3, behavior=BEHAVIOR)
     await site.client.patch(AUTOSCALERS, "web", {"metadata": {"annotations": {HISTORY: record}}}, namespace="default")
