@@ -6,6 +6,8 @@ Start with ``fault``, which has their base class.
 - Test machines: ``machines``, ``machine_pods``.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
+
+``cloud_settings`` changes and restores ``cloud.yaml`` for ``autoscaling``.
 """
 
 from __future__ import annotations

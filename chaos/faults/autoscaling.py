@@ -3,41 +3,44 @@
 The fault only creates objects and changes the cloud provider's settings. The cluster itself adds pods and nodes.
 
 Invariants: undoing deletes only a namespace that has this fault's label. It removes only nodes whose names were free
-when the fault was planned. The node group cannot remove the first nodes, because they are annotated before it exists.
+when the fault was planned, and that no pod, volume or claim of the user needs. The node group cannot remove the first
+nodes, because they are annotated before it exists.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import psutil
-import yaml
 
 from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import DeploymentPods
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
+from chaos.faults import cloud_settings
 from chaos.faults.fault import Fault, known, word
 from chaos.workload import demand_app, fetch
 from chaos.workload.demand_app import APP, LABELS, NAMESPACE, NODES_ADDED_MAX, PODS_FIRST, PORT
 from controlplane.base.errors import ConfigError
-from controlplane.base.private_files import write_private_text
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
+from controlplane.client.storage_objects import read
+from controlplane.kube.backups import node_of, order_of
 from controlplane.kube.encoding.config_file import read_settings_file
+from controlplane.kube.kinds import info_of
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished, queue_key
+from controlplane.kube.volumes import SELECTED_NODE
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import ClusterSpec
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Service
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
 
 __all__ = ["FAULTS", "app_address", "reload_plan", "why_not"]
 
-_SETTINGS: Final = "cloud.yaml"
 _KEEP_NODE: Final = "cluster-autoscaler.kubernetes.io/scale-down-disabled"
 #: The value of that annotation is always "true", so a second one tells which nodes this fault has annotated.
 _KEPT_BY_US: Final = "quarterdeck.dev/kept-by-chaos"
@@ -66,12 +69,11 @@ def why_not(local: LocalCluster) -> str | None:
         )
     if not local.spec.nodes:
         return f"the application needs a node to start on: {hints.start(nodes=1)}"
+    path = local.root / cloud_settings.SETTINGS
     try:
         _next_nodes(local.spec)
-        if read_settings_file(local.root / _SETTINGS).get("instances") != "cluster.json":
-            return (
-                f"the cloud provider `local` adds nodes only with `instances: cluster.json` in {local.root / _SETTINGS}"
-            )
+        if read_settings_file(path).get("instances") != "cluster.json":
+            return f"the cloud provider `local` adds nodes only with `instances: cluster.json` in {path}"
     except ConfigError as error:
         return f"the cloud provider `local` cannot add {NODES_ADDED_MAX} nodes: {error}"
     return None
@@ -110,10 +112,11 @@ class AutoscaledApp(Fault):
         switch = word(self.name, {"autoscaler": given}, "autoscaler", "on", ("on", "off"))
         local = cluster.local
         first = [node.name for node in local.spec.nodes]
+        group = {"min": len(first), "max": len(first) + NODES_ADDED_MAX, **_TIMERS}
         undo = {
             "namespace": NAMESPACE,
             "remove": _next_nodes(local.spec),
-            _SETTINGS: (local.root / _SETTINGS).read_bytes().decode(errors="surrogateescape"),
+            "settings": cloud_settings.plan_group(local.root, group),
         }
         says = (
             f"an application of {PODS_FIRST} pods {'with' if switch == 'on' else 'without'} an autoscaler, on "
@@ -134,15 +137,14 @@ class AutoscaledApp(Fault):
             if node.metadata.annotations.get(_KEEP_NODE) != "true":
                 before = node.metadata.annotations.get(_KEEP_NODE, "")
                 await _annotate(cluster, node, {_KEEP_NODE: "true", _KEPT_BY_US: before})
-        path = cluster.local.root / _SETTINGS
-        group = {"min": len(first), "max": len(first) + NODES_ADDED_MAX, **_TIMERS}
-        _replace(path, yaml.safe_dump(read_settings_file(path) | {"nodes": group}, sort_keys=False).encode())
+        cloud_settings.set_group(cluster.local.root, injection.undo[0].args["settings"])
         if injection.args["autoscaler"] == "on":
             await cluster.patiently(partial(client.apply, demand_app.autoscaler()))
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        _replace(cluster.local.root / _SETTINGS, undo.args[_SETTINGS].encode(errors="surrogateescape"))
+        if copy := cloud_settings.restore(cluster.local.root, undo.args["settings"]):
+            cluster.say(f"keeping your changes of {cloud_settings.SETTINGS}; its earlier text is in {copy}")
         if await _is_ours(cluster):
             with suppress(NotFoundError):
                 await cluster.patiently(lambda: cluster.client.delete(Namespace, NAMESPACE))
@@ -153,7 +155,8 @@ class AutoscaledApp(Fault):
                 raise FaultError(f"{NAMESPACE} still exists after {_TIMEOUT_S:g} s; see: qd get pods -n {NAMESPACE}")
             await cluster.clock.sleep(_POLL_S)
         # The node group may have decided to grow just before its settings were restored.
-        await _remove_nodes(cluster, undo.args["remove"])
+        for name, user in (await _remove_nodes(cluster, undo.args["remove"])).items():
+            cluster.say(f"keeping {name}, because {user} needs it; to remove it anyway: qd local remove-node {name}")
         for node in (await cluster.patiently(lambda: cluster.client.list(Node))).items:
             if (before := node.metadata.annotations.get(_KEPT_BY_US)) is not None:
                 await _annotate(cluster, node, {_KEEP_NODE: before or None, _KEPT_BY_US: None})
@@ -169,19 +172,6 @@ def _next_nodes(spec: ClusterSpec) -> list[str]:
         spec, node = spec.with_node()
         names.append(node.name)
     return names
-
-
-def _replace(path: Path, content: bytes) -> None:
-    """Replace a file atomically, because the replicas read it at any time. A link keeps its target."""
-    path = path.resolve()
-    if path.exists() and path.read_bytes() == content:
-        return
-    temporary = path.with_suffix(".tmp")
-    write_private_text(temporary, "")
-    temporary.write_bytes(content)
-    if path.exists():
-        temporary.chmod(path.stat().st_mode)
-    os.replace(temporary, path)
 
 
 async def _annotate(cluster: TestCluster, node: Node, annotations: Mapping[str, str | None]) -> None:
@@ -223,19 +213,70 @@ async def _until_served(cluster: TestCluster) -> None:
         await clock.sleep(_POLL_S if failure else 0)
 
 
-async def _remove_nodes(cluster: TestCluster, names: Sequence[str]) -> None:
-    """Remove those of these nodes that exist, after the node group's last command has ended."""
+async def _remove_nodes(cluster: TestCluster, names: Sequence[str]) -> dict[str, str]:
+    """Remove those of these nodes that exist, after the node group's last command has ended. Return the nodes that
+    stay, each with an object of the user that needs it."""
     local, deadline_s = cluster.local, cluster.clock.monotonic() + _TIMEOUT_S
     while await run_in_thread(_is_changing_nodes, local.root):
         if cluster.clock.monotonic() > deadline_s:
             raise FaultError(f"the node group is still adding or removing a node after {_TIMEOUT_S:g} s")
         await cluster.clock.sleep(_POLL_S)
     reload_plan(local)
+    kept = {}
     for name in names:
         if any(node.name == name for node in local.spec.nodes):
+            if user := await _user_of(cluster, name) or await _cordon_if_unused(cluster, name):
+                kept[name] = user
+                continue
             await run_in_thread(local.remove_node, name)
         with suppress(NotFoundError):
             await cluster.patiently(partial(cluster.client.delete, Node, name))
+    return kept
+
+
+async def _cordon_if_unused(cluster: TestCluster, name: str) -> str | None:
+    """Cordon a node, so that nothing arrives before its removal. If an object of the user has arrived just before,
+    return that object, and leave the node as it was."""
+
+    async def set_cordon(value: bool | None) -> None:
+        await cluster.patiently(partial(cluster.client.patch, Node, name, {"spec": {"unschedulable": value}}))
+
+    with suppress(NotFoundError):  # the agent has not registered its Node, or the node group has deleted it
+        if not (await cluster.patiently(partial(cluster.client.get, Node, name))).spec.unschedulable:
+            await set_cordon(True)
+            if user := await _user_of(cluster, name):
+                await set_cordon(None)
+                return user
+    return None
+
+
+async def _user_of(cluster: TestCluster, node: str) -> str | None:
+    """Name a pod, volume or claim that needs the node and is not part of the application, or return None."""
+
+    async def listed(kind: Any, selector: str = "") -> Sequence[Any]:
+        call = partial(cluster.client.list, info_of(kind).as_type, field_selector=selector)
+        return (await cluster.patiently(call)).items
+
+    for one in await listed(PersistentVolume):
+        if (volume := read(one, PersistentVolume)) is not None and node in _nodes_of(volume):
+            return f"volume {one.metadata.name}"
+    for claim in await listed(PersistentVolumeClaim):
+        if claim.metadata.annotations.get(SELECTED_NODE) == node:
+            return f"claim {queue_key(claim)}"
+    for pod in await listed(Pod, f"spec.nodeName={node}"):
+        meta = pod.metadata
+        is_ours = meta.namespace == NAMESPACE and LABELS.items() <= dict(meta.labels).items()
+        is_daemon = MIRROR_ANNOTATION in meta.annotations or any(o.kind == "DaemonSet" for o in meta.ownerReferences)
+        if not (is_ours or is_daemon or pod_is_finished(pod)):
+            return f"pod {queue_key(pod)}"
+    return None
+
+
+def _nodes_of(volume: PersistentVolume) -> set[str]:
+    """Return the nodes that have the volume's data, are to get it, or are named in its node affinity."""
+    order, terms = order_of(volume), volume.spec.nodeAffinity.required.nodeSelectorTerms
+    named = {value for term in terms for one in (*term.matchExpressions, *term.matchFields) for value in one.values}
+    return {node_of(volume), *named, *((order.node, order.old_node) if order is not None else ())}
 
 
 def _is_changing_nodes(root: Path) -> bool:

@@ -9,16 +9,20 @@ from typing import Any
 import pytest
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.undo import ImpossibleError
-from chaos.faults import REGISTRY
+from chaos.cluster.undo import ImpossibleError, Undo
+from chaos.faults import REGISTRY, cloud_settings
 from chaos.faults.autoscaling import why_not
 from chaos.workload.demand_app import LABELS, NAMESPACE
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
+from controlplane.cloud.local import LocalProvider
+from controlplane.kube.encoding.messages import as_unstructured
+from controlplane.kube.kinds import info_of
+from controlplane.kube.volumes import SELECTED_NODE
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import plan
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
-from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, OwnerReference
 from tests.fakes.api import FakeApi
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.rig import cluster
@@ -29,15 +33,23 @@ KEEP, OURS = "cluster-autoscaler.kubernetes.io/scale-down-disabled", "quarterdec
 
 
 class InstantApi(FakeApi):
-    """An API in which a deleted object is gone at once, and annotations can be patched."""
+    """An API in which a deleted object is gone at once, and a Node's annotations and cordon can be patched."""
 
     async def patch(self, kind: Any, name: str, patch: Any, **_: Any) -> Any:
         obj = await self.get(kind, name)
-        for key, value in patch["metadata"]["annotations"].items():
+        if "spec" in patch:
+            obj.spec.unschedulable = bool(patch["spec"]["unschedulable"])
+        for key, value in patch.get("metadata", {}).get("annotations", {}).items():
             obj.metadata.annotations[key] = value or ""
             if value is None:
                 del obj.metadata.annotations[key]
         return self.put(obj)
+
+    async def list(self, kind: Any, **options: Any) -> Any:
+        """List also the kinds that the API serves as unstructured objects."""
+        info = info_of(kind)
+        found = await super().list(info.message, **options)
+        return replace(found, items=[one for one in found.items if getattr(one, "kind", info.kind) == info.kind])
 
     async def delete(self, kind: Any, name: str, **_: Any) -> Any:
         await self.get(kind, name)
@@ -53,6 +65,34 @@ def local_cluster(root: Path, settings: bytes = SETTINGS, **wanted: Any) -> Loca
 def rig(root: Path) -> tuple[TestCluster, FakeApi]:
     api = InstantApi()
     return replace(cluster(root, client=api)[0], local=local_cluster(root), clock=JumpingClock()), api
+
+
+def grown(on: TestCluster, api: FakeApi) -> Undo:
+    """Set the fault's node group, and add node-3 as the cloud provider's process would. Return the undo step."""
+    (undo,) = FAULT.plan(on, [], {}, SeededRand(1)).undo
+    cloud_settings.set_group(on.local.root, undo.args["settings"])
+    on.local.spec.with_node()[0].save(on.local.root / "cluster.json")
+    api.put(Node(metadata=ObjectMeta(name="node-3")))
+    return undo
+
+
+def planned_nodes(root: Path) -> list[str]:
+    return [node.name for node in LocalCluster.open(root).spec.nodes]
+
+
+def pod_on(node: str, namespace: str = "shop", **metadata: Any) -> Pod:
+    return Pod(metadata=ObjectMeta(name="db", namespace=namespace, **metadata), spec=PodSpec(nodeName=node))
+
+
+def volume_on(node: str) -> Any:
+    volume = PersistentVolume(metadata=ObjectMeta(name="data"))
+    volume.spec.persistentVolumeSource.csi.volumeAttributes["node"] = node
+    return as_unstructured(volume, "v1")
+
+
+def claim_on(node: str) -> Any:
+    metadata = ObjectMeta(name="data", namespace="shop", annotations={SELECTED_NODE: node})
+    return as_unstructured(PersistentVolumeClaim(metadata=metadata), "v1")
 
 
 @pytest.mark.parametrize(
@@ -83,17 +123,16 @@ def test_a_mistyped_switch_is_refused(tmp_path: Path) -> None:
 
 async def test_undoing_restores_the_settings_and_the_nodes_and_can_be_repeated(tmp_path: Path) -> None:
     on, api = rig(tmp_path)
-    (undo,) = FAULT.plan(on, [], {}, SeededRand(1)).undo
-    (tmp_path / "cloud.yaml").write_text("nodes: {min: 2, max: 4}\n")
-    on.local.spec.with_node()[0].save(tmp_path / "cluster.json")  # another process has added node-3
+    undo = grown(on, api)
+    api.put(pod_on("node-3", namespace=NAMESPACE, labels=LABELS))
+    api.put(pod_on("node-3", ownerReferences=[OwnerReference(kind="DaemonSet")]))
     api.put(Namespace(metadata=ObjectMeta(name=NAMESPACE, labels=LABELS)))
     api.put(Node(metadata=ObjectMeta(name="node-1", annotations={KEEP: "true", OURS: ""})))
     api.put(Node(metadata=ObjectMeta(name="node-2", annotations={KEEP: "true"})))
-    api.put(Node(metadata=ObjectMeta(name="node-3")))
     for _ in range(2):
         await FAULT.undo(on, undo)
         assert (tmp_path / "cloud.yaml").read_bytes() == SETTINGS
-        assert [node.name for node in LocalCluster.open(tmp_path).spec.nodes] == ["node-1", "node-2"]
+        assert planned_nodes(tmp_path) == ["node-1", "node-2"]
         annotations = {node.metadata.name: dict(node.metadata.annotations) for node in api.all(Node)}
         assert annotations == {"node-1": {}, "node-2": {KEEP: "true"}}
         assert api.all(Namespace) == []
@@ -107,3 +146,62 @@ async def test_a_users_namespace_of_the_same_name_is_neither_used_nor_deleted(tm
         await FAULT.inject(on, injection)
     await FAULT.undo(on, injection.undo[0])
     assert len(api.all(Namespace)) == 1
+
+
+@pytest.mark.parametrize(
+    ("users", "named"),
+    [(pod_on("node-3"), "pod shop/db"), (volume_on("node-3"), "volume data"), (claim_on("node-3"), "claim shop/data")],
+    ids=["pod", "volume", "claim"],
+)
+async def test_undoing_keeps_an_added_node_that_the_user_needs(tmp_path: Path, users: Any, named: str) -> None:
+    (on, api), said = rig(tmp_path), list[str]()
+    undo = grown(on, api)
+    api.put(users)
+    await FAULT.undo(replace(on, say=said.append), undo)
+    assert planned_nodes(tmp_path) == ["node-1", "node-2", "node-3"]
+    assert [node.spec.unschedulable for node in api.all(Node)] == [False]
+    assert said == [f"keeping node-3, because {named} needs it; to remove it anyway: qd local remove-node node-3"]
+
+
+async def test_undoing_keeps_a_node_that_gets_a_pod_just_before_its_cordon(tmp_path: Path) -> None:
+    class LateScheduler(InstantApi):
+        async def patch(self, kind: Any, name: str, patch: Any, **_: Any) -> Any:
+            self.put(pod_on(name))
+            return await super().patch(kind, name, patch)
+
+    api = LateScheduler()
+    on = replace(rig(tmp_path)[0], client=api)
+    await FAULT.undo(on, grown(on, api))
+    assert "node-3" in planned_nodes(tmp_path)
+    assert [node.spec.unschedulable for node in api.all(Node)] == [False]
+
+
+async def test_undoing_keeps_the_users_later_changes_of_the_settings(tmp_path: Path) -> None:
+    (on, api), path = rig(tmp_path), tmp_path / "cloud.yaml"
+    undo, groups = grown(on, api), LocalProvider(path).node_groups
+    assert [(one.size_min, one.size_max, one.scan_interval_s) for one in await groups.list()] == [(2, 4, 1)]
+    path.write_text(f"{path.read_text()}region: moon  # added later\n")
+    for _ in range(2):
+        await FAULT.undo(on, undo)
+        assert path.read_text().endswith("region: moon  # added later\n")
+        assert [(one.size_min, one.size_max) for one in await groups.list()] == [(1, 9)]
+        assert (tmp_path / "cloud.yaml.before-chaos").read_bytes() == SETTINGS
+
+
+async def test_settings_that_changed_since_the_plan_are_not_overwritten(tmp_path: Path) -> None:
+    on, path = rig(tmp_path)[0], tmp_path / "cloud.yaml"
+    (undo,) = FAULT.plan(on, [], {}, SeededRand(1)).undo
+    path.write_text("region: moon\n")
+    with pytest.raises(ImpossibleError, match="has changed"):
+        cloud_settings.set_group(tmp_path, undo.args["settings"])
+    await FAULT.undo(on, undo)
+    assert path.read_text() == "region: moon\n"
+
+
+async def test_the_other_settings_mean_the_same_during_the_fault(tmp_path: Path) -> None:
+    (on, api), path = rig(tmp_path), tmp_path / "cloud.yaml"
+    path.write_text("instances: cluster.json\nregion: 1.10\nzones: [no, 010]\nloadBalancers:\n")
+    node = Node(metadata=ObjectMeta(name="node-2"))
+    before = await LocalProvider(path).instance(node)
+    grown(on, api)
+    assert await LocalProvider(path).instance(node) == before
