@@ -214,6 +214,8 @@ async def demo(
         )
     )  # fmt: skip
     if output == "json":
+        for name, why in left_out.items():
+            err.print(f"Left out {name}: {why}.")
         _show(found.report, output)
     else:
         with ended_by_ctrl_c():
@@ -221,7 +223,7 @@ async def demo(
         err.print()
         if verbose:
             click.echo(f"{render_checks(found.report)}\n")
-        click.echo(render_story(found.report, history, [each.name for each in planned], left_out))
+        click.echo(render_story(found.report, history, [each.name for each in planned], left_out, verbose=verbose))
     _where(found)
     err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
     context.exit(EXIT_CODES[found.verdict])

@@ -16,7 +16,9 @@ __all__ = ["BriefProgress", "demo_experiments"]
 #: The start of the line with which the runner announces an experiment.
 _ANNOUNCEMENT: Final = "experiment: "
 #: The starts of the runner's lines about problems, and about the clean-up after Ctrl-C.
-_PROBLEMS: Final = ("unexpected:", "impossible:", "undoing", "faults are left:", "some keys may be left", "starting ")
+_PROBLEMS: Final = (
+    "unexpected:", "impossible:", "undoing", "faults are left:", "some keys may be left", "starting ", "keeping ",
+)  # fmt: skip
 
 
 def demo_experiments(local: LocalCluster) -> tuple[list[Experiment], dict[str, str]]:

@@ -15,7 +15,6 @@ from typing import Any, Final
 from chaos.history import History, Mark
 from chaos.judge.checks import Lineage
 from chaos.judge.findings import Finding, Verdict, worst
-from chaos.judge.targets import MeasuredTarget, measured_of_each
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import COLUMNS
 from chaos.report.text import line, lost_writes
@@ -29,36 +28,32 @@ PROMISES: Final[Mapping[str, tuple[str, ...]]] = {
     "Scaling": ("autoscaling", "scaling"),
     "Disaster recovery": ("disaster",),
 }
-#: A number that has a target -> its name for people, and the budget that limits it.
-_TARGETS: Final = {
-    "write gap": ("pause of writes", "write_gap_s"),
-    "replaced": ("replacement of pods", "replaced_s"),
-    "first write": ("restore", "first_write_s"),
-    "p99": ("API calls in the flood", "api_p99_s"),
-}
 
 
-def render_story(report: Report, history: History, planned: Sequence[str], left_out: Mapping[str, str]) -> str:
-    """Return the three promises, the missed targets, every check that did not pass, and the verdict.
+def render_story(
+    report: Report, history: History, planned: Sequence[str], left_out: Mapping[str, str], *, verbose: bool = False
+) -> str:
+    """Return the three promises, every check that did not pass, and the verdict.
 
     Args:
         planned: the experiments that the run was to play.
         left_out: experiment -> the reason why this cluster cannot play it.
+        verbose: also tell the stalls of the load in trials that passed.
     """
-    parts = []
+    parts, trials = [], {trial.experiment: _Played(trial, history, report, verbose) for trial in report.trials}
     for number, (promise, names) in enumerate(PROMISES.items(), start=1):
         notes = [f"Left out {name}: {left_out[name]}." for name in names if name in left_out]
-        told = _promise(f"{number}. {promise}", [name for name in names if name in planned], report, history)
+        told = _promise(f"{number}. {promise}", [name for name in names if name in planned], trials)
         parts.append([*told, *_row("Note", *notes)])
-    parts += [_missed_targets(report), [*_checks(report), f"verdict: {report.verdict.value}"]]
-    return "\n\n".join("\n".join(part) for part in parts if part)
+    parts.append([*_checks(report), f"verdict: {report.verdict.value}"])
+    return "\n\n".join("\n".join(part) for part in parts)
 
 
-def _promise(heading: str, names: Sequence[str], report: Report, history: History) -> list[str]:
-    trials = {trial.experiment: trial for trial in report.trials}
-    played = [_Played(trials[name], history, report) for name in names if name in trials]
+def _promise(heading: str, names: Sequence[str], trials: Mapping[str, _Played]) -> list[str]:
+    played = [trials[name] for name in names if name in trials]
     if not played:
         return [f"{heading}: not tested, because the run ended early"]
+    report, history = played[0].report, played[0].history
     missing = [name for name in names if name not in trials]
     verdict = worst([*(one.trial.verdict for one in played), *(Verdict.INCONCLUSIVE for _ in missing)])
     result = verdict.value
@@ -82,7 +77,7 @@ def _row(label: str, *paragraphs: str) -> list[str]:
     return [one for n, text in enumerate(paragraphs) for one in _wrapped(text, indent if n else start, indent)]
 
 
-def _wrapped(text: str, first: str = "", later: str = "") -> list[str]:
+def _wrapped(text: str, first: str, later: str) -> list[str]:
     """Wrap a text, but keep each number on the line of its unit."""
     glued = re.sub(r"(?<=\d) (?=s\b|%)", "\N{NO-BREAK SPACE}", printable(text))
     lines = textwrap.wrap(glued, COLUMNS, initial_indent=first, subsequent_indent=later, break_on_hyphens=False)
@@ -103,6 +98,7 @@ class _Played:
     trial: TrialReport
     history: History
     report: Report
+    verbose: bool
 
     def marks(self, name: str) -> list[Mark]:
         return [mark for mark in self.history.marks if (mark.act, mark.name) == (self.trial.experiment, name)]
@@ -162,8 +158,11 @@ def _flooded(one: _Played) -> Iterator[str]:
 
 def _scaled_by_hand(one: _Played) -> Iterator[str]:
     times = one.argument("scale", "times")
-    pods = f" and asked for {times} times the pods" if times else ""
-    yield f"By hand, added {_count(int(one.argument('node-add', 'count')), 'node')}{pods}."
+    nodes = _count(int(one.argument("node-add", "count")), "node")
+    if any(fault.get("fault") == "scale" for fault in one.faults):
+        yield f"By hand, added {nodes}{f' and asked for {times} times the pods' if times else ''}."
+    else:  # only the next step proves that the nodes were started
+        yield f"By hand, tried to add {nodes}."
 
 
 def _load_raised(one: _Played) -> Iterator[str]:
@@ -221,7 +220,8 @@ def _write_pause(one: _Played, victim: str) -> Iterator[str]:
         return
     # If the clients themselves were not running, the gap says little about the cluster.
     stalled = 2 * served.write_gap_stalled_s > served.longest_write_gap_s
-    note = f" (the test's own clients stood still for {served.write_gap_stalled_s:.2f} s)" if stalled else ""
+    is_told = stalled and (one.verbose or one.trial.verdict is not Verdict.PASS)
+    note = f" (the test's own clients stood still for {served.write_gap_stalled_s:.2f} s)" if is_told else ""
     yield f"With {victim} killed, writes paused for at most {served.longest_write_gap_s:.2f} s{note}."
 
 
@@ -282,28 +282,7 @@ _FIGURES: Final[Mapping[str, Callable[[_Played], Iterator[str]]]] = {
 }
 
 
-# -- targets and checks ------------------------------------------------------------------------------------------------
-
-
-def _missed_targets(report: Report) -> list[str]:
-    """Name each time that missed a target. One trial is its own median and worst case, so only the stricter of two
-    missed targets is named."""
-    missed: dict[tuple[str, str], MeasuredTarget] = {}
-    for name, one in measured_of_each(report.trials):
-        key = (name, one.target.number)
-        if one.met is False and (key not in missed or one.target.limit_s < missed[key].target.limit_s):
-            missed[key] = one
-    if not missed:
-        return []
-    budgets = {trial.experiment: trial.budgets for trial in report.trials}
-    times = []
-    for (name, number), one in missed.items():
-        words, budget = _TARGETS[number]
-        limit = "" if (limit_s := getattr(budgets[name], budget)) is None else f", limit {limit_s:g} s"
-        times.append(f"{words} {one.measured_s:.3g} s (target {one.target.limit_s:g} s{limit})")
-    return _wrapped(
-        f"Slower than the targets for an idle machine: {', '.join(times)}. Targets do not decide the verdict."
-    )
+# -- checks ------------------------------------------------------------------------------------------------------------
 
 
 def _checks(report: Report) -> list[str]:

@@ -67,7 +67,7 @@ def test_one_screen_tells_the_three_promises_with_the_figures_of_the_report(demo
     assert f"nodes 3 → {surge['nodes_peak']} → 3" in text
     assert f"writes paused for at most {acts['leader-kill']['served']['longest_write_gap_s']:.2f} s" in text
     assert f"None of {acts['disaster']['served']['http_requests']:,} requests failed" in text
-    assert ("Slower than the targets" in text) == any(bar["met"] is False for bar in report["bars"])
+    assert "target" not in text
 
 
 def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:

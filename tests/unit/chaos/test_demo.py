@@ -91,3 +91,17 @@ def test_verbose_adds_every_step_and_every_check(tmp_path: Path) -> None:
 def test_json_is_the_whole_report_and_nothing_else(tmp_path: Path, failed_run: dict[str, Any]) -> None:
     result = qd(tmp_path, "demo", "-o", "json")
     assert (result.exit_code, json.loads(result.stdout)) == (1, json.loads(json.dumps(failed_run)))
+
+
+@pytest.mark.usefixtures("failed_run")
+def test_with_json_an_experiment_that_was_left_out_is_named_on_stderr(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(demo, "why_not", lambda _: "no provider")
+    assert "Left out autoscaling: no provider." in qd(tmp_path, "demo", "-o", "json").stderr
+
+
+def test_brief_progress_shows_what_an_undo_has_left_in_place() -> None:
+    shown = list[str]()
+    demo.BriefProgress([], shown.append)("keeping node-4, because pod shop/db needs it")
+    assert shown == ["keeping node-4, because pod shop/db needs it"]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from chaos.history import History
-from chaos.judge.targets import TARGETS
 from chaos.judge.verdict import judge_history
-from chaos.report.story import _TARGETS, PROMISES, render_story
+from chaos.report.story import render_story
+from chaos.report.text import render_checks
 from tests.unit.chaos.judge.autoscaling_support import SMALL, surge
 from tests.unit.chaos.judge.verdict_support import OBSERVED, UNTOUCHED
 from tests.unit.chaos.stories import SECOND, Story, change_row
@@ -91,10 +94,25 @@ def test_failed_and_retried_requests_are_counted_and_the_failed_check_is_shown()
     assert text.endswith("verdict: FAIL")
 
 
-def test_a_missed_target_is_named_once_and_does_not_change_the_verdict() -> None:
-    text = told(play(Story(), "leader-kill", pause_s=0.5).history(), ["leader-kill"])
+def test_a_missed_target_is_shown_only_among_the_single_checks() -> None:
+    history = play(Story(), "leader-kill", pause_s=0.5).history()
+    text = told(history, ["leader-kill"])
     assert "1. No downtime: PASS" in text
-    assert "Slower than the targets for an idle machine: pause of writes 0.53 s (target 0.1 s, limit 1 s)." in text
+    assert "writes paused for at most 0.53 s." in text
+    assert "target" not in text
+    assert "A missed target does not change the verdict." in render_checks(judge_history(history))
+
+
+@pytest.mark.parametrize(("pause_s", "verbose", "is_told"), [(0.5, False, False), (0.5, True, True), (3, False, True)])
+def test_a_stall_of_the_clients_is_told_only_if_verbose_or_the_trial_did_not_pass(
+    pause_s: float, verbose: bool, is_told: bool
+) -> None:
+    history = play(Story(), "leader-kill", pause_s=pause_s).history()
+    report = judge_history(history)
+    (trial,) = report.trials
+    trial = replace(trial, served=replace(trial.served, write_gap_stalled_s=pause_s))
+    text = render_story(replace(report, trials=[trial]), history, ["leader-kill"], {}, verbose=verbose)
+    assert ("clients stood still" in " ".join(text.split())) == is_told
 
 
 def test_a_lost_write_leaves_no_promise_with_a_pass() -> None:
@@ -173,6 +191,11 @@ def test_a_cluster_that_did_not_grow_is_told_as_such() -> None:
     assert "did not recover" in text
 
 
-def test_every_target_of_the_demo_can_be_told() -> None:
-    numbers = {target.number for names in PROMISES.values() for name in names for target in TARGETS.get(name, ())}
-    assert numbers <= _TARGETS.keys()
+def test_a_fault_that_was_cut_off_by_an_error_is_not_claimed() -> None:
+    """The mark of a fault precedes its injection, so it does not prove that the nodes joined."""
+    made = Story()
+    made.mark("begin", "scaling")
+    made.steady()
+    made.mark("fault", "scaling", says="node-4, node-5 join", **FAULTS["scaling"][0])
+    made.mark("deviated", "scaling", what="the method", text="node-4 has exited")
+    assert "Done: By hand, tried to add 2 nodes." in told(made.history(), ["scaling"])
