@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from chaos.faults import REGISTRY
+from chaos.faults.machines import OnMachines
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
 from tests.unit.diagnosis.symptoms import CAUSE_OF
 
@@ -33,6 +34,8 @@ AFTER = {
     "flood": ["tenant"], "crowd": ["tenant"], "disconnect": ["tenant", "crowd"],
     "kubelet-kill": ["kubelet-add"], "kubelet-cut-off": ["kubelet-add"],
 }  # fmt: skip
+#: These faults need another kind of cluster.
+IMPOSSIBLE = {"autoscaled-app", "restore-namespace", *(n for n, f in REGISTRY.items() if isinstance(f, OnMachines))}
 #: Runs actions, and ends without undoing them.
 INJECT = """
 import json, sys
@@ -69,6 +72,7 @@ def causes(qd: Qd) -> set[str]:
     [
         pytest.param(name, marks=[pytest.mark.needs("kubeadm", "kubernetes-node")] * name.startswith("kubelet-"))
         for name in REGISTRY
+        if name not in IMPOSSIBLE
     ],
 )
 def test_a_fault_that_is_left_behind_is_a_problem(qd: Qd, fault: str) -> None:
