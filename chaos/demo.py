@@ -7,12 +7,13 @@ from typing import Final
 
 from chaos.experiment.file import Experiment, read
 from chaos.faults.autoscaling import why_not
-from chaos.report.story import PROMISES
 from chaos.run.actions import catalogue
 from controlplane.local.cluster import LocalCluster
 
 __all__ = ["BriefProgress", "demo_experiments"]
 
+#: Programs find these experiments by their positions in the JSON report, so a new one goes to the end.
+_ORDER: Final = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster", "autoscaling")
 #: The start of the line with which the runner announces an experiment.
 _ANNOUNCEMENT: Final = "experiment: "
 #: The starts of the runner's lines about problems, and about the clean-up after Ctrl-C.
@@ -25,7 +26,7 @@ def demo_experiments(local: LocalCluster) -> tuple[list[Experiment], dict[str, s
     """Return the experiments of the three promises for this cluster, and the reason for each one that is left out."""
     known, why = catalogue(), why_not(local)
     left_out = {} if why is None else {"autoscaling": why}
-    found = [read(name, known) for names in PROMISES.values() for name in names if name not in left_out]
+    found = [read(name, known) for name in _ORDER if name not in left_out]
     return [each for each in found if each.settings.store in ("", local.spec.store_kind)], left_out
 
 

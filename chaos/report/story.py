@@ -22,7 +22,7 @@ from controlplane.base.text import printable
 
 __all__ = ["PROMISES", "render_story"]
 
-#: Promise -> the experiments that test it, in the order in which the demo plays them.
+#: Promise -> the experiments that test it, in the order in which the story tells them.
 PROMISES: Final[Mapping[str, tuple[str, ...]]] = {
     "No downtime": ("leader-kill", "store-leader-kill", "node-kill", "noisy-program"),
     "Scaling": ("autoscaling", "scaling"),

@@ -41,7 +41,7 @@ def test_nobody_notices(demo: Demo) -> None:
     assert done.stdout.rstrip().endswith("verdict: PASS")
     report = json.loads(history(qd).with_name("report.json").read_text())
     acts = {act["act"]: act for act in report["acts"]}
-    assert list(acts) == ["leader-kill", "node-kill", "noisy-program", "autoscaling", "scaling", "disaster"]
+    assert list(acts) == ["leader-kill", "node-kill", "scaling", "noisy-program", "disaster", "autoscaling"]
     for act in acts.values():
         assert act["verdict"] == "PASS"
         assert act["served"]["writes_acknowledged"] > 100

@@ -13,7 +13,7 @@ from tests.e2e.support import SLACK, WEB, Qd
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("etcd", "etcd-server")]
 
 PORT_BASE = 15400
-ACTS = ("leader-kill", "store-leader-kill", "node-kill", "noisy-program", "autoscaling", "scaling", "disaster")
+ACTS = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster", "autoscaling")
 
 
 @pytest.fixture

@@ -64,6 +64,11 @@ def test_the_demo_plays_every_released_act_and_all_experiments_with_its_tag() ->
     assert planned("etcd") == {name for name in names() if "demo" in read(name, catalogue()).tags}
 
 
+def test_the_released_acts_keep_their_positions() -> None:
+    played = [experiment.name for experiment in demo.demo_experiments(cluster())[0]]
+    assert played[:5] == ["leader-kill", "node-kill", "scaling", "noisy-program", "disaster"]
+
+
 def test_autoscaling_is_left_out_on_a_cluster_that_cannot_add_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "why_not", lambda _: "no provider")
     assert planned("embedded") == RELEASED
