@@ -84,14 +84,21 @@ spec:
             - |
               import collections, http.client, os, time
 
-              outcomes, start = collections.Counter(), time.monotonic()
-              while (passed := time.monotonic() - start) < 60:  # 12 requests a second need about 4 pods
-                  time.sleep(max(0, outcomes.total() / 12 - passed))
+              def request():
                   connection = http.client.HTTPConnection(os.environ["BUSY_SERVICE_HOST"], 8080, timeout=5)
                   try:
                       connection.request("GET", "/")
-                      outcomes[connection.getresponse().reason] += 1
-                  except OSError as error:  # the first pod is not ready yet
-                      outcomes[type(error).__name__] += 1
-                  connection.close()
+                      connection.getresponse()
+                      return "answered"
+                  except OSError as error:
+                      return type(error).__name__
+                  finally:
+                      connection.close()
+
+              while request() != "answered":  # wait for the first pod
+                  time.sleep(0.5)
+              outcomes, start = collections.Counter(), time.monotonic()
+              while (passed := time.monotonic() - start) < 60:  # 12 requests a second need about 4 pods
+                  time.sleep(max(0, outcomes.total() / 12 - passed))
+                  outcomes[request()] += 1
               print(dict(outcomes))
