@@ -53,8 +53,9 @@ def find_controller_manager() -> str | None:
 class _Side:
     """One control plane with its metrics server."""
 
-    def __init__(self, server: Server, metrics: ScriptedMetrics, http: aiohttp.ClientSession) -> None:
+    def __init__(self, server: Server, metrics: ScriptedMetrics, http: aiohttp.ClientSession, is_theirs: bool) -> None:
         self.metrics = metrics
+        self._is_theirs = is_theirs
         self.changed_s = time.monotonic()
         #: The statuses that each autoscaler has had.
         self.statuses: defaultdict[str, list[Object]] = defaultdict(list)
@@ -140,7 +141,7 @@ class _Side:
                 events[one["involvedObject"]["name"]].add(f"{one['type']} {one['reason']}: {_message(one['message'])}")
         found = {}
         for name, case in cases.items():
-            statuses = _comparable(self.statuses[name])
+            statuses = _comparable(self.statuses[name], is_theirs=self._is_theirs)
             found[name] = {"replicas": replicas[name], "statuses": statuses, "events": events[name], "row": rows[name]}
             if case.autoscalers > 1:  # either of them may have decided once before the other was known
                 active = [one[:4] for one in statuses[-1]["conditions"] if one[0] == "ScalingActive"]
@@ -173,12 +174,18 @@ def _message(text: str) -> str:
     return _RIVALS.sub(lambda names: " ".join(sorted(names[0].split())), text)
 
 
-def _comparable(statuses: Sequence[Object]) -> list[Object]:
+def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
     """Replace each time with whether it has changed. Leave out generations, which autoscalers lack in 1.34, and nulls,
-    which ``tests/api_diff`` compares."""
+    which ``tests/api_diff`` compares. Kubernetes may decide twice in one second, so a condition that it flips may get
+    the same time again; that counts as a change."""
     found: list[Object] = []
     for before, status in zip([{}, *statuses], statuses, strict=False):
         times = {one["type"]: one["lastTransitionTime"] for one in before.get("conditions", ())}
+        if is_theirs:
+            values = {one["type"]: one["status"] for one in status["conditions"]}
+            times |= {
+                one["type"]: None for one in before.get("conditions", ()) if values.get(one["type"]) != one["status"]
+            }
         made: dict[str, Any] = {name: value for name, value in status.items() if value is not None}
         made.pop("observedGeneration", None)
         made["lastScaleTime"] = status.get("lastScaleTime") != before.get("lastScaleTime")
@@ -205,7 +212,7 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
         pair = stack.enter_context(own_servers(folder / "quarterdeck.log", theirs_too=[_GATES], ours_too=flags))
         http = await stack.enter_async_context(aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()))
         await stack.enter_async_context(asyncio.timeout(_TIMEOUT_S))
-        sides = [_Side(server, metrics, http) for server, metrics in zip(pair.servers, scripts, strict=True)]
+        sides = [_Side(pair.servers[n], scripts[n], http, is_theirs=n == 0) for n in (0, 1)]
         for side in sides:
             await side.register_metrics()
             stack.callback(asyncio.create_task(side.watch()).cancel)
