@@ -106,7 +106,7 @@ def test_with_json_an_experiment_that_was_left_out_is_named_on_stderr(
     assert "Left out autoscaling: no provider." in qd(tmp_path, "demo", "-o", "json").stderr
 
 
-def test_brief_progress_shows_what_an_undo_has_left_in_place() -> None:
+def test_brief_progress_shows_the_leftovers_of_an_undo() -> None:
     shown = list[str]()
     demo.BriefProgress([], shown.append)("keeping node-4, because pod shop/db needs it")
     assert shown == ["keeping node-4, because pod shop/db needs it"]

@@ -205,7 +205,7 @@ def test_a_workload_loses_its_next_pod_only_when_the_last_one_is_replaced():
     assert "are not ready" in notices(plan([node("a"), due("c")], [HALF, starting, second]))["c"]
 
 
-def test_pods_end_before_those_of_daemon_sets_and_those_before_the_machine():
+def test_a_drain_ends_ordinary_pods_then_daemon_pods_then_the_machine():
     nodes, ending = [node("a"), closed("b")], pod("p", "b")
     ending.metadata.deletionTimestamp.seconds = NOW_S + 3600
     logs, kept = (

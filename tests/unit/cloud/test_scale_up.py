@@ -107,7 +107,7 @@ def test_a_missed_heartbeat_causes_no_growth():
     assert plan([node("a", ready=False)], [pod("p")]).grow
 
 
-def test_an_empty_group_grows_by_what_it_has_learned_or_else_by_one_machine():
+def test_an_empty_group_uses_its_learned_template_or_adds_one_machine():
     unknown, learned = state([]), replace(state([]), learned=state([node("gone")]).learned)
     assert plan([], pods(9), [learned]).grow == {"g": 3}
     assert not plan([], [pod("p", cpu="5")], [learned]).grow

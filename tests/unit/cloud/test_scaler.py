@@ -159,7 +159,7 @@ def test_a_budget_that_closes_during_the_drain_gives_the_node_back():
     play(story, machines=2)
 
 
-def test_all_marks_go_when_scaling_is_switched_off_but_those_of_cluster_autoscaler_stay():
+def test_switching_scaling_off_removes_our_marks_and_keeps_cluster_autoscalers():
     async def story(site):
         await site.until(lambda: closed(site), 15)
         site.group = None

@@ -61,7 +61,7 @@ def told(history: History, planned: Sequence[str] = tuple(FAULTS), **left_out: s
     return " ".join(screen(history, planned, **left_out).split())
 
 
-def test_each_promise_says_what_was_done_what_users_noticed_and_the_figures() -> None:
+def test_each_promise_has_its_actions_requests_and_figures() -> None:
     assert screen(whole_run().history()) == (
         """\
 1. No downtime: PASS
@@ -104,7 +104,7 @@ def test_a_missed_target_is_shown_only_among_the_single_checks() -> None:
 
 
 @pytest.mark.parametrize(("pause_s", "verbose", "is_told"), [(0.5, False, False), (0.5, True, True), (3, False, True)])
-def test_a_stall_of_the_clients_is_told_only_if_verbose_or_the_trial_did_not_pass(
+def test_a_client_stall_is_shown_only_if_verbose_or_the_trial_did_not_pass(
     pause_s: float, verbose: bool, is_told: bool
 ) -> None:
     history = play(Story(), "leader-kill", pause_s=pause_s).history()
@@ -124,7 +124,7 @@ def test_a_lost_write_leaves_no_promise_with_a_pass() -> None:
     assert "were read back" not in text
 
 
-def test_a_run_that_ended_early_tells_only_what_it_played() -> None:
+def test_a_run_that_ended_early_shows_only_its_played_trials() -> None:
     made = Story()
     begin(made, "leader-kill")
     made.steady()
@@ -174,7 +174,7 @@ def test_an_experiment_that_was_left_out_is_named_with_the_reason() -> None:
     assert "Note: Left out autoscaling: no provider." in told(whole_run().history(), autoscaling="no provider")
 
 
-def test_autoscaling_is_told_with_its_rates_sizes_and_latency() -> None:
+def test_the_story_has_the_rates_sizes_and_latency_of_autoscaling() -> None:
     text = told(surge(), ["autoscaling"])
     assert "Raised the requests from 10 to 50 per second, then lowered them to 10. Meanwhile killed the leader" in text
     assert "pods went 3 → 10 → 3 and nodes 2 → 3 → 2" in text
@@ -182,7 +182,7 @@ def test_autoscaling_is_told_with_its_rates_sizes_and_latency() -> None:
     assert "The slowest answer took 3.00 s." in text
 
 
-def test_a_cluster_that_did_not_grow_is_told_as_such() -> None:
+def test_the_story_says_that_a_cluster_did_not_grow() -> None:
     history = surge(sizes={4: SMALL}, took_s=lambda at_s: 9.0 if at_s > 12 else 0.2, fails=lambda at_s: at_s >= 44)
     text = told(history, ["autoscaling"])
     assert "2. Scaling: FAIL" in text

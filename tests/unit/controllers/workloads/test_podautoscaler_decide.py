@@ -214,7 +214,7 @@ def test_the_settings_replace_the_tolerance_the_window_and_the_start_of_a_pod() 
     assert decided(autoscaler(), 1, pods, using(pods, 100), settled(1), NOW, initial_readiness_delay_s=0).replicas == 2
 
 
-def test_the_request_of_the_pod_replaces_those_of_its_containers() -> None:
+def test_pod_level_requests_override_container_requests() -> None:
     one = pod("a")
     one.spec.containers.add(name="bare")
     one.spec.resources.requests["cpu"].string = "400m"
