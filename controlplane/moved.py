@@ -18,6 +18,7 @@ MOVED: Final = {
     "api.patches.codec": ("api.codec",),
     "api.rules.users": ("kube.users",),
     "api.stored.byte_limited_cache": ("base.byte_limited_cache",),
+    "api.stored_columns": ("api.columns",),
     "base.cron": ("kube.cron",),
     "cli.diagnosis": ("diagnosis.cluster", "diagnosis.replicas"),
     "client.api_service": ("kube.api_service",),

@@ -1,5 +1,5 @@
-"""Table columns as kubectl prints them, and the rows of kinds that have a message of their own. This module does no I/O
-and reads no clock.
+"""The columns of the tables that kubectl prints: the class :class:`Column`, and building blocks for the declarations of
+kinds. ``api.tables`` applies them to objects. This module does no I/O and reads no clock.
 
 Only ages make the cells of an unchanged object differ over time. An :class:`AgeCell` stores them as times, so a row is
 computed once for each version of an object.
@@ -7,16 +7,19 @@ computed once for each version of an object.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from datetime import datetime
+from typing import Any, Final
 
+from controlplane.kube.encoding.values import at
 from controlplane.pb.k8s import core_v1_pb2 as core
 
 __all__ = [
-    "AgeCell", "Cell", "Column", "Columns", "age", "config_map_row", "deployment_row", "endpoint_slice_row",
-    "event_row", "namespace_row", "node_row", "node_status", "pod_row", "pod_status", "replica_set_row",
-    "selector_text", "service_row", "some_of",
+    "AGE", "CREATED", "NAME", "TEMPLATE", "AgeCell", "Cell", "Column", "Values", "age", "ago", "containers", "count",
+    "custom_cell", "field", "labels", "listed", "node_status", "pod_ready", "pod_restarts", "pod_status", "selector",
+    "selector_text", "since", "some_of", "text", "time", "typed", "wide",
 ]  # fmt: skip
 
 
@@ -31,44 +34,28 @@ class AgeCell(tuple[str | float, ...]):
 
 
 Cell = str | int | AgeCell
+Values = Mapping[str, Any]
+#: The path to the pods of a workload.
+TEMPLATE: Final = ("spec", "template", "spec")
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """One column in the table of a kind that is stored as JSON. ``read`` computes the cell from the object as plain
-    values."""
+    """One column in the table of a kind.
+
+    Attributes:
+        read: computes the cell from the object's plain values.
+        priority: above 0, only ``-o wide`` shows the column.
+        reads_message: whether ``read`` gets the object's message instead. That saves the conversion, but an object that
+            is stored as JSON may not fit its message, so the columns of such kinds read only its metadata this way.
+    """
 
     name: str
-    read: Callable[[Mapping[str, Any]], Any]
+    read: Callable[[Any], Any]
     type: str = "string"
     priority: int = 0
     description: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Columns:
-    """The table columns of a kind with a message of its own, with Kubernetes' names.
-
-    Attributes:
-        names: the names of all columns, in order.
-        row: returns the cells of an object.
-        wide: names of columns that only ``-o wide`` shows.
-        integers: names of columns that hold integers.
-    """
-
-    names: tuple[str, ...]
-    row: Callable[[Any], Sequence[Cell]]
-    wide: tuple[str, ...] = ()
-    integers: tuple[str, ...] = ()
-
-    def headings(self, *, wide: bool) -> list[str]:
-        return [name.upper() for name in self.names if wide or name not in self.wide]
-
-    def cells(self, obj: Any, now_s: float, *, wide: bool) -> list[str]:
-        """An object's row under :meth:`headings`, at the time ``now_s``."""
-        cells = zip(self.names, self.row(obj), strict=True)
-        shown = [cell for name, cell in cells if wide or name not in self.wide]
-        return [cell.at(now_s) if isinstance(cell, AgeCell) else str(cell) for cell in shown]
+    reads_message: bool = False
 
 
 _YEAR_DAYS = 365
@@ -98,16 +85,137 @@ def age(seconds: float) -> str:
     return f"{years}y{days}d" if days and years < 8 else f"{years}y"
 
 
-def _age(obj: Any) -> Cell:
-    return _ago(obj.metadata.creationTimestamp.seconds)
-
-
-def _ago(time_s: float) -> Cell:
+def ago(time_s: float) -> Cell:
+    """The age of a time in seconds since 1970. The time 0 is unknown."""
     return AgeCell((time_s,)) if time_s else "<unknown>"
 
 
-def namespace_row(namespace: core.Namespace) -> list[Cell]:
-    return [namespace.metadata.name, namespace.status.phase or "Active", _age(namespace)]
+def since(text: Any, *, wrong: str = "<unknown>") -> Cell:
+    """The age of a time. ``wrong`` is the cell for a value that is not a time."""
+    try:
+        return AgeCell((datetime.fromisoformat(text).timestamp(),))
+    except (TypeError, ValueError):
+        return wrong
+
+
+def field(name: str, *path: str, absent: Any = "", type: str = "string") -> Column:
+    """A column with the value at a path of fields. ``absent`` is its cell if there is no value."""
+
+    def read(values: Values) -> Any:
+        found = at(values, *path)
+        return absent if found is None else found
+
+    return Column(name, read, type)
+
+
+def count(name: str, *path: str, type: str = "integer") -> Column:
+    """A column with the number of items in a list or map."""
+    return Column(name, lambda values: len(at(values, *path) or ()), type)
+
+
+def text(name: str, read: Callable[[Values], Cell], priority: int = 0) -> Column:
+    """A column whose cells ``read`` computes."""
+    return Column(name, read, priority=priority)
+
+
+def wide(name: str, read: Callable[[Values], Cell]) -> Column:
+    """A column that only ``-o wide`` shows."""
+    return text(name, read, priority=1)
+
+
+def time(name: str, *path: str, absent: str = "<none>") -> Column:
+    """A column with the age of the time at a path of fields."""
+    return Column(name, lambda values: since(found) if (found := at(values, *path)) else absent)
+
+
+def typed(name: str, read: Callable[[Any], Cell], *, type: str = "string", wide: bool = False) -> Column:
+    """A column whose cells ``read`` computes from the object's message."""
+    return Column(name, read, type, int(wide), reads_message=True)
+
+
+NAME: Final = typed("Name", lambda obj: obj.metadata.name)
+AGE: Final = typed("Age", lambda obj: ago(obj.metadata.creationTimestamp.seconds))
+CREATED: Final = field("Created At", "metadata", "creationTimestamp", type="date")
+
+
+def containers(*path: str) -> tuple[Column, Column]:
+    """Columns with the names and images of the containers at a path. Only ``-o wide`` shows them."""
+
+    def of(field: str) -> Callable[[Values], str]:
+        return lambda values: ",".join(str(one.get(field, "")) for one in at(values, *path, "containers") or ())
+
+    return wide("Containers", of("name")), wide("Images", of("image"))
+
+
+def labels(*path: str) -> Callable[[Values], str]:
+    """Read the labels at a path as a selector."""
+    return lambda values: selector_text(at(values, *path) or {})
+
+
+def selector(*path: str) -> Callable[[Values], str]:
+    """Read the LabelSelector at a path."""
+
+    def read(values: Values) -> str:
+        found = at(values, *path) or {}
+        expressions = found.get("matchExpressions") or ()
+        return selector_text(
+            found.get("matchLabels") or {},
+            [(one.get("key", ""), one.get("operator", ""), one.get("values") or ()) for one in expressions],
+        )
+
+    return read
+
+
+def listed(*path: str, absent: str) -> Callable[[Values], str]:
+    """Read the list at a path, with commas between the items."""
+    return lambda values: ",".join(map(str, at(values, *path) or ())) or absent
+
+
+def custom_cell(found: Sequence[Any], form: str) -> Any:
+    """The cell of a column that a CustomResourceDefinition describes.
+
+    ``found`` holds the values at the column's path; only the first one counts. ``form`` is the column's type. Returns
+    None, an empty cell, if there is no value or it has another type.
+    """
+    value = found[0] if found else None
+    if value is None:
+        return None
+    match form:
+        case "boolean":
+            return value if isinstance(value, bool) else None
+        case "integer" | "number":
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                return None
+            return int(value) if form == "integer" else value
+        case "date":
+            return since(value, wrong="<invalid>")
+    return value if isinstance(value, str) else _json(value)
+
+
+def _json(value: Any) -> str:
+    """Encode a value as JSON in the same form as Go."""
+    text = json.dumps(value, separators=(",", ":"), sort_keys=True, ensure_ascii=False)
+    return text.replace("&", "\\u0026").replace("<", "\\u003c").replace(">", "\\u003e")
+
+
+def selector_text(labels: Mapping[str, str], expressions: Iterable[tuple[str, str, Iterable[str]]] = ()) -> str:
+    """A label selector in the syntax of ``kubectl -l``. ``expressions`` holds the key, operator and values of each
+    expression."""
+    found = [(key, f"{key}={value}") for key, value in labels.items()]
+    for key, operator, values in expressions:
+        among = f"({','.join(sorted(values))})"
+        written = {"In": f"{key} in {among}", "NotIn": f"{key} notin {among}", "DoesNotExist": f"!{key}"}
+        found.append((key, written.get(operator, key)))
+    return ",".join(text for _, text in sorted(found)) or "<none>"
+
+
+def some_of(items: Sequence[str]) -> str:
+    """The first three items, and the number of the others."""
+    more = f" + {len(items) - _SHOWN_MAX} more..." if len(items) > _SHOWN_MAX else ""
+    return ",".join(items[:_SHOWN_MAX]) + more
+
+
+_SHOWN_MAX = 3
 
 
 def pod_status(pod: core.Pod) -> str:
@@ -171,7 +279,8 @@ def _state_reason(state: core.ContainerState) -> str:
     return ""
 
 
-def _restarts(pod: core.Pod) -> Cell:
+def pod_restarts(pod: core.Pod) -> Cell:
+    """The RESTARTS column: their number, and the age of the last one."""
     starting = bool(_init_status(pod))
     statuses = pod.status.initContainerStatuses if starting else [*_sidecars(pod), *pod.status.containerStatuses]
     count = sum(status.restartCount for status in statuses)
@@ -179,22 +288,11 @@ def _restarts(pod: core.Pod) -> Cell:
     return AgeCell((f"{count} (", last_s, " ago)")) if count and last_s else str(count)
 
 
-def pod_row(pod: core.Pod) -> list[Cell]:
+def pod_ready(pod: core.Pod) -> str:
+    """The READY column: the number of ready containers, and of all containers."""
     sidecars = _sidecars(pod)
     ready = sum(status.ready for status in (*sidecars, *pod.status.containerStatuses))
-    gates = [gate.conditionType for gate in pod.spec.readinessGates]
-    passed = sum(1 for c in pod.status.conditions if c.type in gates and c.status == "True")
-    return [
-        pod.metadata.name,
-        f"{ready}/{len(pod.spec.containers) + len(sidecars)}",
-        pod_status(pod),
-        _restarts(pod),
-        _age(pod),
-        pod.status.podIP or "<none>",
-        pod.spec.nodeName or "<none>",
-        pod.status.nominatedNodeName or "<none>",
-        f"{passed}/{len(gates)}" if gates else "<none>",
-    ]
+    return f"{ready}/{len(pod.spec.containers) + len(sidecars)}"
 
 
 def node_status(node: core.Node) -> str:
@@ -207,126 +305,3 @@ def node_status(node: core.Node) -> str:
     if node.spec.unschedulable:
         words.append("SchedulingDisabled")
     return ",".join(words)
-
-
-#: Prefix of the labels that name a node's roles.
-_ROLE = "node-role.kubernetes.io/"
-
-
-def node_row(node: core.Node) -> list[Cell]:
-    roles = {label.removeprefix(_ROLE) for label in node.metadata.labels if label.startswith(_ROLE)}
-    roles.add(node.metadata.labels.get("kubernetes.io/role", ""))
-    addresses = {address.type: address.address for address in node.status.addresses}
-    info = node.status.nodeInfo
-    return [
-        node.metadata.name,
-        node_status(node),
-        ",".join(sorted(roles - {""})) or "<none>",
-        _age(node),
-        info.kubeletVersion,
-        addresses.get("InternalIP", "<none>"),
-        addresses.get("ExternalIP", "<none>"),
-        info.osImage or "<unknown>",
-        info.kernelVersion or "<unknown>",
-        info.containerRuntimeVersion or "<unknown>",
-    ]
-
-
-def selector_text(labels: Mapping[str, str], expressions: Iterable[tuple[str, str, Iterable[str]]] = ()) -> str:
-    """A label selector in the syntax of ``kubectl -l``. ``expressions`` holds the key, operator and values of each
-    expression."""
-    found = [(key, f"{key}={value}") for key, value in labels.items()]
-    for key, operator, values in expressions:
-        among = f"({','.join(sorted(values))})"
-        written = {"In": f"{key} in {among}", "NotIn": f"{key} notin {among}", "DoesNotExist": f"!{key}"}
-        found.append((key, written.get(operator, key)))
-    return ",".join(text for _, text in sorted(found)) or "<none>"
-
-
-def _template(obj: Any) -> list[str]:
-    containers, selector = obj.spec.template.spec.containers, obj.spec.selector
-    expressions = [(one.key, one.operator, one.values) for one in selector.matchExpressions]
-    shown = selector_text(selector.matchLabels, expressions)
-    return [",".join(c.name for c in containers), ",".join(c.image for c in containers), shown]
-
-
-def deployment_row(obj: Any) -> list[Cell]:
-    status = obj.status
-    return [
-        obj.metadata.name,
-        f"{status.readyReplicas}/{obj.spec.replicas}",
-        status.updatedReplicas,
-        status.availableReplicas,
-        _age(obj),
-        *_template(obj),
-    ]
-
-
-def replica_set_row(obj: Any) -> list[Cell]:
-    status = obj.status
-    counts = obj.spec.replicas, status.replicas, status.readyReplicas
-    return [obj.metadata.name, *counts, _age(obj), *_template(obj)]
-
-
-def _external(obj: core.Service) -> str:
-    if obj.spec.type == "ExternalName":
-        return obj.spec.externalName
-    given = [*(i.ip or i.hostname for i in obj.status.loadBalancer.ingress), *obj.spec.externalIPs]
-    return ",".join(given) or ("<pending>" if obj.spec.type == "LoadBalancer" else "<none>")
-
-
-def service_row(obj: core.Service) -> list[Cell]:
-    ports = ",".join(
-        f"{port.port}{f':{port.nodePort}' if port.nodePort else ''}/{port.protocol or 'TCP'}" for port in obj.spec.ports
-    )
-    return [
-        obj.metadata.name,
-        obj.spec.type or "ClusterIP",
-        obj.spec.clusterIP or "<none>",
-        _external(obj),
-        ports or "<none>",
-        _age(obj),
-        selector_text(obj.spec.selector),
-    ]
-
-
-def some_of(items: Sequence[str]) -> str:
-    """The first three items, and the number of the others."""
-    more = f" + {len(items) - _SHOWN_MAX} more..." if len(items) > _SHOWN_MAX else ""
-    return ",".join(items[:_SHOWN_MAX]) + more
-
-
-_SHOWN_MAX = 3
-
-
-def endpoint_slice_row(obj: Any) -> list[Cell]:
-    ports = [str(port.port) if port.HasField("port") else port.name or "*" for port in obj.ports]
-    # List all addresses, ready or not, as kubectl does. `-o yaml` shows which ones are ready.
-    addresses = [address for endpoint in obj.endpoints for address in endpoint.addresses]
-    shown = [some_of(items) or "<unset>" for items in (ports, addresses)]
-    return [obj.metadata.name, obj.addressType, *shown, _age(obj)]
-
-
-def config_map_row(obj: core.ConfigMap) -> list[Cell]:
-    return [obj.metadata.name, len(obj.data) + len(obj.binaryData), _age(obj)]
-
-
-def event_row(obj: core.Event) -> list[Cell]:
-    first_s = obj.firstTimestamp.seconds or obj.eventTime.seconds or obj.metadata.creationTimestamp.seconds
-    last_s, count = obj.lastTimestamp.seconds or first_s, obj.count or 1
-    if obj.HasField("series"):
-        last_s, count = obj.series.lastObservedTime.seconds, obj.series.count
-    involved = obj.involvedObject
-    source = obj.source.component or obj.reportingComponent, obj.source.host or obj.reportingInstance
-    return [
-        _ago(last_s),
-        obj.type,
-        obj.reason,
-        "/".join(filter(None, (involved.kind.lower(), involved.name))),
-        involved.fieldPath,
-        ", ".join(filter(None, source)),
-        " ".join(obj.message.split()),
-        _ago(first_s),
-        count,
-        obj.metadata.name,
-    ]

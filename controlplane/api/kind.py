@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
-from controlplane.api.columns import Column, Columns
+from controlplane.api.columns import AGE, Column
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ErrorSubject, InvalidError
 from controlplane.kube.field_errors import FieldErrors
@@ -168,7 +168,7 @@ class Kind:
         orphans_by_default: whether the objects that it owns stay when a request to delete it names no policy.
         readers, writers: the default ClusterRole that may read and that may write its objects: view, edit or admin.
             Empty: only cluster administrators.
-        table: the columns of its table, for a kind with a message of its own.
+        columns: the columns of its table. The name comes before them, unless they contain ``NAME``.
 
     These apply only to kinds without a message of their own, whose class is ``Unstructured``:
         stored_version: the apiVersion in which objects are stored. Set for custom kinds, and for additional versions of
@@ -181,7 +181,6 @@ class Kind:
         stored_kind: the typed kind in which objects are stored, such as the core Event for the Event of
             ``events.k8s.io``. ``to_stored`` and ``from_stored`` then convert to and from its message.
         with_status: whether status is a subresource.
-        columns: the columns of its table after the name; None: only the age.
         acted_on: whether objects of this kind have any effect here.
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
@@ -230,7 +229,7 @@ class Kind:
     orphans_by_default: bool = False
     readers: str = ""
     writers: str = ""
-    table: Columns | None = None
+    columns: tuple[Column, ...] = (AGE,)
     stored_version: str = ""
     to_stored: Callable[[Any], Any] | None = None
     from_stored: Callable[[Any], Any] | None = None
@@ -240,7 +239,6 @@ class Kind:
     stored_kind: Kind | None = None
     with_status: bool = False
     scale: ScalePaths | None = None
-    columns: tuple[Column, ...] | None = None
     acted_on: bool = True
     validate_applied: Callable[[Mapping[str, Any], FieldErrors], None] | None = None
     schema: Callable[[], Any] | None = None

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from controlplane.api.codec import as_answered, load_json, read_object, to_dict
+from controlplane.api.columns import selector as label_selector
 from controlplane.api.columns import selector_text
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
@@ -23,7 +24,6 @@ from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.patching import check_identity, patched_values, undecodable
 from controlplane.api.patches.server_side_apply import server_side_apply
 from controlplane.api.request_warnings import RequestWarnings
-from controlplane.api.stored_columns import selector as label_selector
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at

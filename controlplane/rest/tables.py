@@ -9,11 +9,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from controlplane.api.codec import as_answered, as_answered_message, message_class, to_dict
-from controlplane.api.columns import AgeCell, Column, age
+from controlplane.api import tables
+from controlplane.api.codec import as_answered, as_answered_message, message_class
+from controlplane.api.columns import AgeCell, age
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
-from controlplane.api.stored_columns import AGE, shown_name
 from controlplane.base.byte_limited_cache import ByteLimitedCache, VersionCache
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
@@ -111,16 +111,9 @@ _METADATA: Final = {version: partial(_metadata, version) for version in ("meta.k
 
 
 def _row(kind: Kind, obj: Any) -> _Text:
-    if kind.stored_kind is not None and kind.to_stored is not None:
-        return _row(kind.stored_kind, kind.to_stored(obj))
-    if kind.table is not None:
-        cells: Sequence[Any] = kind.table.row(obj)
-    else:
-        values = to_dict(obj)
-        cells = [shown_name(obj), *(column.read(values) for column in _others(kind))]
     parts: list[bytes | float] = []
     text = b'{"cells":['
-    for number, cell in enumerate(cells):
+    for number, cell in enumerate(tables.row(kind, obj)):
         text += b"," if number else b""
         if not isinstance(cell, AgeCell):
             text += _json(cell)
@@ -134,26 +127,6 @@ def _row(kind: Kind, obj: Any) -> _Text:
                 text = b""
         text += b'"'
     return (*parts, text + b'],"object":')
-
-
-def _defined(name: str, type: str = "string", priority: int = 0, description: str = "") -> dict[str, Any]:
-    form = "name" if name == "Name" else ""
-    return {"name": name, "type": type, "format": form, "description": description, "priority": priority}
-
-
-def _definitions(kind: Kind) -> list[dict[str, Any]]:
-    """The column definitions for the Table of a kind."""
-    kind = kind.stored_kind or kind
-    if kind.table is not None:
-        columns = kind.table
-        forms = {name: "integer" if name in columns.integers else "string" for name in columns.names}
-        return [_defined(name, form, int(name in columns.wide)) for name, form in forms.items()]
-    return [_defined("Name"), *(_defined(c.name, c.type, c.priority, c.description) for c in _others(kind))]
-
-
-def _others(kind: Kind) -> Sequence[Column]:
-    """The columns after the name, for a kind without its own message type."""
-    return (AGE,) if kind.columns is None else kind.columns
 
 
 class ObjectTexts:
@@ -300,7 +273,7 @@ class ObjectTexts:
             "kind": TABLE,
             "apiVersion": form.api_version,
             "metadata": meta,
-            "columnDefinitions": _definitions(kind) if headed else [],
+            "columnDefinitions": tables.definitions(kind) if headed else [],
         }
         return _closed(head, "rows", [row + b"}" for row in rows])
 

@@ -11,11 +11,10 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from controlplane.api.columns import Column
+from controlplane.api.columns import AGE, Column, custom_cell
 from controlplane.api.extensions.custom_objects import ObjectRules
 from controlplane.api.extensions.webhook_client import review_version, url_of
 from controlplane.api.kind import EVERYTHING, UNCONVERTED, Conversion, Kind, ScalePaths
-from controlplane.api.stored_columns import AGE, custom_cell
 from controlplane.kube.encoding.json_path import JsonPathError, Step, field_step, find, parse_path
 from controlplane.kube.encoding.schema import custom
 from controlplane.kube.encoding.unstructured import (
@@ -119,7 +118,7 @@ def _kind(
         from_stored=completed_when_read(default),
         with_status=has_status,
         scale=scale,
-        columns=tuple(map(_column, version.get("additionalPrinterColumns") or ())) or None,
+        columns=tuple(map(_column, version.get("additionalPrinterColumns") or ())) or (AGE,),
         schema=lambda: schema,
         default=default,
         on_status=_drop_absent_status,
@@ -157,14 +156,9 @@ def _selectable(said: Mapping[str, str]) -> tuple[str, Callable[[Any], str]]:
 
 def _column(said: Mapping[str, Any]) -> Column:
     path, form = _path_or_nothing(said["jsonPath"]), said["type"]
-    if said["jsonPath"] == ".metadata.creationTimestamp":
-        read: Callable[[Mapping[str, Any]], Any] = AGE.read
-    else:
-
-        def read(values: Mapping[str, Any]) -> Any:
-            return custom_cell(find(path, values), form)
-
-    return Column(said["name"], read, form, int(said.get("priority", 0)), said.get("description", ""))
+    is_age = said["jsonPath"] == ".metadata.creationTimestamp"
+    read = AGE.read if is_age else lambda values: custom_cell(find(path, values), form)
+    return Column(said["name"], read, form, int(said.get("priority", 0)), said.get("description", ""), is_age)
 
 
 def _path_or_nothing(text: str) -> tuple[Step, ...]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, Values, count, field, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import admissionregistration as rules
-from controlplane.api.stored_columns import AGE, Values, count, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (

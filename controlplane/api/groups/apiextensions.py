@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from controlplane.api.columns import CREATED
 from controlplane.api.kind import Kind
 from controlplane.api.rules import apiextensions as rules
-from controlplane.api.stored_columns import CREATED
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.kinds import names_of
 

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from controlplane.api import columns
-from controlplane.api.columns import Columns
+from controlplane.api.columns import (
+    AGE,
+    NAME,
+    TEMPLATE,
+    Values,
+    containers,
+    field,
+    labels,
+    selector,
+    selector_text,
+    text,
+    typed,
+    wide,
+)
 from controlplane.api.kind import Kind, ScalePaths
 from controlplane.api.rules import apps as rules
 from controlplane.api.rules.template_requests import carry_over_requests
-from controlplane.api.stored_columns import AGE, TEMPLATE, Values, containers, field, labels, selector, text, wide
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_name_label
@@ -31,9 +42,18 @@ def _ready(values: Values) -> str:
     return f"{at(values, 'status', 'readyReplicas') or 0}/{1 if wanted is None else wanted}"
 
 
+def _selector(obj: Any) -> str:
+    found = obj.spec.selector
+    return selector_text(found.matchLabels, [(one.key, one.operator, one.values) for one in found.matchExpressions])
+
+
 #: The scale paths of kinds whose selector is a LabelSelector, which has ``matchLabels``.
 _SELECTED: Final = ScalePaths(selector=("spec", "selector"))
-_OF_TEMPLATES: Final = ("Containers", "Images", "Selector")
+_OF_TEMPLATES: Final = (
+    typed("Containers", lambda o: ",".join(one.name for one in o.spec.template.spec.containers), wide=True),
+    typed("Images", lambda o: ",".join(one.image for one in o.spec.template.spec.containers), wide=True),
+    typed("Selector", _selector, wide=True),
+)
 
 KINDS: Final = (
     Kind(
@@ -88,10 +108,13 @@ KINDS: Final = (
         status_metadata=("annotations", "finalizers", "ownerReferences"),
         template=("spec", "template"),
         readers="view", writers="edit",
-        table=Columns(
-            ("Name", "Ready", "Up-to-date", "Available", "Age", *_OF_TEMPLATES),
-            columns.deployment_row,
-            wide=_OF_TEMPLATES,
+        columns=(
+            NAME,
+            typed("Ready", lambda o: f"{o.status.readyReplicas}/{o.spec.replicas}"),
+            typed("Up-to-date", lambda o: o.status.updatedReplicas),
+            typed("Available", lambda o: o.status.availableReplicas),
+            AGE,
+            *_OF_TEMPLATES,
         ),
     ),
     Kind(
@@ -107,11 +130,13 @@ KINDS: Final = (
         warnings=rules.replica_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
-        table=Columns(
-            ("Name", "Desired", "Current", "Ready", "Age", *_OF_TEMPLATES),
-            columns.replica_set_row,
-            wide=_OF_TEMPLATES,
-            integers=("Desired", "Current", "Ready"),
+        columns=(
+            NAME,
+            typed("Desired", lambda o: o.spec.replicas, type="integer"),
+            typed("Current", lambda o: o.status.replicas, type="integer"),
+            typed("Ready", lambda o: o.status.readyReplicas, type="integer"),
+            AGE,
+            *_OF_TEMPLATES,
         ),
     ),
     Kind(

@@ -9,10 +9,10 @@ from functools import partial
 from typing import Final
 
 from controlplane.api import autoscaling_v1
+from controlplane.api.columns import AGE, Values, field, text
 from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import autoscaling as rules
-from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at

@@ -5,13 +5,12 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
-from controlplane.api.columns import AgeCell, Cell, Column
-from controlplane.api.kind import Kind
-from controlplane.api.rules import batch as rules
-from controlplane.api.rules import job_status
-from controlplane.api.stored_columns import (
+from controlplane.api.columns import (
     AGE,
     TEMPLATE,
+    AgeCell,
+    Cell,
+    Column,
     Values,
     containers,
     count,
@@ -22,6 +21,9 @@ from controlplane.api.stored_columns import (
     time,
     wide,
 )
+from controlplane.api.kind import Kind
+from controlplane.api.rules import batch as rules
+from controlplane.api.rules import job_status
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import age
+from controlplane.api.columns import AGE, Values, age, field, labels, text, wide
 from controlplane.api.kind import Kind, Subresource
 from controlplane.api.rules import certificates as rules
-from controlplane.api.stored_columns import AGE, Values, field, labels, text, wide
 from controlplane.kube.conditions import true_conditions
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at

@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Final
 
+from controlplane.api.columns import AGE, field
 from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import coordination as rules
-from controlplane.api.stored_columns import AGE, field
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 

@@ -3,10 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api import columns
-from controlplane.api.columns import Column, Columns, some_of
+from controlplane.api.columns import (
+    AGE,
+    CREATED,
+    NAME,
+    Column,
+    Values,
+    ago,
+    count,
+    field,
+    node_status,
+    selector_text,
+    some_of,
+    text,
+    typed,
+    wide,
+)
 from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
 from controlplane.api.rules.core import (
     claim,
@@ -22,7 +37,6 @@ from controlplane.api.rules.core import (
     service,
     service_account,
 )
-from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, text, wide
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
@@ -78,6 +92,47 @@ def _amounts(name: str, *, limits: bool) -> Column:
     return text(name, read)
 
 
+#: Prefix of the labels that name a node's roles.
+_ROLE: Final = "node-role.kubernetes.io/"
+
+
+def _roles(obj: core.Node) -> str:
+    roles = {label.removeprefix(_ROLE) for label in obj.metadata.labels if label.startswith(_ROLE)}
+    roles.add(obj.metadata.labels.get("kubernetes.io/role", ""))
+    return ",".join(sorted(roles - {""})) or "<none>"
+
+
+def _address(name: str, type: str) -> Column:
+    return typed(name, lambda o: {one.type: one.address for one in o.status.addresses}.get(type, "<none>"), wide=True)
+
+
+def _external(obj: core.Service) -> str:
+    if obj.spec.type == "ExternalName":
+        return obj.spec.externalName
+    given = [*(i.ip or i.hostname for i in obj.status.loadBalancer.ingress), *obj.spec.externalIPs]
+    return ",".join(given) or ("<pending>" if obj.spec.type == "LoadBalancer" else "<none>")
+
+
+def _ports(obj: core.Service) -> str:
+    ports = [f"{p.port}{f':{p.nodePort}' if p.nodePort else ''}/{p.protocol or 'TCP'}" for p in obj.spec.ports]
+    return ",".join(ports) or "<none>"
+
+
+def _first_seen_s(obj: core.Event) -> int:
+    return obj.firstTimestamp.seconds or obj.eventTime.seconds or obj.metadata.creationTimestamp.seconds
+
+
+def _last_seen_s(obj: core.Event) -> int:
+    if obj.HasField("series"):
+        return obj.series.lastObservedTime.seconds
+    return obj.lastTimestamp.seconds or _first_seen_s(obj)
+
+
+def _source(obj: core.Event) -> str:
+    parts = obj.source.component or obj.reportingComponent, obj.source.host or obj.reportingInstance
+    return ", ".join(filter(None, parts))
+
+
 KINDS: Final = (
     Kind(
         *names_of("v1", "Namespace"),
@@ -92,7 +147,7 @@ KINDS: Final = (
         selectable={"status.phase": lambda o: o.status.phase},
         subresources=(Subresource("finalize", ("update",)),),
         readers="view",
-        table=Columns(("Name", "Status", "Age"), columns.namespace_row),
+        columns=(NAME, typed("Status", lambda o: o.status.phase or "Active"), AGE),
     ),
     Kind(
         *names_of("v1", "Node"),
@@ -110,13 +165,17 @@ KINDS: Final = (
         status_on_create=True,
         selectable={"spec.unschedulable": lambda o: str(o.spec.unschedulable).lower()},
         subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
-        table=Columns(
-            (
-                "Name", "Status", "Roles", "Age", "Version", "Internal-IP", "External-IP", "OS-Image",
-                "Kernel-Version", "Container-Runtime",
-            ),
-            columns.node_row,
-            wide=("Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime"),
+        columns=(
+            NAME,
+            typed("Status", node_status),
+            typed("Roles", _roles),
+            AGE,
+            typed("Version", lambda o: o.status.nodeInfo.kubeletVersion),
+            _address("Internal-IP", "InternalIP"),
+            _address("External-IP", "ExternalIP"),
+            typed("OS-Image", lambda o: o.status.nodeInfo.osImage or "<unknown>", wide=True),
+            typed("Kernel-Version", lambda o: o.status.nodeInfo.kernelVersion or "<unknown>", wide=True),
+            typed("Container-Runtime", lambda o: o.status.nodeInfo.containerRuntimeVersion or "<unknown>", wide=True),
         ),
     ),
     Kind(
@@ -137,10 +196,14 @@ KINDS: Final = (
         selectable={"spec.clusterIP": lambda o: o.spec.clusterIP, "spec.type": lambda o: o.spec.type},
         subresources=(Subresource("proxy", PROXY_VERBS, kind="ServiceProxyOptions"),),
         readers="view", writers="edit",
-        table=Columns(
-            ("Name", "Type", "Cluster-IP", "External-IP", "Port(s)", "Age", "Selector"),
-            columns.service_row,
-            wide=("Selector",),
+        columns=(
+            NAME,
+            typed("Type", lambda o: o.spec.type or "ClusterIP"),
+            typed("Cluster-IP", lambda o: o.spec.clusterIP or "<none>"),
+            typed("External-IP", _external),
+            typed("Port(s)", _ports),
+            AGE,
+            typed("Selector", lambda o: selector_text(o.spec.selector), wide=True),
         ),
     ),
     Kind(
@@ -148,7 +211,7 @@ KINDS: Final = (
         validate=config_map.validate_config_map,
         validate_update=config_map.validate_config_map_update,
         readers="view", writers="edit",
-        table=Columns(("Name", "Data", "Age"), columns.config_map_row),
+        columns=(NAME, typed("Data", lambda o: len(o.data) + len(o.binaryData)), AGE),
     ),
     Kind(
         *names_of("v1", "Event"),
@@ -164,13 +227,17 @@ KINDS: Final = (
             "type": lambda o: o.type,
         },
         readers="view", writers="edit",
-        table=Columns(
-            (
-                "Last Seen", "Type", "Reason", "Object", "Subobject", "Source", "Message", "First Seen", "Count",
-                "Name",
-            ),
-            columns.event_row,
-            wide=("Subobject", "Source", "First Seen", "Count", "Name"),
+        columns=(
+            typed("Last Seen", lambda o: ago(_last_seen_s(o))),
+            typed("Type", lambda o: o.type),
+            typed("Reason", lambda o: o.reason),
+            typed("Object", lambda o: "/".join(filter(None, (o.involvedObject.kind.lower(), o.involvedObject.name)))),
+            typed("Subobject", lambda o: o.involvedObject.fieldPath, wide=True),
+            typed("Source", _source, wide=True),
+            typed("Message", lambda o: " ".join(o.message.split())),
+            typed("First Seen", lambda o: ago(_first_seen_s(o)), wide=True),
+            typed("Count", lambda o: o.series.count if o.HasField("series") else o.count or 1, wide=True),
+            replace(NAME, priority=1),
         ),
     ),
     Kind(

@@ -6,7 +6,7 @@ import dataclasses
 from typing import Final
 
 from controlplane.api import columns
-from controlplane.api.columns import Columns
+from controlplane.api.columns import AGE, NAME, TEMPLATE, containers, field, labels, text, typed, wide
 from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource
 from controlplane.api.rules.core import (
     pod,
@@ -18,15 +18,6 @@ from controlplane.api.rules.core import (
     pod_warnings,
     replication_controller,
 )
-from controlplane.api.stored_columns import (
-    AGE,
-    TEMPLATE,
-    containers,
-    field,
-    labels,
-    text,
-    wide,
-)
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s import core_v1_pb2 as core
@@ -35,6 +26,13 @@ __all__ = ["KINDS"]
 
 
 _CONNECT: Final = ("create", "get")
+
+
+def _readiness_gates(obj: core.Pod) -> str:
+    gates = [gate.conditionType for gate in obj.spec.readinessGates]
+    passed = sum(1 for c in obj.status.conditions if c.type in gates and c.status == "True")
+    return f"{passed}/{len(gates)}" if gates else "<none>"
+
 
 KINDS: Final = (
     Kind(
@@ -76,10 +74,16 @@ KINDS: Final = (
             Subresource("proxy", PROXY_VERBS, kind="PodProxyOptions"),
         ),
         readers="view", writers="edit",
-        table=Columns(
-            ("Name", "Ready", "Status", "Restarts", "Age", "IP", "Node", "Nominated Node", "Readiness Gates"),
-            columns.pod_row,
-            wide=("IP", "Node", "Nominated Node", "Readiness Gates"),
+        columns=(
+            NAME,
+            typed("Ready", columns.pod_ready),
+            typed("Status", columns.pod_status),
+            typed("Restarts", columns.pod_restarts),
+            AGE,
+            typed("IP", lambda o: o.status.podIP or "<none>", wide=True),
+            typed("Node", lambda o: o.spec.nodeName or "<none>", wide=True),
+            typed("Nominated Node", lambda o: o.status.nominatedNodeName or "<none>", wide=True),
+            typed("Readiness Gates", _readiness_gates, wide=True),
         ),
     ),
     Kind(

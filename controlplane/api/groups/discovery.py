@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from controlplane.api import columns
-from controlplane.api.columns import Columns
+from controlplane.api.columns import AGE, NAME, some_of, typed
 from controlplane.api.kind import Kind
 from controlplane.api.rules import discovery as rules
 from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
+
+
+def _ports(obj: Any) -> str:
+    return some_of([str(port.port) if port.HasField("port") else port.name or "*" for port in obj.ports]) or "<unset>"
+
+
+def _addresses(obj: Any) -> str:
+    """All addresses, ready or not, as in kubectl. ``-o yaml`` shows which ones are ready."""
+    return some_of([address for endpoint in obj.endpoints for address in endpoint.addresses]) or "<unset>"
+
 
 KINDS: Final = (
     Kind(
@@ -23,6 +32,9 @@ KINDS: Final = (
         warnings=rules.endpoint_slice_warnings,
         desired=("endpoints", "ports", "metadata.labels"),
         readers="view",
-        table=Columns(("Name", "AddressType", "Ports", "Endpoints", "Age"), columns.endpoint_slice_row),
+        columns=(
+            NAME, typed("AddressType", lambda o: o.addressType), typed("Ports", _ports), typed("Endpoints", _addresses),
+            AGE,
+        ),
     ),
 )  # fmt: skip

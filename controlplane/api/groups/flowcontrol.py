@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, Values, field, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import flowcontrol as rules
-from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema, PriorityLevelConfiguration

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import some_of
+from controlplane.api.columns import AGE, Values, field, listed, selector, some_of, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import networking as rules
 from controlplane.api.rules.stored_defaults import fill_spec
-from controlplane.api.stored_columns import AGE, Values, field, listed, selector, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress, NetworkPolicy, ServiceCIDR

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import node as rules
-from controlplane.api.stored_columns import AGE, field
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from controlplane.api.columns import AGE, Values, field, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import policy as rules
-from controlplane.api.stored_columns import AGE, Values, field, text
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import Column
+from controlplane.api.columns import AGE, CREATED, Column, Values, text, wide
 from controlplane.api.kind import Kind
 from controlplane.api.rules import roles
-from controlplane.api.stored_columns import AGE, CREATED, Values, text, wide
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment

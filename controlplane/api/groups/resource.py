@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, Values, field, text, time
 from controlplane.api.kind import Kind
 from controlplane.api.rules.resource import claim_status, claims, slices
-from controlplane.api.stored_columns import AGE, Values, field, text, time
 from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of

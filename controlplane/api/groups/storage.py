@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, CREATED, Values, count, field, listed, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import storage as rules
 from controlplane.api.rules.stored_defaults import fill_spec
-from controlplane.api.stored_columns import AGE, CREATED, Values, count, field, listed, text
 from controlplane.kube import volumes
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import Values, text
 from controlplane.api.kind import Kind
 from controlplane.api.rules import storagemigration as rules
-from controlplane.api.stored_columns import Values, text
 from controlplane.kube.conditions import true_conditions
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of

@@ -6,10 +6,12 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.columns import AgeCell, Columns, some_of
-from controlplane.api.kinds import BUILT_IN
-from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored_columns import custom_cell, shown_name
+from controlplane.api.codec import message_class
+from controlplane.api.columns import AGE, AgeCell, custom_cell, some_of
+from controlplane.api.kinds import BUILT_IN, ServedKinds
+from controlplane.api.tables import definitions, row
+from controlplane.kube.encoding.jsonpb import MessageReader
+from controlplane.kube.encoding.unstructured import from_values
 from controlplane.pb.k8s.core_v1_pb2 import Event
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -32,7 +34,7 @@ ADDRESSES = [{"ip": "1.2.3.4"}, {"hostname": "a-long-name.elb.example.com"}]
         ("CSINode", {"spec": {"drivers": [{}, {}]}}, [2]),
         ("CertificateSigningRequest",
          {"spec": {"signerName": "s", "username": "u", "expirationSeconds": 3600},
-          "status": {"conditions": [{"type": "Approved", "status": "True"}], "certificate": "x"}},
+          "status": {"conditions": [{"type": "Approved", "status": "True"}], "certificate": "eA=="}},
          ["s", "u", "60m", "Approved,Issued"]),
         ("ControllerRevision",
          {"revision": 3, "metadata": {"ownerReferences": [
@@ -76,19 +78,29 @@ ADDRESSES = [{"ip": "1.2.3.4"}, {"hostname": "a-long-name.elb.example.com"}]
     ],
 )  # fmt: skip
 def test_a_kind_has_the_expected_table_cells(kind: str, values: dict[str, Any], cells: list[Any]) -> None:
-    columns = next(one.columns for one in BUILT_IN if one.kind == kind)
-    assert [column.read(values) for column in columns or () if column.name != "Age"] == cells
+    declared = next(one for one in BUILT_IN if one.kind == kind)
+    as_json = from_values({"kind": kind, "metadata": {}, **values}, declared.api_version, kind)
+    known, reader = message_class(declared), MessageReader()
+    assert known is not None
+    reader.read(values, message := known())
+    assert not reader.faults
+    for obj in (as_json, message):
+        named = zip(definitions(declared), row(declared, obj), strict=True)
+        assert [cell for column, cell in named if column["name"] not in ("Name", "Age")] == cells
 
 
 def test_every_kind_has_columns_of_its_own() -> None:
-    without = {one.kind for one in BUILT_IN if (one.stored_kind or one).table is one.columns is None}
-    assert without == AGE_ONLY
+    assert {one.kind for one in BUILT_IN if (one.stored_kind or one).columns == (AGE,)} == AGE_ONLY
 
 
-def columns_of(resource: str) -> Columns:
-    table = kind_of_resource(resource).table
-    assert table is not None
-    return table
+def printed(resource: str, obj: Any, now_s: float = 0, *, wide: bool = False) -> dict[str, Any]:
+    """The cells that kubectl prints, by the name of the column."""
+    kind = ServedKinds().of_resource(resource)
+    return {
+        column["name"]: cell.at(now_s) if isinstance(cell, AgeCell) else cell
+        for column, cell in zip(definitions(kind), row(kind, obj), strict=True)
+        if wide or not column["priority"]
+    }
 
 
 def test_an_event_tells_how_often_it_happened() -> None:
@@ -96,10 +108,9 @@ def test_an_event_tells_how_often_it_happened() -> None:
     event.involvedObject.kind, event.involvedObject.name = "Pod", "p"
     event.source.component, event.source.host = "kubelet", "n1"
     event.firstTimestamp.seconds, event.lastTimestamp.seconds = 1_000, 1_060
-    columns = columns_of("events")
-    assert columns.cells(event, 1_070, wide=False) == ["10s", "Normal", "R", "pod/p", "one two"]
-    shown = dict(zip(columns.headings(wide=True), columns.cells(event, 1_070, wide=True), strict=True))
-    assert (shown["FIRST SEEN"], shown["COUNT"], shown["SOURCE"]) == ("70s", "3", "kubelet, n1")
+    assert list(printed("events", event, 1_070).values()) == ["10s", "Normal", "R", "pod/p", "one two"]
+    shown = printed("events", event, 1_070, wide=True)
+    assert (shown["First Seen"], shown["Count"], shown["Source"]) == ("70s", 3, "kubelet, n1")
 
 
 def test_a_slice_names_ports_without_a_number() -> None:
@@ -107,7 +118,7 @@ def test_a_slice_names_ports_without_a_number() -> None:
     made.ports.add(port=80)
     made.ports.add(name="web")
     made.ports.add()
-    assert columns_of("endpointslices").cells(made, 0, wide=False)[2:4] == ["80,web,*", "<unset>"]
+    assert list(printed("endpointslices", made).values())[2:4] == ["80,web,*", "<unset>"]
 
 
 def test_a_long_list_is_truncated() -> None:
@@ -118,9 +129,9 @@ def test_a_long_list_is_truncated() -> None:
 def test_the_default_class_is_marked() -> None:
     made = Unstructured(kind="IngressClass")
     made.metadata.name = "nginx"
-    assert shown_name(made) == "nginx"
+    assert printed("ingressclasses", made)["Name"] == "nginx"
     made.metadata.annotations["ingressclass.kubernetes.io/is-default-class"] = "true"
-    assert shown_name(made) == "nginx (default)"
+    assert printed("ingressclasses", made)["Name"] == "nginx (default)"
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 import yaml
 
+from controlplane.api import tables
 from controlplane.api.codec import from_dict
-from controlplane.api.columns import node_status, pod_status
+from controlplane.api.columns import AgeCell, node_status, pod_status
 from controlplane.api.registry import kind_of_resource
 from controlplane.cli.diff import show_difference
 from controlplane.kube.kinds import info_of
@@ -20,7 +21,8 @@ NOW_S = 1_700_000_000
 
 
 def row(obj: Any) -> list[str]:
-    return kind_of_resource(info_of(type(obj)).resource).table.cells(obj, NOW_S, wide=True)
+    cells = tables.row(kind_of_resource(info_of(type(obj)).resource), obj)
+    return [cell.at(NOW_S) if isinstance(cell, AgeCell) else str(cell) for cell in cells]
 
 
 def pod_of(status: str, *, spec: str = "containers: [{name: a}]", meta: str = "") -> Pod:

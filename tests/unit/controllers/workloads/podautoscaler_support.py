@@ -71,4 +71,4 @@ class Scaled(Replica):
         values = to_values(await self.client.get(row, "web", namespace="default"))
         kind = built_in("autoscaling/v2", "HorizontalPodAutoscaler")
         assert kind is not None
-        return [column.read(values) for column in kind.columns or ()][:-1]
+        return [column.read(values) for column in kind.columns[:-1]]

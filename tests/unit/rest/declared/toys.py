@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.columns import AGE, field
 from controlplane.api.kind import Kind
-from controlplane.api.stored_columns import AGE, field
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
