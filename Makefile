@@ -32,7 +32,7 @@ SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -210,6 +210,11 @@ sim: setup-dev ## Simulate clusters with faults in virtual time
 ## SEED=N                  replay one simulation
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 	@$(if $(SEED),,PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(SEEDS))
+
+counts: setup-dev ## Count the work of common operations, and compare it with the record
+## OPERATION=NAME          show one operation by module and function
+## RECORD=1                save the counts as the new record
+	@$(BIN)/python -m tests.work $(OPERATION) $(if $(filter-out 0 off no,$(RECORD)),--record)
 
 # Without debug information, a first build is faster.
 go-operator test-go: export GOFLAGS := -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-w
