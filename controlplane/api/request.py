@@ -168,6 +168,11 @@ class Request:
         if self.before_commit is not None and raw:
             self.before_commit(kind, raw)
 
+    def free_seats(self) -> None:
+        """Give up the seats of the request, because it only waits from now on."""
+        if self.ticket is not None:
+            self.ticket.free_seats()
+
     def answers_with(self, size_bytes: int) -> None:
         """Tell flow control the stored size of the objects that a list or a new watch sends."""
         if self.ticket is not None:

@@ -59,6 +59,7 @@ from controlplane.kube.errors import (
 )
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.store.kv import PatientCaller
 
 __all__ = ["ATTEMPTS_MAX", "Change", "WriteResult", "Writes", "record"]
 
@@ -190,6 +191,7 @@ class Writes:
                     first_attempt_index=options.born_index,
                     fence=_fence(options),
                     unless_changed=layout,
+                    patient=_patient(request, kind, meta.namespace, "create"),
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
@@ -332,6 +334,7 @@ class Writes:
                 [step.op, *step.plan.ops],
                 request_id=id_of_commit(commits),
                 first_attempt_index=options.born_index,
+                patient=_patient(request, kind, namespace, verb),
                 fence=_fence(options),
             )
             if isinstance(result, Committed):
@@ -538,6 +541,16 @@ def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
             f'{kind.qualified} "{obj.metadata.name}" is too large: {len(value)} bytes, at most {OBJECT_BYTES_MAX}',
             reason="RequestEntityTooLarge",
         )
+
+
+def _patient(request: Request, kind: Kind, namespace: str, verb: str) -> PatientCaller | None:
+    """Return the caller if the write may wait for other writes: an Event, or the renewal of a node's Lease."""
+    resource = (kind.stored_kind or kind).qualified
+    is_renewal = resource == _RENEWAL[1] and namespace == lifecycle.NODE_LEASE_NAMESPACE and verb != "create"
+    if verb == "delete" or not (is_renewal or resource == "events"):
+        return None
+    name = f"{resource} {request.caller.user.name}"  # several programs may share a user, so the address counts too
+    return PatientCaller((name, f"{name} {request.address}"), request.free_seats)
 
 
 def _fence(options: api_pb2.WriteOptions) -> api_pb2.Fence | None:

@@ -1,7 +1,8 @@
 """The etcd v3 API, on top of Raft and the store.
 
 Start with ``kv``: it shows how a write becomes a log entry, and how a read waits for the quorum. ``service`` adds all
-services to a server, and ``calls`` checks each call before it is served.
+services to a server, and ``calls`` checks each call before it is served. ``patience`` decides which
+writes wait for others.
 
 - Services: ``kv``, ``watch``, ``lease``, ``auth``, ``cluster``, ``maintenance`` and ``locks``. ``gateway`` serves them
   as JSON.

@@ -40,6 +40,7 @@ from controlplane.etcd.calls import (
 )
 from controlplane.etcd.lessor import Lessor, min_lease_ttl_s
 from controlplane.etcd.local_watch import SharedResponses, local_watch
+from controlplane.etcd.patience import Patience
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Condemn, Reply, RestoreProgress
@@ -55,6 +56,7 @@ from controlplane.store.errors import (
     reads_too_much,
     request_too_large,
 )
+from controlplane.store.kv import PatientCaller
 from controlplane.store.leases import LEASE_BYTES
 from controlplane.store.store import Store
 from controlplane.store.txn import (
@@ -214,6 +216,7 @@ class LocalKV:
         self._ids = 0
         #: Cluster id and member id. They never change, and are in every response, so they are looked up only once.
         self._identity: tuple[int, int] | None = None
+        self._patience = Patience()
         self._watched = SharedResponses(self)
         #: The parts of a serialized header before and after the revision, and the term for which they are valid.
         self._header_start = self._header_end = b""
@@ -247,6 +250,7 @@ class LocalKV:
         caller: Caller | None = None,
         first_attempt_index: int = 0,
         stamp: Command | None = None,
+        waits: bool = False,
     ) -> bytes:
         """Apply a client's change on every replica, and return the serialized response.
 
@@ -254,7 +258,7 @@ class LocalKV:
             kind: the kind of command, named as in Command's ``op``.
             request: the request message of this kind.
             request_id: a write with this id is applied at most once. If it is empty, a new id is made.
-            first_attempt_index: see ``RaftHandle.propose``.
+            first_attempt_index, waits: see ``RaftHandle.propose``.
             stamp: an empty command, in which the time and the user of the change are stored.
 
         Raises:
@@ -294,7 +298,7 @@ class LocalKV:
             command = b"".join((stamp.SerializeToString(), _REQUEST_TAGS[kind], varint(len(body)), body))
             attempts_left -= 1
             try:
-                return await self._propose(kind, command, request_id, timeout_ms, first_attempt_index)
+                return await self._propose(kind, command, request_id, timeout_ms, first_attempt_index, waits=waits)
             except StatusError as error:
                 # Users or roles changed after the write was proposed. A write that was rejected for this reason had no
                 # effect, and its id is not remembered. So it can be proposed again under the same id, and is still
@@ -303,7 +307,14 @@ class LocalKV:
                     raise
 
     async def _propose(
-        self, kind: str, command: bytes, request_id: bytes, timeout_ms: int | None, first_attempt_index: int = 0
+        self,
+        kind: str,
+        command: bytes,
+        request_id: bytes,
+        timeout_ms: int | None,
+        first_attempt_index: int = 0,
+        *,
+        waits: bool = False,
     ) -> bytes:
         """Put a serialized command in the log, and wait until this replica has applied it. Returns the serialized
         response."""
@@ -318,6 +329,7 @@ class LocalKV:
             request_id=request_id,
             timeout_ms=timeout_ms or self._default_timeout_ms,
             first_attempt_index=first_attempt_index,
+            waits=waits,
         )
         if not isinstance(outcome, Applied):
             raise self._failure(outcome, term)
@@ -457,10 +469,17 @@ class LocalKV:
         timeout_ms: int | None = None,
         caller: Caller | None = None,
         first_attempt_index: int = 0,
+        patient: PatientCaller | None = None,
     ) -> rpc_pb2.TxnResponse:
         """Run a transaction. One without writes is served as a read."""
         check_count(request)
         if not is_read_only(request):
+            waits = False
+            if patient is not None and self._patience.waits(
+                patient.names, self._clock.monotonic(), self._raft.applied_s
+            ):
+                waits = True
+                patient.on_wait()
             response = await self.write(
                 "txn",
                 request,
@@ -468,6 +487,7 @@ class LocalKV:
                 timeout_ms=timeout_ms,
                 caller=caller,
                 first_attempt_index=first_attempt_index,
+                waits=waits,
             )
             return rpc_pb2.TxnResponse.FromString(response)
         check_txn(request)

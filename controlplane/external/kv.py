@@ -40,6 +40,7 @@ from controlplane.external import metrics
 from controlplane.external.connection import RETRIED, EtcdConnection, StubFactory
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.rpc_pb2_grpc import KVStub, LeaseStub, MaintenanceStub, WatchStub
+from controlplane.store.kv import PatientCaller
 
 #: Prefix of the marker keys. There is one for each request id that took effect recently.
 MARKER_PREFIX: Final = b"/quarterdeck/requests/"
@@ -187,6 +188,7 @@ class RemoteKV:
         request_id: bytes = b"",
         timeout_ms: int | None = None,
         first_attempt_index: int = 0,
+        patient: PatientCaller | None = None,
     ) -> e.TxnResponse:
         response: e.TxnResponse
         if _is_read(request):

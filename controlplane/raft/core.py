@@ -20,6 +20,8 @@ Rules that may surprise:
   ``UnknownOutcome`` otherwise. Sending a write again is always safe: the store remembers request ids.
 * Heartbeats and late acknowledgements need no step: see :meth:`Core.receive_without_step`. Neither do most reads: see
   :meth:`Core.advance_reads`.
+* A write that ``waits`` stays in the leader's queue until another write or a heartbeat is due, and needs no step until
+  then: see :meth:`Core.advance_waiting_writes`. Like any write, it is answered only after it is committed.
 * A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
@@ -78,6 +80,9 @@ from controlplane.transport.peer_connection import PROTOCOL_REVISION
 #: Most messages handled in one step, so that a flood of messages cannot delay heartbeats.
 _MESSAGES_PER_STEP = 1_024
 _NEVER_S = float("inf")
+#: The longest wait of a write for other writes, and the number of waiting writes that ends the wait.
+_WAIT_S: Final = 0.05
+_WAITING_MAX: Final = 64
 #: The first Hello.revision whose peers understand pre-votes.
 _PRE_VOTE_REVISION = 1
 #: Formats of log entries, by the first Hello.revision whose peers can read them.
@@ -193,6 +198,10 @@ class Core:
         #: Number of messages from peers that were dropped because too many waited.
         self.dropped = 0
         self._proposals = Proposals()
+        #: Monotonic time until which the writes that are neither forwarded nor appended may wait. 0: they may not.
+        self.waits_until = 0.0
+        #: Monotonic time at which an entry was last applied.
+        self.applied_s = -_NEVER_S
         self._notices = CommitNotices()
         self._reads = Reads(config, [], int.from_bytes(rand.token(6), "big"))
         self._linked: set[int] = set()
@@ -263,8 +272,8 @@ class Core:
 
     def receive_without_step(self, peer_id: int, message: raft_pb2.RaftMessage) -> list[raft_pb2.RaftMessage] | None:
         """Handle a message at once if it changes only timers and a follower's progress: a heartbeat without news, or an
-        acknowledgement of committed entries. An idle cluster sends nothing else. Call this only between two steps,
-        while the whole journal is durable.
+        acknowledgement of committed entries. Writes that wait are only queued, too. An idle cluster sends nothing else.
+        Call this only between two steps, while the whole journal is durable.
 
         Returns:
             The answers, which may be sent to the peer at once. None if the message needs :meth:`receive` and a step.
@@ -277,6 +286,9 @@ class Core:
         if kind == "append_entries":
             answer = self.engine.answer_heartbeat(peer_id, message.term, message.append_entries)
             return None if answer is None else [answer]
+        if kind == "forward" and message.forward.patient and self.engine.is_leader:
+            self._accept(peer_id, message.forward, self._clock.monotonic())
+            return [] if self.waits_until else None  # the step drops the writes as duplicates, and appends the queue
         return None
 
     def link_up(self, peer_id: int, *, revision: int = PROTOCOL_REVISION) -> None:
@@ -300,10 +312,28 @@ class Core:
         self.engine.peer_died(peer_id)
 
     def propose(
-        self, payload: bytes, *, request_id: bytes, deadline: float, done: Done, first_attempt_index: int = 0
+        self,
+        payload: bytes,
+        *,
+        request_id: bytes,
+        deadline: float,
+        done: Done,
+        first_attempt_index: int = 0,
+        waits: bool = False,
     ) -> None:
         """Replicate a write. ``done`` is called with the outcome, no later than ``deadline`` (monotonic seconds)."""
+        self._note_write(waits=waits)
         self._proposals.add(payload, request_id, deadline, first_attempt_index or self.engine.applied_index, done)
+
+    def advance_waiting_writes(self) -> list[tuple[int, raft_pb2.RaftMessage]] | None:
+        """Forward writes that wait, or leave them for a later step of this leader.
+
+        Returns:
+            The messages, which state nothing about this disk and may be sent at once. None if the writes need a step.
+        """
+        if not self.waits_until or self._proposals.has_outcomes:
+            return None
+        return [] if self.engine.is_leader else self._forward(self._clock.monotonic())
 
     def read(self, *, deadline: float, done: ReadDone) -> None:
         """Call ``done`` once everything committed before this call is applied here."""
@@ -462,6 +492,8 @@ class Core:
         ready.outcomes = self._proposals.take_outcomes()
         ready.transfers, self._moved = self._moved, []
         ready.applied = self._applied
+        if self._applied:
+            self.applied_s = self._clock.monotonic()
         self._reads_need_no_step = ready.answers_before_sync
 
     @property
@@ -473,7 +505,7 @@ class Core:
             or bool(self._outbox)
             or (engine.applied_index < engine.commit_index and not self._restoring)
             or (engine.is_leader and not engine.voters and engine.commit_index < engine.last_index)
-            or (engine.is_leader and bool(self._proposals.queue) and self._may_append())
+            or (engine.is_leader and bool(self._proposals.queue) and not self.waits_until and self._may_append())
         )
 
     def next_wake(self) -> float:
@@ -484,6 +516,8 @@ class Core:
         resend = self._proposals.next_resend(self.config.resend_ms / 1000)
         if resend is not None and self._route() is not None:
             due = min(due, resend)
+        if self.waits_until:
+            due = min(due, self.waits_until)
         if (notice := self._notices.due) is not None:
             due = min(due, notice)
         if self._transfer is not None:
@@ -540,14 +574,25 @@ class Core:
                 engine.receive(peer_id, message)
             elif kind == "forward":
                 if engine.is_leader:
-                    self._note_leading()
-                    self._notices.expect_waiting(peer_id, now)
-                    self._proposals.accept(message.forward.proposals)
+                    self._accept(peer_id, message.forward, now)
             elif kind in _READ_MESSAGES:
                 self._handle_read_message(ready, peer_id, message)
             elif kind in _SNAPSHOT:
                 ready.snapshot_messages.append((peer_id, message))
         ready.messages += engine.take_messages()
+
+    def _accept(self, peer_id: int, forward: raft_pb2.Forward, now: float) -> None:
+        self._note_leading()
+        self._notices.expect_waiting(peer_id, now)
+        self._note_write(waits=forward.patient)
+        self._proposals.accept(forward.proposals)
+
+    def _note_write(self, *, waits: bool) -> None:
+        """Update :attr:`waits_until` before a write is added. Only the first write of an entry can begin a wait."""
+        if not waits or (backlog := self._proposals.backlog) >= _WAITING_MAX:
+            self.waits_until = 0.0
+        elif not backlog:
+            self.waits_until = self._clock.monotonic() + _WAIT_S
 
     def _handle_read_message(self, ready: Ready, peer_id: int, message: raft_pb2.RaftMessage) -> None:
         engine, kind = self.engine, message.WhichOneof("body")
@@ -597,6 +642,7 @@ class Core:
             return
         self._leading_term = engine.leading_term
         self._notices.clear()
+        self.waits_until = 0.0
         if engine.is_leader:
             tail = engine.entries(engine.commit_index + 1, engine.last_index + 1)
             self._proposals.lead(command[1:] for command, _, _ in tail if command[:1] == b"\x00")
@@ -610,14 +656,26 @@ class Core:
             proposals.accept_own()
             if self._transfer is not None or self._stepping_aside:
                 self._pump_transfer(now)
+            if now < self.waits_until and now < engine.next_append_at:
+                return
+            self.waits_until = 0.0
             if proposals.queue and self._may_append() and (batch := proposals.next_batch(self._batch_format)):
                 data, ready.batched = batch
                 engine.append(data)
-        elif (route := self._route()) is not None:
-            for frame in proposals.forward(route, now, self.config.resend_ms / 1000):
-                forward = raft_pb2.RaftMessage(term=engine.term)
-                forward.forward.proposals.extend(frame)
-                ready.messages.append((route[0], forward))
+        else:
+            ready.messages += self._forward(now)
+
+    def _forward(self, now: float) -> list[tuple[int, raft_pb2.RaftMessage]]:
+        """Return the messages that take this follower's writes to the leader."""
+        messages: list[tuple[int, raft_pb2.RaftMessage]] = []
+        waits, self.waits_until = bool(self.waits_until), 0.0
+        if (route := self._route()) is not None:
+            for frame in self._proposals.forward(route, now, self.config.resend_ms / 1000):
+                message = raft_pb2.RaftMessage(term=self.engine.term)
+                message.forward.proposals.extend(frame)
+                message.forward.patient = waits
+                messages.append((route[0], message))
+        return messages
 
     def _pump_transfer(self, now: float) -> None:
         """Advance the leader's transfer that is under way, or start the transfer that :meth:`step_aside` needs."""
@@ -767,6 +825,15 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._pending)
 
+    @property
+    def backlog(self) -> int:
+        """Number of writes that are neither forwarded nor appended yet."""
+        return len(self._unsent) + len(self.queue)
+
+    @property
+    def has_outcomes(self) -> bool:
+        return bool(self._outcomes)
+
     def add(self, payload: bytes, request_id: bytes, deadline: float, first_attempt_index: int, done: Done) -> None:
         """Hold a write until it is applied here or ``deadline`` (monotonic seconds) passes. Then call ``done``."""
         if (held := self._pending.get(request_id)) is not None:
@@ -788,8 +855,9 @@ class Proposals:
         self._unsent.append(request_id)
 
     def expire(self, now: float) -> None:
-        """End all writes that are past their deadline."""
-        while self._deadlines and self._deadlines[0][0] <= now:
+        """End all writes that are past their deadline. Drop the deadlines of answered writes, which would each cause a
+        step."""
+        while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][1] not in self._pending):
             _, request_id = heapq.heappop(self._deadlines)
             held = self._pending.get(request_id)
             if held is None or held.deadline > now:
@@ -834,6 +902,8 @@ class Proposals:
 
     def forward(self, route: Route, now: float, resend_s: float) -> list[list[bytes]]:
         """Return the records that a follower sends along ``route`` now, in frames within the batch limits."""
+        if len(self._unsent) >= len(self._pending):
+            self._resent_at = now  # no earlier write waits for its answer
         if route != self._route or now - self._resent_at >= resend_s:
             self._route = route
             self._resent_at = now

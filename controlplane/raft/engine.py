@@ -244,6 +244,7 @@ class Engine(LibraryRaft):
         """Make ``batch`` the next log entry, in the coming :meth:`tick`. Only for the leader. The batch is lost if the
         replica loses leadership before that."""
         self._batch = batch
+        self.next_append_at = self._clock.monotonic() + self._config.heartbeat_ms / 1000  # the entry is a heartbeat
 
     def append_config(self, membership: Membership) -> int:
         """Append ``membership`` as the next log entry, which puts it in force, and return the entry's index. The caller
@@ -263,9 +264,12 @@ class Engine(LibraryRaft):
         if not was_leader:
             self._elections.before_tick()
         # Between two heartbeats, the library sends to followers only to announce a new commit index.
-        self._replication.only_commit_index = was_leader and self._clock.monotonic() <= self.next_append_at
+        heartbeat_at = self.next_append_at
+        self._replication.only_commit_index = is_between = was_leader and self._clock.monotonic() <= heartbeat_at
         self._onTick(0.0)
         self._replication.only_commit_index = False
+        if is_between:  # followers do not answer such a message, so it does not replace a heartbeat
+            self.next_append_at = min(self.next_append_at, heartbeat_at)
         if self._peers.leaving:
             self._peers.drop_leaving()
         if was_leader and self.is_leader:

@@ -554,7 +554,7 @@ class Replica:
     # -- RaftHandle and LogReader ------------------------------------------------------------------------------
 
     def propose(
-        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0
+        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0, waits: bool = False
     ) -> asyncio.Future[Outcome]:
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if self._stopping or self._core is None:
@@ -568,13 +568,25 @@ class Replica:
         deadline = self._clock.monotonic() + timeout_ms / 1000
         try:
             self._core.propose(
-                payload, request_id=request_id, deadline=deadline, done=done, first_attempt_index=first_attempt_index
+                payload,
+                request_id=request_id,
+                deadline=deadline,
+                done=done,
+                first_attempt_index=first_attempt_index,
+                waits=waits,
             )
+            if waits and self._loop is not None:
+                self._loop.advance_waiting_writes()
+                return future
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
             self._fail(error)
             done(UnknownOutcome("the replica has failed"))
         self.kick()
         return future
+
+    @property
+    def applied_s(self) -> float:
+        return float("-inf") if self._core is None else self._core.applied_s
 
     async def read_barrier(self, *, timeout_ms: int) -> int:
         if self._stopping or self._core is None:
@@ -810,6 +822,16 @@ class ReadyLoop:
             for answer in answers:
                 self._send(peer_id, answer)
             self._wake_by(core.engine.election_deadline)  # it is random, and may be earlier than before
+        elif core.waits_until:
+            self._wake_by(core.waits_until)
+
+    def advance_waiting_writes(self) -> None:
+        """Work on a new write that may wait, at once if it needs no step."""
+        if (messages := self._core.advance_waiting_writes()) is None:
+            self.kick()
+        else:
+            self._send_all(messages)
+            self._wake_by(self._core.next_wake())
 
     def advance_reads(self) -> None:
         """Work on a new read, at once if it needs no step."""

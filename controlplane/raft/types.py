@@ -229,14 +229,21 @@ class RaftHandle(Protocol):
     """One running replica, as the services use it. All methods must be called on its event loop."""
 
     def propose(
-        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0
+        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0, waits: bool = False
     ) -> Awaitable[Outcome]:
         """Replicate one command. Any replica accepts it and forwards it to the leader. The replica that holds the write
         sends it again after a change of leader, under the same request id, until ``timeout_ms`` has passed.
 
         For a write that was already tried through another replica, ``first_attempt_index`` is a log index from before
         that attempt. 0 means a new write.
+
+        With ``waits``, the leader holds the write until its next entry or heartbeat, but at most for 50 ms.
         """
+        ...
+
+    @property
+    def applied_s(self) -> float:
+        """Monotonic time at which this replica last applied an entry."""
         ...
 
     async def read_barrier(self, *, timeout_ms: int) -> int:

@@ -7,11 +7,19 @@ If the outcome of a write is unknown, the error has ``unknown_outcome=True``.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from controlplane.pb.etcd import rpc_pb2 as e
+
+
+class PatientCaller(NamedTuple):
+    """The caller of a write that may wait up to 50 ms for other writes. ``names`` tell it from other callers.
+    ``on_wait`` is called if the write does wait."""
+
+    names: tuple[str, ...]
+    on_wait: Callable[[], None]
 
 
 class KVStore(Protocol):
@@ -39,11 +47,12 @@ class KVStore(Protocol):
         request_id: bytes = b"",
         timeout_ms: int | None = None,
         first_attempt_index: int = 0,
+        patient: PatientCaller | None = None,
     ) -> e.TxnResponse:
         """Run a transaction. One without writes is served as a read.
 
         For a write that was already tried through another replica, ``first_attempt_index`` is a log index from before
-        that attempt. 0 means a new write, or a store without this project's log.
+        that attempt. 0 means a new write, or a store without this project's log. Such a store ignores ``patient``.
         """
         ...
 

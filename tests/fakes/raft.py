@@ -62,6 +62,9 @@ class FakeRaft:
         self.name = name
         self.proposals: list[Proposal] = []
         self.barriers = 0
+        #: The number of proposals that were allowed to wait.
+        self.waited = 0
+        self.applied_s = float("-inf")
         self._shared: _Shared = _Shared() if join is None else join._shared
         if name in self._shared.replicas:
             raise ValueError(f"there is a replica {name!r} already")
@@ -118,8 +121,9 @@ class FakeRaft:
     # -- RaftHandle ---------------------------------------------------------------------------------------------
 
     async def propose(
-        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0
+        self, payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0, waits: bool = False
     ) -> Outcome:
+        self.waited += waits
         outcome, applied = self._next.popleft() if self._next else (None, True)
         if isinstance(outcome, NeverSent):
             return outcome

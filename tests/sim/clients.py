@@ -25,6 +25,7 @@ from controlplane.pb.etcd.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from controlplane.store.kv import PatientCaller
 from tests.sim.checks import Checks, Operation
 from tests.sim.node import SimNode
 from tests.sim.rpc import TIMEOUT_MS, Rpc
@@ -126,7 +127,9 @@ async def _put(kv: LocalKV, operation: Operation) -> PutResponse:
 
 
 async def _txn(kv: LocalKV, operation: Operation) -> TxnResponse:
-    return await kv.txn(_swap(operation), request_id=operation.id, timeout_ms=TIMEOUT_MS)
+    # Half of the swaps are patient. Each has its own caller, so most of them wait.
+    patient = PatientCaller((operation.id.hex(),), lambda: None) if operation.id[0] % 2 else None
+    return await kv.txn(_swap(operation), request_id=operation.id, timeout_ms=TIMEOUT_MS, patient=patient)
 
 
 async def _delete(kv: LocalKV, operation: Operation) -> DeleteRangeResponse:

@@ -17,7 +17,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.store.kv import KVStore
+from controlplane.store.kv import KVStore, PatientCaller
 
 __all__ = ["EncryptedStore", "open_values"]
 
@@ -102,12 +102,17 @@ class EncryptedStore:
         request_id: bytes = b"",
         timeout_ms: int | None = None,
         first_attempt_index: int = 0,
+        patient: PatientCaller | None = None,
     ) -> e.TxnResponse:
         sealed = e.TxnRequest()
         sealed.CopyFrom(request)
         self._seal_all(sealed)
         response = await self._inner.txn(
-            sealed, request_id=request_id, timeout_ms=timeout_ms, first_attempt_index=first_attempt_index
+            sealed,
+            request_id=request_id,
+            timeout_ms=timeout_ms,
+            first_attempt_index=first_attempt_index,
+            patient=patient,
         )
         self._open_all(response)
         return response

@@ -38,7 +38,7 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.errors import no_space
-from controlplane.store.kv import KVStore
+from controlplane.store.kv import KVStore, PatientCaller
 
 __all__ = [
     "Committed",
@@ -177,6 +177,7 @@ class ObjectStore:
         first_attempt_index: int = 0,
         fence: api_pb2.Fence | None = None,
         unless_changed: Mapping[bytes, int] | None = None,
+        patient: PatientCaller | None = None,
     ) -> Committed | Stale:
         """Execute ``ops`` in one transaction if every key in ``compare`` and ``unless_changed`` has the given mod
         revision (0: does not exist). A :class:`Stale` result reports only the keys of ``compare``.
@@ -197,7 +198,9 @@ class ObjectStore:
             read = request.failure.add().request_range
             read.key, read.keys_only = key, True
         with kv_errors():
-            response = await self.kv.txn(request, request_id=request_id, first_attempt_index=first_attempt_index)
+            response = await self.kv.txn(
+                request, request_id=request_id, first_attempt_index=first_attempt_index, patient=patient
+            )
         if response.succeeded:
             return Committed(response.header.revision)
         found: dict[bytes, int] = {}

@@ -9,6 +9,7 @@ from controlplane.client.fence import acquire_fence
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.etcd.calls import Caller
 from controlplane.etcd.kv import LocalKV
+from controlplane.store.kv import PatientCaller
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.unit.etcd.fakes import Replica, settle
 
@@ -29,6 +30,7 @@ class HeldBack(LocalKV):
         timeout_ms: int | None = None,
         caller: Caller | None = None,
         first_attempt_index: int = 0,
+        patient: PatientCaller | None = None,
     ) -> e.TxnResponse:
         await self.gate.wait()
         return await super().txn(

@@ -155,3 +155,21 @@ def test_an_entry_of_a_newer_format_is_refused() -> None:
     data = Batch(format_version=BATCH_FORMAT_VERSION + 1, proposals=[Proposal(request_id=b"a")]).SerializeToString()
     with pytest.raises(ConfigError, match="a log entry has format 4, this version applies up to 3"):
         decode_batch(data)
+
+
+def test_the_deadline_of_an_answered_write_causes_no_step() -> None:
+    bench = Bench()
+    bench.add(b"a", deadline=5.0)
+    bench.add(b"b", deadline=6.0)
+    bench.proposals.applied([Proposal(request_id=b"a")], [b"reply"], 9)
+    bench.proposals.expire(0.0)
+    assert bench.proposals.next_deadline() == 6.0
+
+
+def test_a_write_is_not_sent_again_before_its_own_resend_time() -> None:
+    bench = Bench()
+    bench.forwarded(now=0.0)
+    bench.add(b"a")
+    assert bench.forwarded(now=0.9) == [b"a"]
+    assert bench.forwarded(now=1.1) == []
+    assert bench.forwarded(now=2.0) == [b"a"]

@@ -823,6 +823,9 @@ class Forward(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PROPOSALS_FIELD_NUMBER: _builtins.int
+    PATIENT_FIELD_NUMBER: _builtins.int
+    patient: _builtins.bool
+    """All of them may wait for the leader's next entry or heartbeat. Older leaders append them at once."""
     @_builtins.property
     def proposals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Each a serialized Proposal: bytes and messages are the same on the wire, and nobody serializes one again."""
@@ -831,10 +834,11 @@ class Forward(_message.Message):
         self,
         *,
         proposals: _abc.Iterable[_builtins.bytes] | None = ...,
+        patient: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposals", b"proposals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["patient", b"patient", "proposals", b"proposals"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
