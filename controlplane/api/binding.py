@@ -17,9 +17,9 @@ from typing import Any, Final
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import Committed, ObjectStore, Stale, kv_errors, put_op, read_or_skip
+from controlplane.base.cooperative import share_loop
 from controlplane.base.errors import Code
 from controlplane.base.limits import TXN_OPS_MAX
-from controlplane.base.loop_share import share_loop
 from controlplane.kube.errors import ApiError
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.etcd import rpc_pb2 as etcd

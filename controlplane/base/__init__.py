@@ -4,7 +4,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
   ``failpoints``.
-- Sharing the event loop: ``cooperative``, ``loop_share``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
+- Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,
   ``http_forwarding``, ``peer_watch``.

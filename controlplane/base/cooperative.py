@@ -1,20 +1,23 @@
-"""Runs long work on the event loop in short steps, so that other tasks such as requests and elections can run in
-between.
+"""The queue of an event loop's background work, which runs in short slices so that Raft and requests run in between.
 
-A decision that examines many objects is written as a generator, which yields after each object and returns the
-decision. So the decision stays pure, and its caller gives other tasks time to run. The caches change in the meantime.
-So a caller that writes according to the decision must check its expectations before it reads the caches, not after.
+All background work shares one budget in each iteration of the loop:
 
-A function that works on one large object, such as the validation of a definition of one megabyte, is called with
-:func:`call_cooperatively`. Other tasks can run whenever the function calls :func:`let_others_run`, directly or
-indirectly.
+- **Short work** gets :data:`SHORT_US`. It is counted by estimates, so it behaves the same in virtual time. A task calls
+  :func:`share_loop` before each step, such as a reconcile or one of a thousand bindings. :func:`wake_in_turn` wakes the
+  watches that have events.
+- **Long work** gets :data:`LONG_S`, and up to :data:`LONG_S_MAX` on a busy loop. It is timed, and one task continues
+  in each slice. A loop uses :class:`CooperativeLoop`. A pure decision about many objects is a generator that yields
+  after each object, for :func:`run_cooperatively`. A function on one large object runs in :func:`call_cooperatively`.
+
+Timed work begins as short work, so a small list never waits behind large ones. Caches change between two slices. So a
+caller that writes according to a decision must check its expectations before it reads the caches, not after.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Hashable
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
@@ -25,85 +28,146 @@ from greenlet import getcurrent, greenlet
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.gaps import Gap
 
-__all__ = ["CooperativeLoop", "Parts", "call_cooperatively", "is_cooperative", "let_others_run", "run_cooperatively"]
+__all__ = [
+    "LONG_S", "LONG_S_MAX", "SHORT_US", "STEPS_A_PASS", "CooperativeLoop", "Parts", "call_cooperatively",
+    "is_cooperative", "let_others_run", "run_cooperatively", "share_loop", "wake_in_turn",
+]  # fmt: skip
 
 P = ParamSpec("P")
 T = TypeVar("T")
 #: Work that is divided into parts.
 Parts = Generator[None, None, T]
 
-#: The usual time for which all such work together may run before other tasks run. The last part may exceed it.
-_STEP_S: Final = 0.002
-#: On a busy loop, a step lasts for this share of the time since the previous one. Otherwise long work would starve.
-_BUSY_SHARE: Final = 1 / 3
-#: The most time that this adds to a step.
-_EXTRA_S_MAX: Final = 0.018
-#: The longest gap between two steps.
+#: The estimated time of all short work in one iteration, and of one step, in microseconds.
+SHORT_US: Final = 4_000
+_STEP_US: Final = 250
+STEPS_A_PASS: Final = SHORT_US // _STEP_US
+#: The time of all long work in one iteration. The last part may exceed it.
+LONG_S: Final = 0.002
+#: On a busy loop, long work gets this share of the time that other work has taken since the previous slice, up to the
+#: maximum. Otherwise it would starve.
+_BUSY_SHARE: Final = 1 / 2
+LONG_S_MAX: Final = 0.02
+#: The longest gap between two slices.
 _GAP_S: Final = 0.004
 _MACHINE: Final = SystemClock()
 
 
-class _Crowd:
-    """All tasks with long work on one event loop. They share one step in each iteration of the loop. Between
-    iterations, the loop handles timers and sockets."""
+class _BackgroundQueue:
+    """The waiting work of one event loop, and the rest of the budget of the current iteration."""
 
     def __init__(self) -> None:
-        self._begun_s: float | None = None
-        self._extra_s = 0.0
-        #: When the latest step ended that left work undone.
-        self._paused_s = float("-inf")
+        self.iteration = 0
+        self.short_us = SHORT_US
+        self.steps: deque[asyncio.Future[None]] = deque()
+        self.wakes: dict[Hashable, deque[tuple[Callable[[], object], int]]] = {}
+        self._long: deque[asyncio.Future[float]] = deque()
+        #: Whether the time for long work belongs to the tasks that wait for it.
+        self._is_long_taken = False
+        #: When long and short timed work began in this iteration, by each clock in use. A test may control a clock.
+        self._begun_s: dict[tuple[Callable[[], float], bool], float] = {}
+        #: The loop's time at which the latest slice should have ended. None: no slice is scheduled.
+        self._ended_s: float | None = None
         self._gap = Gap(_GAP_S)
-        #: The clock of the task that began the gap. In virtual time, a gap must not depend on the machine's speed.
-        self._gap_clock: Clock = _MACHINE
-        #: Futures of the tasks that wait to continue. The first one continues in the next iteration.
-        self._waiting: deque[asyncio.Future[None]] = deque()
 
-    def step_is_over(self, now_s: float) -> bool:
-        """Return whether the step of this iteration has used its time."""
-        return now_s - self._begin(now_s) > _STEP_S + self._extra_s
+    def schedule(self) -> float:
+        """Renew the budget in the next iteration. Return when the latest slice should have ended."""
+        if self._ended_s is None:
+            loop = asyncio.get_running_loop()
+            self._ended_s = loop.time()
+            loop.call_soon(self._next_slice)
+        return self._ended_s
 
-    def resume(self, now_s: float, waiting_since_s: float) -> None:
-        """Begin the step of a task that has waited. The longer other work has run meanwhile, the longer the step."""
-        self._begin(now_s)
-        share_s = _BUSY_SHARE * (now_s - max(waiting_since_s, self._paused_s))
-        self._extra_s = min(_EXTRA_S_MAX, max(0.0, share_s - _STEP_S))
+    def spare_s(self, clock: Clock) -> float:
+        """Return the time for long work that is left in this iteration for a task that has not waited."""
+        self.schedule()
+        return 0.0 if self._is_long_taken else LONG_S - self.elapsed_s(clock, is_long=True)
 
-    def _begin(self, now_s: float) -> float:
-        """Return when the step of this iteration began. It begins with the first call."""
-        if self._begun_s is None:
-            self._begun_s = now_s
-            asyncio.get_running_loop().call_soon(self._end)
-        return self._begun_s
+    def elapsed_s(self, clock: Clock, *, is_long: bool) -> float:
+        """Return the time since long or short timed work began in this iteration. It begins with the first call."""
+        now_s = clock.monotonic()
+        return now_s - self._begun_s.setdefault((clock.monotonic, is_long), now_s)
 
-    def _end(self) -> None:
-        self._begun_s, self._extra_s = None, 0.0
+    def next_long_turn(self) -> asyncio.Future[float]:
+        """Queue long work. The result of the future is the time for which the work may run."""
+        self._gap.begin(self.schedule())
+        self._is_long_taken = True
+        self._long.append(asyncio.get_running_loop().create_future())
+        return self._long[-1]
 
-    def __len__(self) -> int:
-        return len(self._waiting)
-
-    async def wait(self, clock: Clock, *, has_worked: bool) -> None:
-        """Wait until the caller may continue. A gap follows only a caller that has used a step, so that thousands of
-        callers with little work pass quickly."""
+    def _next_slice(self) -> None:
+        """Renew the budget, and spend it on waiting work. The woken tasks run before the next call."""
+        self.iteration += 1
+        self.short_us, self._is_long_taken = SHORT_US, bool(self._long)
+        self._begun_s.clear()
+        if not (self.wakes or self.steps or self._long):
+            self._ended_s = None
+            return
         loop = asyncio.get_running_loop()
-        turn = loop.create_future()
-        self._waiting.append(turn)
-        if has_worked:
-            self._gap_clock, self._paused_s = clock, clock.monotonic()
-            self._gap.begin(self._paused_s)
-        if len(self._waiting) == 1:
-            loop.call_soon(self._next)
-        await turn
+        now_s = loop.time()
+        if not self._gap.lasts(now_s):
+            others_s = now_s - self.schedule()
+            self._begin_steps(reserved_us=SHORT_US // 2)  # neither steps nor watches can starve the others
+            self._wake_watches()
+            self._begin_steps(reserved_us=0)
+            self._ended_s = now_s + (SHORT_US - self.short_us) / 1e6 + self._continue_long_work(others_s)
+            if self.wakes:
+                self._gap.begin(self._ended_s)
+        loop.call_soon(self._next_slice)
 
-    def _next(self) -> None:
-        while self._waiting and self._waiting[0].done():  # the task has already run, or was cancelled
-            self._waiting.popleft()
-        if self._waiting:
-            if not self._gap.lasts(self._gap_clock.monotonic()):
-                self._waiting[0].set_result(None)
-            asyncio.get_running_loop().call_soon(self._next)
+    def _wake_watches(self) -> None:
+        groups = self.wakes
+        while groups and self.short_us > 0:
+            group = next(iter(groups))
+            waiting = groups.pop(group)
+            wake, work_us = waiting.popleft()
+            if waiting:
+                groups[group] = waiting
+            self.short_us -= work_us
+            wake()
+
+    def _begin_steps(self, *, reserved_us: int) -> None:
+        while self.steps and self.short_us > reserved_us:
+            if not (turn := self.steps.popleft()).cancelled():
+                self.short_us -= _STEP_US
+                turn.set_result(None)
+
+    def _continue_long_work(self, others_s: float) -> float:
+        """Wake the next task with long work, and return the time that it gets."""
+        while self._long:
+            if not (turn := self._long.popleft()).cancelled():
+                turn.set_result(min(LONG_S_MAX, max(LONG_S, _BUSY_SHARE * others_s)))
+                return turn.result()
+        return 0.0
 
 
-_crowds: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Crowd]] = WeakKeyDictionary()
+_queues: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _BackgroundQueue]] = WeakKeyDictionary()
+
+
+def _queue() -> _BackgroundQueue:
+    loop = asyncio.get_running_loop()
+    return _queues.get(loop) or _queues.setdefault(loop, _BackgroundQueue())
+
+
+async def share_loop() -> None:
+    """Call this before a step of less than a millisecond. It returns at once, or in a later iteration of the loop if
+    the budget of this one is spent."""
+    queue = _queue()
+    queue.schedule()
+    if queue.short_us > 0:
+        queue.short_us -= _STEP_US
+        return
+    queue.steps.append(asyncio.get_running_loop().create_future())
+    await queue.steps[-1]
+
+
+def wake_in_turn(group: Hashable, wake: Callable[[], object], work_us: int) -> None:
+    """Call ``wake`` in a later iteration of the loop. ``work_us`` estimates the work that it causes. Groups take turns,
+    so that a large group does not delay the others."""
+    queue = _queue()
+    if not queue.wakes:
+        queue.schedule()
+    queue.wakes.setdefault(group, deque()).append((wake, work_us))
 
 
 class CooperativeLoop:
@@ -117,26 +181,35 @@ class CooperativeLoop:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._crowd = _crowds.setdefault(asyncio.get_running_loop(), _Crowd())
-        self._has_waited = False
+        self._queue = _queue()
+        #: The iteration in which this work last got time, and the end of that time.
+        self._iteration, self._end_s = -1, 0.0
 
     @property
     def are_over(self) -> bool:
-        """Whether other tasks have waited long enough."""
-        return self._crowd.step_is_over(self._clock.monotonic())
+        """Whether this work has used its time."""
+        return self._clock.monotonic() > self._end_s
 
     async def give(self) -> None:
         """Let other tasks run, if they have waited long enough. Call this before each part of the work."""
-        if self.are_over or (self._crowd and not self._has_waited):
-            await self.pause()
+        if self._iteration == self._queue.iteration:
+            if self.are_over:
+                await self.pause()
+        elif (spare_s := self._queue.spare_s(self._clock)) > 0:
+            self._run_for(spare_s)
+        else:
+            await share_loop()
+            while self._queue.elapsed_s(self._clock, is_long=False) > SHORT_US / 1e6:  # parts exceeded their estimate
+                await share_loop()
+            self._run_for(_STEP_US / 1e6)
 
     async def pause(self) -> None:
-        """Let other tasks run now. Call this before a part that takes a whole step: such parts run one at a time,
+        """Let other tasks run now. Call this before a part that takes a whole slice: such parts run one at a time,
         however many tasks have one."""
-        since_s = self._clock.monotonic()
-        await self._crowd.wait(self._clock, has_worked=self._has_waited)
-        self._crowd.resume(self._clock.monotonic(), since_s)
-        self._has_waited = True
+        self._run_for(await self._queue.next_long_turn())
+
+    def _run_for(self, seconds: float) -> None:
+        self._iteration, self._end_s = self._queue.iteration, self._clock.monotonic() + seconds
 
 
 async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
@@ -153,7 +226,7 @@ async def run_cooperatively(parts: Parts[T], clock: Clock) -> T:
 
 # -- one long call --------------------------------------------------------------------------------------------------
 
-#: Work on a smaller object takes only some milliseconds, which is as long as one step.
+#: Work on a smaller object takes only some milliseconds, which is as long as one slice.
 _LARGE_BYTES: Final = 32 * 1024
 #: Each event loop's lock. The task that holds it runs a long call.
 _long_calls: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Lock]] = WeakKeyDictionary()

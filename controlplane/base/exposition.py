@@ -13,6 +13,9 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Metric, generate_latest
 
+from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop
+
 __all__ = ["SharedRendering", "merged", "metrics_text"]
 
 #: Number of series that are formatted before other tasks can run. This takes a few milliseconds.
@@ -74,7 +77,7 @@ class _Part:
 async def metrics_text(registry: CollectorRegistry) -> bytes:
     """Return all metrics of a registry in the text format."""
     texts: list[bytes] = []
-    written = 0
+    turns = CooperativeLoop(SystemClock())
     for metric in registry.collect():
         series = iter(metric.samples)
         # Only gauges have so many series. The series of a histogram or summary must be formatted together.
@@ -86,10 +89,7 @@ async def metrics_text(registry: CollectorRegistry) -> bytes:
             text = generate_latest(_Part(part))
             texts.append(text if head else text.split(b"\n", 2)[2])  # without the HELP and TYPE lines
             head = False
-            written += len(some)
-            if written >= _SERIES_PER_TURN:
-                await asyncio.sleep(0)
-                written = 0
+            await turns.give()
     return b"".join(texts)
 
 

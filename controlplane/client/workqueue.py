@@ -27,8 +27,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, Generic, TypeVar
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.cooperative import share_loop
 from controlplane.base.long_steps import works_on
-from controlplane.base.loop_share import share_loop
 from controlplane.client import metrics
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.interface import ApiError, ConflictError, FencedError, UnavailableError, UnreadableError

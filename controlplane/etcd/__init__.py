@@ -6,8 +6,7 @@ writes wait for others.
 
 - Services: ``kv``, ``watch``, ``lease``, ``auth``, ``cluster``, ``maintenance`` and ``locks``. ``gateway`` serves them
   as JSON.
-- Watches: ``local_watch`` serves callers in this process, ``wake_queue`` wakes a few watches at a time, and ``streams``
-  has helpers for all streaming calls.
+- Watches: ``local_watch`` serves callers in this process, and ``streams`` has helpers for all streaming calls.
 - Work in the background: ``lessor`` expires leases, ``compaction`` removes old history, ``history_limit`` limits its
   size, and ``integrity`` compares the states of the replicas.
 - Whole states: ``database`` exports one in etcd's format, and ``restore`` replaces that of a running cluster.

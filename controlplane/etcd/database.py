@@ -15,7 +15,6 @@ of 3.4.23. go.etcd.io/bbolt page.go, bucket.go, freelist.go, db.go (version 2, l
 
 from __future__ import annotations
 
-import asyncio
 import json
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
@@ -26,6 +25,8 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
+from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.pb.etcd import auth_pb2, kv_pb2
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
 from controlplane.raft.types import Member, RaftStatus
@@ -35,10 +36,6 @@ from controlplane.store.keyspace import KeyEvent, KeyspaceHistory, Version
 from controlplane.store.store import Store
 from controlplane.store.wire import kv_bytes
 
-#: Number of entries handled in one turn of the event loop, which takes about a millisecond.
-_SLICE: Final = 512
-#: Each piece of this size in a value counts as one more entry.
-_ENTRY_BYTES: Final = 256
 #: Number of versions that are sorted in one step. The sorted runs are merged when they are read.
 _RUN: Final = 2_048
 
@@ -122,12 +119,12 @@ class Export:
         """Create the database file. Returns its length, and its bytes in chunks of equal size. The last data chunk may
         be smaller. After it comes the SHA-256 of all data, which is not included in the length."""
         plans = []
-        pace = _Pace()
+        turns = CooperativeLoop(SystemClock())
         for name in self._names():
             plan = BucketPlan(name)
             for key, value in await self._entries(name):
                 plan.add(key, len(value))
-                await pace.spend(len(value))
+                await turns.give()
             plans.append(plan)
         bolt = BoltFile(plans)
         return bolt.size_bytes, self._chunks(bolt, chunk_bytes)
@@ -135,11 +132,11 @@ class Export:
     async def _chunks(self, bolt: BoltFile, chunk_bytes: int) -> AsyncIterator[bytes]:
         digest = sha256()
         waiting = bytearray(bolt.head())
-        pace = _Pace()
+        turns = CooperativeLoop(SystemClock())
         for name in self._names():
             for page in bolt.bucket(name, await self._entries(name)):
                 waiting += page
-                await pace.spend(16 * len(page))
+                await turns.give()
                 while len(waiting) >= chunk_bytes:
                     chunk = bytes(waiting[:chunk_bytes])
                     del waiting[:chunk_bytes]
@@ -164,30 +161,18 @@ class Export:
         return _revisions(history, self._runs, self.revision)
 
 
-class _Pace:
-    """Yields to the event loop after a certain amount of work."""
-
-    def __init__(self) -> None:
-        self._left = _SLICE
-
-    async def spend(self, size_bytes: int) -> None:
-        self._left -= 1 + size_bytes // _ENTRY_BYTES
-        if self._left <= 0:
-            self._left = _SLICE
-            await asyncio.sleep(0)
-
-
 async def _runs(found: Iterable[list[Version]]) -> list[list[Version]]:
     """Collect all versions in runs. Each run is sorted in etcd's order."""
     runs: list[list[Version]] = []
     run: list[Version] = []
+    turns = CooperativeLoop(SystemClock())
     for versions in found:
         run += versions
         if len(run) >= _RUN:
             run.sort(key=_order)
             runs.append(run)
             run = []
-        await asyncio.sleep(0)
+        await turns.give()
     if run:
         run.sort(key=_order)
         runs.append(run)
@@ -218,10 +203,10 @@ def _change(event: KeyEvent) -> Entry:
 
 async def _digest(crc: int, entries: Iterable[Entry]) -> int:
     """Extend the checksum ``crc`` with the entries."""
-    pace = _Pace()
+    turns = CooperativeLoop(SystemClock())
     for key, value in entries:
         crc = google_crc32c.extend(google_crc32c.extend(crc, key), value)
-        await pace.spend(len(value))
+        await turns.give()
     return crc
 
 

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import wake_in_turn
 from controlplane.etcd.calls import Caller
-from controlplane.etcd.wake_queue import WakeQueue
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.store.auth import check_read
 from controlplane.store.errors import CompactedError
@@ -45,7 +45,6 @@ class SharedResponses:
         self.header = kv.header
         # The event is stored with the response, so that its id() is not reused.
         self._known: dict[tuple[int, int, int, int], tuple[kv_pb2.Event, rpc_pb2.WatchResponse]] = {}
-        self.wakes = WakeQueue()
 
     def of(self, watch_id: int, revision: int, event: kv_pb2.Event) -> rpc_pb2.WatchResponse:
         """The response for an event. It is shared and must not be changed."""
@@ -91,7 +90,7 @@ async def local_watch(
         request.start_revision,
         filters=request.filters,
         prev_kv=request.prev_kv,
-        wake=partial(shared.wakes.add, request.key, work.set, _EVENT_US),
+        wake=partial(wake_in_turn, request.key, work.set, _EVENT_US),
     )
     ticking = asyncio.create_task(_tick(work, clock, progress_every_s)) if request.progress_notify else None
     try:
@@ -141,6 +140,6 @@ async def _responses(
             woken = True
         else:
             work.clear()
-            shared.wakes.add(request.key, work.set, _CATCH_UP_US)
+            wake_in_turn(request.key, work.set, _CATCH_UP_US)
             await work.wait()
             work.clear()

@@ -5,12 +5,12 @@ As in etcd, everything except Alarm and MoveLeader concerns only the replica tha
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import Authorizer, Context, timeout_ms_of
 from controlplane.etcd.cluster import ETCD_VERSION
@@ -87,12 +87,12 @@ class MaintenanceService(rpc_pb2_grpc.MaintenanceServicer):
         than their contents, one at a time. The event loop runs between the steps. Files need no defragmentation,
         because log and snapshots have no unused space."""
         await self._authorizer.require_root(context)
-        began_s = self._clock.monotonic()
+        began_s, turns = self._clock.monotonic(), CooperativeLoop(self._clock)
         while self._store.sweepable:
             self._store.sweep()
-            await asyncio.sleep(0)
+            await turns.give()
         for _ in self._store.rebuild():
-            await asyncio.sleep(0)
+            await turns.give()
         metrics.DEFRAG_SECONDS.observe(self._clock.monotonic() - began_s)
         return rpc_pb2.DefragmentResponse(header=self._kv.header())
 

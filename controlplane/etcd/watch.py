@@ -26,6 +26,7 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import wake_in_turn
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import REQUEST_BYTES_MAX, WATCH_BUFFER_EVENTS_MAX, WATCHERS_MAX
 from controlplane.base.rand import Rand
@@ -299,11 +300,11 @@ class _Stream:
         and every watcher."""
         sleeper, self._sleeper = self._sleeper, None
         if sleeper is not None:
-            self._responses.wakes.add(self._holder, partial(_resolve, sleeper), _RESPONSE_US)
+            wake_in_turn(self._holder, partial(_resolve, sleeper), _RESPONSE_US)
 
     async def _let_others_send(self) -> None:
         turn = asyncio.get_running_loop().create_future()
-        self._responses.wakes.add(self._holder, partial(_resolve, turn), _RESPONSES_AT_ONCE * _RESPONSE_US)
+        wake_in_turn(self._holder, partial(_resolve, turn), _RESPONSES_AT_ONCE * _RESPONSE_US)
         await turn
 
     # -- sending

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
@@ -269,17 +270,18 @@ class Preemptor:
     async def _search(self, candidate: Candidate, room: PreemptionSearch) -> str:
         """The name of the node where preemption costs least, or an empty string if preemption helps on no node."""
         names: list[str] = []
+        turns = CooperativeLoop(self._clock)
         for i, node_name in enumerate(room.node_names(), 1):
             if room.has_enough(node_name, self._table.pods_on(node_name)):
                 names.append(node_name)
             if i % _NODES_A_TURN == 0:
-                await asyncio.sleep(0)
+                await turns.pause()
                 room = self._room(candidate)  # with the current pods
         first = self._rand.randint(0, len(names) - 1) if names else 0
         best: Preemption | None = None
         options = 0
         for node_name in names[first:] + names[:first]:
-            await asyncio.sleep(0)
+            await turns.give()
             option = self._option(self._room(candidate), candidate, node_name)
             if option is not None:
                 options += 1

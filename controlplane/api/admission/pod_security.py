@@ -7,7 +7,6 @@ refused, but they cause warnings, so that their owners learn of the problem befo
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 from collections import defaultdict
@@ -20,6 +19,8 @@ from controlplane.api.registry import Kind, invalid, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, Stored
+from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.unstructured import fields_of
@@ -35,10 +36,8 @@ _PREFIX: Final = "pod-security.kubernetes.io/"
 _NAMESPACES: Final = kind_of_resource("namespaces")
 _PODS: Final = kind_of_resource("pods")
 _RELEASE: Final = re.compile(r"v1\.(0|[1-9][0-9]*)")
-#: Maximum number of existing pods that are checked when the level of a namespace changes. Other requests can run after
-#: every _AT_ONCE pods.
+#: Maximum number of existing pods that are checked when the level of a namespace changes.
 _EXAMINED_MAX: Final = 3_000
-_AT_ONCE: Final = 50
 
 
 class PodSecurityLevel(NamedTuple):
@@ -156,9 +155,9 @@ class PodSecurity:
         """Return warnings about existing pods that violate a policy. Pods with the same problems share a warning."""
         page = await list_page(self._store.kv, _PODS, namespace, limit=_EXAMINED_MAX, serializable=True)
         names: dict[str, list[str]] = defaultdict(list)
-        for number, pod in enumerate(page.objects()):
-            if number % _AT_ONCE == 0:
-                await asyncio.sleep(0)
+        turns = CooperativeLoop(SystemClock())
+        for pod in page.objects():
+            await turns.give()
             if found := policy.violations(pod.metadata.annotations, pod.spec):
                 names[", ".join(one.reason for one in found)].append(pod.metadata.name)
         warnings = []

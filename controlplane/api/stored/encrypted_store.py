@@ -6,24 +6,19 @@ object is unreadable, and its reader learns why.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
-from typing import Final
 
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption
 from controlplane.api.stored.storage import closed_value, is_closed
+from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.limits import MIB
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.store.kv import KVStore, PatientCaller
 
 __all__ = ["EncryptedStore", "open_values"]
-
-#: After this many decrypted bytes, a list lets other tasks run: decryption takes up to 7 ms per megabyte, and Helm
-#: stores its releases in large Secrets.
-_OPENED_AT_ONCE_BYTES: Final = MIB
 
 
 def open_values(encryption: Encryption, kvs: Iterable[KeyValue]) -> bool:
@@ -68,12 +63,10 @@ class EncryptedStore:
 
     async def range(self, request: e.RangeRequest, *, timeout_ms: int | None = None) -> e.RangeResponse:
         response = await self._inner.range(request, timeout_ms=timeout_ms)
-        size_bytes = 0
-        for kv in response.kvs:
-            size_bytes += len(kv.value)
-            if size_bytes > _OPENED_AT_ONCE_BYTES:
-                size_bytes = 0
-                await asyncio.sleep(0)
+        turns = CooperativeLoop(SystemClock())
+        for number, kv in enumerate(response.kvs):
+            if number:  # decryption takes up to 7 ms per megabyte, but a get must not wait for background work
+                await turns.give()
             open_values(self._encryption, [kv])
         return response
 

@@ -3,13 +3,13 @@ Lease or its status is renewed. ``kubelet_lifecycle_decide`` makes the decisions
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable
 from typing import Final
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
@@ -38,7 +38,6 @@ _PERIOD_S: Final = 5.0
 _SOON_S: Final = 0.5
 #: How many nodes per second may get a taint that evicts pods, as in Kubernetes.
 _EVICTIONS_PER_S: Final = 0.1
-_NODES_PER_TURN: Final = 200
 
 
 class KubeletLifecycle(Controller):
@@ -81,9 +80,9 @@ class KubeletLifecycle(Controller):
     async def reconcile(self, key: str) -> float | None:
         nodes = self._nodes.list()
         outage = outage_of(nodes)
-        for count, listed in enumerate(nodes, start=1):
-            if count % _NODES_PER_TURN == 0:
-                await asyncio.sleep(0)
+        turns = CooperativeLoop(self.env.clock)
+        for listed in nodes:
+            await turns.give()
             node = self._nodes.get(listed.metadata.name)
             if node is None or self._leases.observed is None or self._has_agent(node):
                 continue

@@ -74,27 +74,6 @@ async def test_a_small_cluster_waits_for_nobody() -> None:
     assert await turns_of_others(of_daemon_set(), 0.000_003) == 0
 
 
-async def test_long_work_gets_a_share_of_a_busy_loop() -> None:
-    """Regression: a busy replica needed 18 s for a page of 500 pods."""
-    clock = ManualClock()
-
-    def parts() -> Parts[None]:
-        for _ in range(1_000):
-            clock.advance(0.000_5)
-            yield
-
-    async def other() -> None:
-        while True:
-            clock.advance(0.02)
-            await asyncio.sleep(0)
-
-    running, began_s = asyncio.create_task(other()), clock.monotonic()
-    await run_cooperatively(parts(), clock)
-    running.cancel()
-    await asyncio.gather(running, return_exceptions=True)
-    assert clock.monotonic() - began_s < 5 * 0.5
-
-
 async def test_others_wait_no_longer_when_many_decide_at_the_same_time() -> None:
     """Regression: sixteen ReplicaSets were decided at once, and blocked the event loop for 80 ms in a row."""
     clock, waits = ManualClock(), [0.0]

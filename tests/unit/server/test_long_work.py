@@ -32,7 +32,8 @@ Json = dict[str, Any]
 
 @pytest.fixture
 def every_chance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cooperative, "_STEP_S", -1.0)
+    monkeypatch.setattr(cooperative.CooperativeLoop, "are_over", True)
+    monkeypatch.setattr(cooperative, "LONG_S", -1.0)
 
 
 async def turns_during(work: Awaitable[object]) -> int:
@@ -120,7 +121,7 @@ async def test_a_large_object_is_created_and_patched_in_turns() -> None:
 
 
 @pytest.mark.usefixtures("every_chance")
-async def test_watches_begin_one_after_the_other_and_tell_what_was_missed_in_turns() -> None:
+async def test_watches_begin_a_few_at_a_time_and_send_missed_events_in_slices() -> None:
     """Regression: a thousand watches that were reopened at once blocked the event loop for seconds."""
     cluster = await Cluster().start()
     client = await served(cluster, definition("widgets", 1))
@@ -147,7 +148,7 @@ async def test_watches_begin_one_after_the_other_and_tell_what_was_missed_in_tur
     since = first.object.unstructured.metadata.resourceVersion
     await asyncio.gather(*(watch(since, 49) for _ in range(20)))
     counting.cancel()
-    assert len(set(begun)) == 20
+    assert max(map(begun.count, begun)) <= cooperative.STEPS_A_PASS
     assert await turns_during(watch(since, 49)) > 49
     assert await turns_during(watch("", 50)) > 50
 
