@@ -100,7 +100,7 @@ class ApiServer:
         self.served_kinds = kinds = ServedKinds()
         access = access or AccessSettings()
         tokens = ServiceAccountTokens(self._store, self._clock, rand, access.issuer, access.audiences)
-        self.access = Access(self._store, kinds, self._clock, tokens, certificates=certificates, settings=access)
+        self.access = Access(self, self._store, kinds, self._clock, tokens, certificates=certificates, settings=access)
         self.admission = Admission(self._store, kinds, self._clock, rand, disabled_plugins)
         self.admission.policies.why = self.access.why
         self.chain = AdmissionChain(self._store, kinds, self.access, self._clock, rand, disabled_plugins)

@@ -22,7 +22,6 @@ from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-unty
 
 from controlplane.api import metrics
 from controlplane.api.access.gate import VERBS, attributes_of
-from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
 from controlplane.api.access.pod_peers import reads_peers, reduced_event, reduced_list
 from controlplane.api.flow.calls import pushback
 from controlplane.api.flow.control import OverloadedError
@@ -174,9 +173,7 @@ class ResourceService:
         inflight.value += 1
         try:
             request.begin_step("authorization")
-            check_node_request(request.identity, path, message)
-            await check_replaced_event(request.identity, path, message, self._api)
-            await check_pod_of_node(request.identity, path, message, self._api)
+            await access.check_agent(request, path, message)
             await access.check(request, asked, local=getattr(message, "serializable", False))
             if call.writes:
                 self._date_automatic_retry(message.options, request)
@@ -236,7 +233,7 @@ class ResourceService:
         labels = metrics.labels_of("WATCH", "", kind, one=False)
         sent = metrics.WATCH_EVENTS.labels(*labels[1:4])
         with metrics.LONGRUNNING.labels(*labels).track_inprogress():
-            check_node_request(request.identity, "WATCH", message)
+            await access.check_agent(request, "WATCH", message)
             asked = tuple(self._asked(request, "WATCH", message))
             await access.check(request, asked, local=True)
             by_roles = (await access.caller(request)).limited

@@ -3,15 +3,7 @@
 A service account token or bootstrap token identifies the caller; without a token, the client certificate does. Callers
 with the permission to impersonate can act as another user through ``Impersonate-User`` and ``Impersonate-Group``.
 
-Members of ``system:masters`` may do everything, and ``node_access`` defines what nodes may do. For all other callers,
-the roles and bindings in the store decide (``rules.rbac``). Kubelets also have the permissions of ``node_authorizer``.
-Roles are not in force until a leader has created the binding that allows users everything. Until then, users may do
-everything, as in releases without roles.
-
-Roles and bindings are cached in memory. A request refreshes the cache if it is more than a second old. A request that
-needs a quorum refreshes with a quorum, so even a lagging replica decides by permissions that held at most a second ago.
-Other requests refresh from this replica's own store. A request is refused only after a read that began after the
-request arrived.
+The list in ``authorizers`` then decides what the caller may do.
 """
 
 from __future__ import annotations
@@ -22,9 +14,10 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api.access import bootstrap_tokens
-from controlplane.api.access.node_authorizer import NodeAuthorizer, is_replica_at_kubelet, node_of
+from controlplane.api.access.authorizers import Authorizers, Question
+from controlplane.api.access.node_authorizer import NodeAuthorizer, node_of
 from controlplane.api.access.node_restriction import why_restricted
-from controlplane.api.access.permissions import Permissions
+from controlplane.api.access.permissions import AGE_S_MAX, Permissions
 from controlplane.api.access.settings import AccessSettings
 from controlplane.api.access.signers import signer_permissions
 from controlplane.api.access.tokens import ServiceAccountTokens, unauthorized
@@ -37,16 +30,15 @@ from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
+from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError, bad_request
 from controlplane.kube.users import AUTHENTICATED, USERS, Attributes, UserInfo, service_account, user_named
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.transport.authorization import note_denied
+from controlplane.transport.authorization import deny, note_denied
 
 __all__ = ["VERBS", "Access", "AuthenticatedCaller", "attributes_of", "forbidden", "named_in"]
 
-#: Maximum age of the cached permissions that can allow a request.
-_AGE_S_MAX: Final = 1.0
 _IMPERSONATE: Final = "impersonate-"
 #: Request metadata that identifies the caller in addition to the certificate.
 _HEADERS: Final = frozenset({"authorization", "impersonate-user", "impersonate-group", "impersonate-uid"})
@@ -94,7 +86,7 @@ def _certified(identity: Identity) -> AuthenticatedCaller:
         return AuthenticatedCaller(
             user_named(identity.name, identity.organizations), not identity.is_admin, str(identity)
         )
-    # node_access authorizes nodes, so roles do not limit them.
+    # The authorizer of agents decides all calls of nodes, so roles do not limit them.
     user = UserInfo(identity.common_name, (*identity.organizations, AUTHENTICATED))
     return AuthenticatedCaller(user, identity.kind is not IdentityKind.NODE, str(identity))
 
@@ -124,6 +116,7 @@ class Access:
 
     def __init__(
         self,
+        calls: ResourceCalls,
         store: ObjectStore,
         kinds: ServedKinds,
         clock: Clock,
@@ -138,11 +131,20 @@ class Access:
         self._kinds = kinds
         self._clock = clock
         self.certificates = certificates
-        self._permissions = Permissions(store.kv, clock)
+        self._permissions = Permissions(store.kv, clock, always_allow="AlwaysAllow" in settings.modes)
         self.nodes = NodeAuthorizer(store, kinds)
+        self._authorizers = Authorizers(calls, self.nodes, self._permissions, settings.modes)
         self.tokens = tokens
         #: Token -> its caller, and the time until which the token counts as valid without another check.
         self._good: dict[str, tuple[AuthenticatedCaller, float]] = {}
+
+    async def check_agent(self, request: Request, method: str, message: Any) -> None:
+        """If the certificate is an agent's, check its call, even if the headers name another user. ``method`` is a key
+        of ``VERBS``. Raises StatusError: PermissionDenied."""
+        if (identity := request.identity) is not None and identity.kind is IdentityKind.NODE:
+            question = Question(self._certified(identity).user, request.operation, False, (identity, method, message))
+            if not (decision := await self._authorizers.decide(question)).is_allowed:
+                deny(identity, method, decision.reason)
 
     async def check(self, request: Request, asked: Iterable[Attributes], *, local: bool = False) -> None:
         """Authenticate the caller of a request, and check that the caller may do everything in ``asked``.
@@ -154,36 +156,29 @@ class Access:
                 read.
         """
         identity = request.identity
-        if not [name for name, _ in request.headers if name in _HEADERS]:
-            # Fast path: most requests need only this check.
-            free: AuthenticatedCaller | None = self._permissions.unlimited.get(identity)
-            if free is not None and self._clock.monotonic() - self._permissions.proven_s < _AGE_S_MAX:
-                request.caller = free
-                return
-            if identity is None and request.operation == _CLUSTER_INFO and await self._is_public(_CLUSTER_INFO):
-                request.caller = _ANONYMOUS
-                return
-            request.caller = caller = self._plain(identity)
-        else:
+        if not _HEADERS.isdisjoint(dict(request.headers)):
             request.caller = caller = await self.caller(request)
+        elif identity is None and request.operation == _CLUSTER_INFO and await self._is_public(_CLUSTER_INFO):
+            request.caller = _ANONYMOUS
+            return
+        else:
+            request.caller = caller = self._plain(None) if identity is None else self._certified(identity)
         if not caller.limited:
             return
-        await self._recent(local)
-        if self._may_everything(caller.user):
-            request.caller = free = caller._replace(limited=False)
-            if identity is not None and caller is self._certified(identity):
-                self._permissions.unlimited[identity] = free
+        await self._permissions.ensure_recent(local=local)
+        if self._permissions.policy.may_everything(caller.user) or self._permissions.needs_no_role(caller.user):
+            request.caller = AuthenticatedCaller(caller.user, False, caller.record)
             return
         for attributes in asked:
-            if not await self.why(caller.user, attributes, local=local):
+            if not (await self._authorizers.decide(Question(caller.user, attributes, local))).is_allowed:
                 what = attributes.url or attributes.path
                 note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {what}")
                 raise forbidden(caller.user, attributes)
 
     async def _is_public(self, attributes: Attributes) -> bool:
         """Return whether a role allows this to everybody. Strangers cannot cause more than one refresh a second."""
-        await self._recent(local=True)
-        return bool(self._why(_ANONYMOUS.user, attributes))
+        await self._permissions.ensure_recent(local=True)
+        return bool(self._permissions.why(_ANONYMOUS.user, attributes))
 
     async def check_user(self, request: Request) -> None:
         """Check the operation of a request that only users and service accounts may make. Raises as :meth:`check`."""
@@ -194,10 +189,11 @@ class Access:
     async def may_everything(self, identity: Identity, *, local: bool) -> bool:
         """Return whether a user may do everything. With ``local``, the answer must not need a quorum."""
         try:
-            await self._recent(local)
+            await self._permissions.ensure_recent(local=local)
         except UnavailableError:  # without a quorum, permissions cannot change either
-            await self._recent(local=True)
-        return identity in self._permissions.unlimited or self._may_everything(self._certified(identity).user)
+            await self._permissions.ensure_recent(local=True)
+        user = self._certified(identity).user
+        return self._permissions.policy.may_everything(user) or self._permissions.needs_no_role(user)
 
     async def caller(self, request: Request) -> AuthenticatedCaller:
         """Return the caller of a request, after impersonation.
@@ -262,7 +258,7 @@ class Access:
         if len(self._good) >= _TOKENS_MAX:
             self._good.clear()
         caller = AuthenticatedCaller(user, True, f"user {user.name}")
-        self._good[token] = (caller, now_s + _AGE_S_MAX)
+        self._good[token] = (caller, now_s + AGE_S_MAX)
         return caller
 
     async def _bootstrapper(self, token: str) -> UserInfo:
@@ -312,56 +308,19 @@ class Access:
         Raises:
             ApiError: the permissions cannot be read.
         """
-        if ADMINS in user.groups:
-            return f"{ADMINS} may do everything"
-        if "Node" in self._settings.modes and (node := node_of(user)) and await self.nodes.allows(node, attributes):
-            return "the node authorizer allows it"
-        if is_replica_at_kubelet(user, attributes):
-            return "replicas may call kubelets"
-        await self._recent(local)
-        if not (why := self._why(user, attributes)):
-            await self._permissions.refresh(local=local, anew=True)
-            why = self._why(user, attributes)
-        return why
+        decision = await self._authorizers.decide(Question(user, attributes, local))
+        return decision.reason if decision.is_allowed else ""
 
     def reason(self, user: UserInfo, attributes: Attributes) -> str:
-        """Return the role that allows this, for the audit record.
-
-        This uses the cached permissions without a refresh.
-        """
-        return self._why(user, attributes)
+        """Return the role that allows this, for the audit record. This does not refresh the cached permissions."""
+        return self._permissions.why(user, attributes)
 
     async def rules(self, user: UserInfo, namespace: str) -> list[Rule]:
         """Return all rules that apply to a user in a namespace."""
         await self._permissions.refresh(anew=True)
-        if ADMINS in user.groups or self._needs_no_role(user):
+        if ADMINS in user.groups or self._permissions.needs_no_role(user):
             return list(_EVERYTHING)
         return self._permissions.policy.rules_of(user, namespace)
-
-    def _needs_no_role(self, user: UserInfo) -> bool:
-        """Return whether the user may do everything, because every user may or because roles are not in force yet.
-
-        The latter does not include service accounts, which did not exist before roles.
-        """
-        return "AlwaysAllow" in self._settings.modes or (not self._permissions.in_force and USERS in user.groups)
-
-    def _why(self, user: UserInfo, attributes: Attributes) -> str:
-        if self._needs_no_role(user):
-            return (
-                "roles are not enforced yet"
-                if "AlwaysAllow" not in self._settings.modes
-                else "every user may do everything"
-            )
-        return self._permissions.policy.why(user, attributes)
-
-    def _may_everything(self, user: UserInfo) -> bool:
-        return self._needs_no_role(user) or self._permissions.policy.may_everything(user)
-
-    async def _recent(self, local: bool) -> None:
-        permissions = self._permissions
-        read_s = permissions.read_s if local else permissions.proven_s
-        if self._clock.monotonic() - read_s > _AGE_S_MAX:
-            await permissions.refresh(local=local)
 
     # -- authorization of writes -------------------------------------------------------------------------------------
 

@@ -34,14 +34,8 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import deny
 
 __all__ = [
-    "check_node_request",
-    "check_node_session",
-    "check_pod_of_node",
-    "check_replaced_event",
-    "names_in",
-    "why_no_mirror",
-    "why_no_token",
-]
+    "check_node_session", "names_in", "why_never_for_agent", "why_no_mirror", "why_no_token", "why_not_for_agent",
+]  # fmt: skip
 
 _CERTIFICATE_REQUESTS: Final = "podcertificaterequests"
 _ONE_BY_ONE: Final = frozenset(
@@ -55,34 +49,36 @@ _READS: Final = _ONE_BY_ONE | {
 _FOR_POD: Final = _ONE_BY_ONE - {"configmaps"}
 
 
-def check_node_request(caller: Identity | None, method: str, request: Any) -> None:
-    """Check that a request is allowed if the caller is a node. Other callers pass.
+async def why_not_for_agent(agent: Identity, method: str, request: Any, calls: ResourceCalls) -> str:
+    """Return why a node's agent may not make a request, or an empty string if it may."""
+    if why := why_never_for_agent(agent, method, request):
+        return why
+    if method == "PUT":
+        return await _why_not_replaced(agent.name, request.object.event.metadata, calls)
+    return await _why_not_needed(agent.name, request, calls)
 
-    Raises:
-        StatusError: PermissionDenied.
-    """
-    if caller is None or caller.kind is not IdentityKind.NODE:
-        return
+
+def why_never_for_agent(agent: Identity, method: str, request: Any) -> str:
+    """Return why an agent may not make a request whatever the store contains, or an empty string."""
     if hasattr(request, "object"):
         if method == "POST" and request.object.WhichOneof("kind") == "pod":
-            if why := why_no_mirror(caller.name, request.object.pod):
-                deny(caller, method, why)
-            return
+            return why_no_mirror(agent.name, request.object.pod)
         if method == "POST" and is_certificate_request(request.object):
-            return  # check_pod_of_node compares it with its pod
+            return ""  # _why_not_needed compares it with its pod
         if request.object.WhichOneof("kind") != "event":
-            deny(caller, method, "a node writes events, and nothing else outside its session")
-        if request.object.event.source.host != caller.name:
-            deny(caller, method, f"the event is of {request.object.event.source.host[:64]!r}")
+            return "a node writes events, and nothing else outside its session"
+        if request.object.event.source.host != agent.name:
+            return f"the event is of {request.object.event.source.host[:64]!r}"
         if request.object.event.metadata.finalizers or request.object.event.metadata.ownerReferences:
-            deny(caller, method, "an event of a node may hold up no other object: no finalizers, no owners")
+            return "an event of a node may hold up no other object: no finalizers, no owners"
     elif hasattr(request, "resource"):
-        if request.resource not in _READS and not reads_peers(caller, request):
-            deny(caller, method, f"a node does not read {request.resource[:64]!r}")
+        if request.resource not in _READS and not reads_peers(agent, request):
+            return f"a node does not read {request.resource[:64]!r}"
         if request.resource in _ONE_BY_ONE and method != "GET":
-            deny(caller, method, f"a node reads the {request.resource} that its pods name, one by one")
+            return f"a node reads the {request.resource} that its pods name, one by one"
         if request.resource in _FOR_POD and not (request.for_pod or request.for_ingress):
-            deny(caller, method, f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name")
+            return f"a node reads a {request.resource.removesuffix('s')} for a pod, which it must name"
+    return ""
 
 
 def why_no_mirror(node: str, pod: Pod) -> str:
@@ -99,57 +95,38 @@ def why_no_mirror(node: str, pod: Pod) -> str:
     return ""
 
 
-async def check_replaced_event(caller: Identity | None, method: str, request: Any, calls: ResourceCalls) -> None:
-    """Check that a node replaces only its own events. Other callers pass.
-
-    If the event does not exist, this check passes and the update itself reports the error.
-
-    Raises:
-        StatusError: PermissionDenied.
-    """
-    if caller is None or caller.kind is not IdentityKind.NODE or method != "PUT":
-        return
-    meta = request.object.event.metadata
+async def _why_not_replaced(node: str, meta: Any, calls: ResourceCalls) -> str:
+    """A node may replace only its own events. If the event does not exist, the update itself reports the error."""
     try:
         stored = await calls.get(api_pb2.GetRequest(resource="events", namespace=meta.namespace, name=meta.name))
     except NotFoundError:
-        return
-    if stored.event.source.host != caller.name:
-        deny(caller, method, f"the event it replaces is of {stored.event.source.host[:64]!r}")
+        return ""
+    host = stored.event.source.host
+    return "" if host == node else f"the event it replaces is of {host[:64]!r}"
 
 
-async def check_pod_of_node(caller: Identity | None, method: str, request: Any, calls: ResourceCalls) -> None:
-    """Check that a node requests an object only for a pod that is bound to it and needs the object. Other callers pass.
-
-    Raises:
-        StatusError: PermissionDenied.
-    """
-    if caller is None or caller.kind is not IdentityKind.NODE:
-        return
+async def _why_not_needed(node: str, request: Any, calls: ResourceCalls) -> str:
+    """A node may request an object only for a pod that is bound to it and needs the object, or for an Ingress."""
     if hasattr(request, "object") and is_certificate_request(request.object):
-        if why := await why_not_requested(caller.name, request.object.unstructured, calls):
-            deny(caller, method, why)
-        return
+        return await why_not_requested(node, request.object.unstructured, calls)
     if getattr(request, "for_ingress", ""):
-        if why := await why_not_for_ingress(caller.name, request, calls):
-            deny(caller, method, why)
-        return
+        return await why_not_for_ingress(node, request, calls)
     resource = getattr(request, "resource", "")
     if resource not in _ONE_BY_ONE and not isinstance(request, api_pb2.CreateTokenRequest):
-        return
+        return ""
     why = ""
     # Try without a quorum first. A lagging replica may not know the pod yet, so a refusal needs a read with a quorum.
     for serializable in (True, False):
         why = "there is no such pod" if request.for_pod else "no pod of this node names it"
-        async for pod in _pods_meant(caller.name, request, calls, serializable=serializable):
-            refusal = _why_not(caller.name, pod, request)
+        async for pod in _pods_meant(node, request, calls, serializable=serializable):
+            refusal = _why_not(node, pod, request)
             if not refusal and resource == "persistentvolumes":
                 refusal = await _why_not_volume(pod, request.name, calls, serializable=serializable)
             if not refusal:
-                return
+                return ""
             if request.for_pod:
                 why = refusal
-    deny(caller, method, why)
+    return why
 
 
 async def _pods_meant(node: str, request: Any, calls: ResourceCalls, *, serializable: bool) -> AsyncIterator[Pod]:

@@ -88,17 +88,17 @@ class NodeAuthorizer:
 
     async def allows(self, node: str, asked: Attributes) -> bool:
         """Return whether a node may make a request."""
-
-        def is_in(verbs: _Verbs) -> bool:
-            return asked.verb in verbs.get((asked.group, asked.path), ())
-
+        verb, key = asked.verb, (asked.group, asked.path)
         if asked.resource == "leases" and asked.namespace != _LEASE_NAMESPACE:
             return False
-        if is_in(_ALL) or (is_in(_OWN) and asked.name == node) or (is_in(_SELECTED) and asked.selected_node == node):
+        if verb in _ALL.get(key, ()) or (verb in _OWN.get(key, ()) and asked.name == node):
             return True
-        if not asked.name or not (is_in(_PODS) or is_in(_REFERENCED)):
+        if verb in _SELECTED.get(key, ()) and asked.selected_node == node:
+            return True
+        is_for_pod = verb in _PODS.get(key, ())
+        if not asked.name or not (is_for_pod or verb in _REFERENCED.get(key, ())):
             return False
-        check = self._is_own_pod if is_in(_PODS) else self._is_referenced
+        check = self._is_own_pod if is_for_pod else self._is_referenced
         # A lagging replica may not know a new pod yet, so a refusal needs a read with a quorum.
         return await check(node, asked, serializable=True) or await check(node, asked, serializable=False)
 

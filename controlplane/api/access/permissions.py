@@ -1,8 +1,10 @@
 """An in-memory cache of roles and bindings, refreshed on demand.
 
-There is no background task and no watch, because a watch does not show how far this replica lags. Callers check when
-the cache was last read, and whether with a quorum or from this replica's own store. They call ``refresh`` if that is
-not recent enough. A refresh reads only the objects that have changed.
+There is no background task and no watch, because a watch does not show how far this replica lags. A refresh reads only
+the objects that have changed.
+
+Roles are not in force until a leader has created the binding that allows users everything. Until then, users may do
+everything, as in releases without roles. That does not include service accounts, which did not exist before roles.
 """
 
 from __future__ import annotations
@@ -27,18 +29,21 @@ from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import AlreadyExistsError, ApiError
+from controlplane.kube.users import USERS, Attributes, UserInfo
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
 
-__all__ = ["Permissions", "enforce_roles", "make_default_roles"]
+__all__ = ["AGE_S_MAX", "Permissions", "enforce_roles", "make_default_roles"]
 
 _log = logging.getLogger("quarterdeck.api")
 
 #: This key exists once a leader has created the binding that allows users everything. Without the key, roles are not in
 #: force, because the current leader runs an earlier release or did until now.
 _IN_FORCE_KEY: Final = b"/quarterdeck/roles"
+#: Maximum age of the cached permissions that can allow a request.
+AGE_S_MAX: Final = 1.0
 #: Maximum number of values read in one transaction.
 _READ_AT_ONCE: Final = 64
 
@@ -97,9 +102,10 @@ async def _read_all(kv: KVStore, ranges: list[etcd.RangeRequest]) -> tuple[list[
 
 
 class Permissions:
-    """The cached roles and bindings of the cluster."""
+    """The cached roles and bindings of the cluster. With ``always_allow``, no user needs a role."""
 
-    def __init__(self, kv: KVStore, clock: Clock) -> None:
+    def __init__(self, kv: KVStore, clock: Clock, *, always_allow: bool = False) -> None:
+        self._always_allow = always_allow
         self._kv = kv
         self._clock = clock
         self._kinds = [ServedKinds().of_resource(name) for name in (*_ROLES, *_BINDINGS)]
@@ -107,13 +113,26 @@ class Permissions:
         self._known: dict[bytes, tuple[int, RbacRole | Binding | None]] = {}
         self.policy = RbacPolicy()
         self.in_force = False
-        #: Callers for whom ``gate`` has found that they may do everything. Cleared when a permission changes.
-        self.unlimited: dict[Any, Any] = {}
         #: Start of the last read with a quorum, and of the last read of any kind (monotonic seconds).
         self.proven_s = self.read_s = float("-inf")
         #: Store revision at the last read.
         self._revision = 0
         self._reading: dict[bool, asyncio.Task[None]] = {}
+
+    def needs_no_role(self, user: UserInfo) -> bool:
+        """Return whether the user may do everything, because every user may or because roles are not in force yet."""
+        return self._always_allow or (not self.in_force and USERS in user.groups)
+
+    def why(self, user: UserInfo, attributes: Attributes) -> str:
+        """Return why the cached roles allow this, or an empty string."""
+        if self.needs_no_role(user):
+            return "every user may do everything" if self._always_allow else "roles are not enforced yet"
+        return self.policy.why(user, attributes)
+
+    async def ensure_recent(self, *, local: bool) -> None:
+        """Refresh the cache if it is too old. Without ``local``, only a read with a quorum counts."""
+        if self._clock.monotonic() - (self.read_s if local else self.proven_s) > AGE_S_MAX:
+            await self.refresh(local=local)
 
     async def refresh(self, *, local: bool = False, anew: bool = False) -> None:
         """Read the roles and bindings that have changed. With ``local``, read from this replica's own store.
@@ -157,9 +176,7 @@ class Permissions:
             self.policy = RbacPolicy(
                 [one for one in said if isinstance(one, RbacRole)], [one for one in said if isinstance(one, Binding)]
             )
-            self.unlimited = {}
-        if self.in_force != bool(in_force):
-            self.in_force, self.unlimited = bool(in_force), {}
+        self.in_force = bool(in_force)
         self.read_s = max(self.read_s, begun_s)
         if not local:
             self.proven_s = max(self.proven_s, begun_s)

@@ -138,8 +138,12 @@ class RbacPolicy:
         #: Cache for the rules of aggregated roles, because bindings in many namespaces may refer to the same role.
         self._aggregated: dict[tuple[str, str], tuple[Rule, ...]] = {}
         self._grants: dict[tuple[str, str], list[_Grant]] = {}
+        #: The subjects that may use every verb on every resource in the whole cluster.
+        self._unlimited: set[tuple[str, str]] = set()
         for binding in sorted(bindings, key=lambda one: (one.namespace, one.name)):
             rules = (self.rules_of_role(*binding.role_key) if binding.is_sound else None) or ()
+            if not binding.namespace and any(rule.is_everything for rule in rules):
+                self._unlimited.update(binding.subjects)
             for subject in binding.subjects:
                 self._grants.setdefault(subject, []).append(_Grant(binding, subject, rules))
 
@@ -175,7 +179,7 @@ class RbacPolicy:
 
     def may_everything(self, user: UserInfo) -> bool:
         """Whether the user may use every verb on every resource in the whole cluster."""
-        return any(rule.is_everything for grant in self._granted(user, "") for rule in grant.rules)
+        return not self._unlimited.isdisjoint([("User", user.name), *zip(itertools.repeat("Group"), user.groups)])
 
     def why(self, user: UserInfo, attributes: Attributes) -> str:
         """Explain which binding allows a request. Empty if none does."""

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from controlplane.api.access.node_access import check_node_request, check_node_session
+from controlplane.api.access.node_access import check_node_session, why_never_for_agent
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import ADMINS, Identity, member, node, user
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
@@ -59,13 +59,8 @@ def test_who_may_call_what(method: str, who: set[Identity]) -> None:
     assert {caller for caller in (ADMIN, ALICE, R1, NODE, None) if allowed(caller, method)} == who
 
 
-def node_may(request: object, who: Identity | None = NODE) -> bool:
-    try:
-        check_node_request(who, "GET", request)
-    except StatusError as error:
-        assert error.code is Code.PERMISSION_DENIED  # noqa: PT017
-        return False
-    return True
+def node_may(request: object) -> bool:
+    return not why_never_for_agent(NODE, "GET", request)
 
 
 def test_a_node_reads_what_agents_read_and_writes_its_own_events() -> None:
@@ -78,8 +73,6 @@ def test_a_node_reads_what_agents_read_and_writes_its_own_events() -> None:
     assert node_may(api_pb2.CreateRequest(object=api_pb2.Object(event=mine)))
     assert not node_may(api_pb2.CreateRequest(object=api_pb2.Object(event=other)))
     assert not node_may(api_pb2.CreateRequest(object=api_pb2.Object(pod=Pod())))
-    assert node_may(api_pb2.CreateRequest(object=api_pb2.Object(pod=Pod())), ALICE)
-    assert node_may(api_pb2.CreateRequest(object=api_pb2.Object(pod=Pod())), None)
 
 
 def test_a_session_is_its_own_nodes() -> None:

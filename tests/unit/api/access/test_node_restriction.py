@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.access.node_access import check_node_request, check_pod_of_node, check_replaced_event
+from controlplane.api.access.node_access import why_never_for_agent, why_not_for_agent
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
-from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import node, user
+from controlplane.base.identity import node
 from controlplane.client.interface import InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -98,23 +97,19 @@ async def test_a_node_replaces_its_own_events_only() -> None:
     for host in ("n1", "n2"):
         await cluster.create(_event(host, name=f"of-{host}"))
     request = api_pb2.UpdateRequest(object=api_pb2.Object(event=_event("n1", name="of-n2")))
-    with pytest.raises(StatusError, match="the event it replaces is of 'n2'") as caught:
-        await check_replaced_event(node("n1"), "PUT", request, cluster.api)
-    assert caught.value.code is Code.PERMISSION_DENIED
-    await check_replaced_event(node("n2"), "PUT", request, cluster.api)
-    await check_replaced_event(user("alice"), "PUT", request, cluster.api)
-    await check_replaced_event(None, "PUT", request, cluster.api)
+    assert await why_not_for_agent(node("n1"), "PUT", request, cluster.api) == "the event it replaces is of 'n2'"
+    request.object.event.metadata.name = "of-n1"
+    assert not await why_not_for_agent(node("n1"), "PUT", request, cluster.api)
 
 
 def test_a_node_may_not_set_finalizers_on_events_or_list_configmaps() -> None:
     holding = _event("n1")
     holding.metadata.finalizers.append("example.com/never")
-    with pytest.raises(StatusError, match="no finalizers"):
-        check_node_request(node("n1"), "POST", api_pb2.CreateRequest(object=api_pb2.Object(event=holding)))
-    check_node_request(node("n1"), "GET", api_pb2.GetRequest(resource="configmaps"))
+    create = api_pb2.CreateRequest(object=api_pb2.Object(event=holding))
+    assert "no finalizers" in why_never_for_agent(node("n1"), "POST", create)
+    assert not why_never_for_agent(node("n1"), "GET", api_pb2.GetRequest(resource="configmaps"))
     for method, request in (("LIST", api_pb2.ListRequest), ("WATCH", api_pb2.WatchRequest)):
-        with pytest.raises(StatusError, match="one by one"):
-            check_node_request(node("n1"), method, request(resource="configmaps"))
+        assert "one by one" in why_never_for_agent(node("n1"), method, request(resource="configmaps"))
 
 
 @pytest.fixture
@@ -242,10 +237,10 @@ def _mirror(**changes: Any) -> Pod:
 
 
 def test_a_node_may_create_only_mirror_pods() -> None:
-    def create(wanted: Pod, method: str = "POST") -> None:
-        check_node_request(node("n1"), method, api_pb2.CreateRequest(object=api_pb2.Object(pod=wanted)))
+    def refusal(wanted: Pod, method: str = "POST") -> str:
+        return why_never_for_agent(node("n1"), method, api_pb2.CreateRequest(object=api_pb2.Object(pod=wanted)))
 
-    create(_mirror())
+    assert not refusal(_mirror())
     secretive, owned = _mirror(), _mirror()
     secretive.spec.volumes.add(name="s").volumeSource.secret.secretName = "of-others"
     owned.metadata.ownerReferences.add(kind="Node", name="n2", uid="1")
@@ -256,10 +251,8 @@ def test_a_node_may_create_only_mirror_pods() -> None:
         (secretive, "may not refer to other objects"),
         (owned, "no owner except its Node"),
     ):
-        with pytest.raises(StatusError, match=why):
-            create(wanted)
-    with pytest.raises(StatusError, match="a node writes events"):
-        create(_mirror(), "PUT")
+        assert why in refusal(wanted)
+    assert "a node writes events" in refusal(_mirror(), "PUT")
 
 
 async def test_a_static_pod_gets_no_token_and_no_secret(tmp_path: Path) -> None:
@@ -269,5 +262,4 @@ async def test_a_static_pod_gets_no_token_and_no_secret(tmp_path: Path) -> None:
     stored = api_pb2.Object.FromString(created).pod if isinstance(created, bytes) else created.pod
     assert (stored.spec.serviceAccountName, len(stored.spec.volumes)) == ("", 0)
     token = api_pb2.CreateTokenRequest(namespace="default", service_account="default", for_pod="web-n1")
-    with pytest.raises(StatusError, match="a static pod gets no objects"):
-        await check_pod_of_node(node("n1"), "POST token", token, cluster.api)
+    assert "a static pod gets no objects" in await why_not_for_agent(node("n1"), "POST token", token, cluster.api)

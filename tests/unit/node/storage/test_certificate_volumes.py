@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from controlplane.api.access.node_access import check_node_request, check_pod_of_node
+from controlplane.api.access.node_access import why_not_for_agent
 from controlplane.base.errors import StatusError
 from controlplane.base.identity import node
 from controlplane.base.rand import SeededRand
@@ -23,6 +23,7 @@ from controlplane.client.typed import TypedClient
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.transport.authorization import deny
 from node.layout import Layout
 from node.storage.pod_certificates import PodCertificates
 from node.storage.pod_sources import ApiSources
@@ -47,8 +48,8 @@ class NodeOfCluster:
         self._volumes = PodVolumes(self._layout, self._sources, cluster.clock)
 
     async def _authorize(self, method: str, request: Any) -> None:
-        check_node_request(node("n1"), method, request)
-        await check_pod_of_node(node("n1"), method, request, self.cluster.api)
+        if why := await why_not_for_agent(node("n1"), method, request, self.cluster.api):
+            deny(node("n1"), method, why)
 
     async def get_for_pod(self, resource: str, namespace: str, name: str, **more: Any) -> api_pb2.Object:
         request = api_pb2.GetRequest(resource=resource, namespace=namespace, name=name, **more)
