@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Final
+from typing import Final, TypeVar
 
 from controlplane.api.registry import BUILT_IN, Kind, KindTable
 from controlplane.base.errors import Code
@@ -12,6 +12,7 @@ from controlplane.kube.errors import ExpiredError
 
 __all__ = ["BUILT_IN", "ServedKinds"]
 
+_T = TypeVar("_T")
 _TAKEN: Final = frozenset((row.api_version, name) for row in BUILT_IN for name in (row.resource, row.kind))
 
 
@@ -31,12 +32,12 @@ class ServedKinds(KindTable):
 
     @asynccontextmanager
     async def until_definition_changes(
-        self, kind: Kind, watch: AbstractAsyncContextManager[AsyncIterator[bytes]]
-    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        self, kind: Kind, watch: AbstractAsyncContextManager[AsyncIterator[_T]]
+    ) -> AsyncIterator[AsyncIterator[_T]]:
         """Pass on the events of a watch. Raise ExpiredError instead of an event if the kind's definition has changed,
         because the watch still prunes and converts objects according to the old definition."""
 
-        async def checked(events: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async def checked(events: AsyncIterator[_T]) -> AsyncIterator[_T]:
             async for event in events:
                 current = self.at(kind.api_version, kind.resource)
                 if current is not None and current is not kind and _digest(current) != _digest(kind):

@@ -11,11 +11,10 @@ one line with the duration of each step::
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from controlplane.api.flow.queues import Ticket
-from controlplane.api.kind import Kind
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.clock import Clock
 from controlplane.base.identity import Identity
@@ -75,7 +74,6 @@ class Request:
         caller: the authenticated user.
         is_reviewed: whether admission webhooks and policies review the writes of this request.
         warnings: warnings for the client.
-        before_commit: called with the kind and the serialized object when the commit of a write begins.
         ticket: the seats and the memory that flow control has given to the request. None for calls of the control
             plane.
         steps: the duration of each step in seconds. If a step is repeated, its durations are added.
@@ -88,7 +86,6 @@ class Request:
         "_step",
         "_step_began_s",
         "address",
-        "before_commit",
         "caller",
         "headers",
         "id",
@@ -120,7 +117,6 @@ class Request:
         self.caller = caller
         self.is_reviewed = True
         self.warnings = RequestWarnings(is_read=False)
-        self.before_commit: Callable[[Kind, bytes], None] | None = None
         self.ticket: Ticket | None = None
         self.steps: dict[str, float] = {}
         self._clock = clock
@@ -161,12 +157,6 @@ class Request:
         now_s = self._clock.monotonic()
         self.steps[self._step] = self.steps.get(self._step, 0.0) + now_s - self._step_began_s
         self._step, self._step_began_s = name, now_s
-
-    def begin_commit(self, kind: Kind, raw: bytes) -> None:
-        """Begin the step that commits this serialized object. ``raw`` is empty if the object is removed."""
-        self.begin_step("commit")
-        if self.before_commit is not None and raw:
-            self.before_commit(kind, raw)
 
     def free_seats(self) -> None:
         """Give up the seats of the request, because it only waits from now on."""

@@ -7,10 +7,10 @@ and ``lifecycle``, and what the answer is. ``writes`` commits the change. ``serv
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from controlplane.api import lifecycle
 from controlplane.api.access.gate import Access, attributes_of
@@ -35,6 +35,7 @@ from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller, Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.api.scale import scaled
+from controlplane.api.stored.changes import ObjectEvent
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.selector_index import SelectorIndexes
@@ -59,6 +60,18 @@ _PODS: Final = kind_of_resource("pods")
 #: The operation of calls that the control plane makes itself.
 _OWN: Final = Attributes("")
 _EVICTION: Final = api_pb2.Disruption(reason="EvictionByEvictionAPI", message="Eviction API: evicting")
+_R = TypeVar("_R")
+
+
+def _returning_object(
+    write: Callable[[ApiServer, _R, Request | None], Coroutine[Any, Any, Stored]],
+) -> Callable[..., Coroutine[Any, Any, api_pb2.Object]]:
+    """Make the variant of a write for callers in this process, which get a message of their own."""
+
+    async def method(api: ApiServer, request: _R, origin: Request | None = None) -> api_pb2.Object:
+        return _object(await write(api, request, origin))
+
+    return method
 
 
 class ApiServer:
@@ -66,6 +79,8 @@ class ApiServer:
     subclass.
 
     The methods that write take the client's request as ``origin``. Without it, the control plane itself writes.
+    Servers call the variants that return records, such as :meth:`stored` for ``get`` and :meth:`created` for
+    ``create``.
 
     Args:
         service_cidr: the address range of Services. It must be the same on all replicas.
@@ -174,7 +189,7 @@ class ApiServer:
     # -- reads ----------------------------------------------------------------------------------------------------
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:
-        return api_pb2.Object.FromString((await self.stored(request)).SerializeToString())
+        return _object(await self.stored(request))
 
     async def stored(self, request: api_pb2.GetRequest) -> Stored:
         """The object of :meth:`get`, in its stored form."""
@@ -192,13 +207,19 @@ class ApiServer:
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:
         """Watch objects; see ``ResourceCalls.watch``."""
-        async with self.watch_bytes(request) as events:
-            yield _parsed_events(events)
+        async with self.watch_batches(request) as batches:
+            yield (api_pb2.WatchEvent.FromString(one.SerializeToString()) async for batch in batches for one in batch)
 
-    def watch_bytes(
+    @asynccontextmanager
+    async def watch_bytes(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages."""
+        async with self.watch_batches(request) as batches:
+            yield (one.SerializeToString() async for batch in batches for one in batch)
+
+    def watch_batches(
         self, request: api_pb2.WatchRequest, listed: Callable[[Page], None] | None = None
-    ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Watch objects as :meth:`watch` does, but yield serialized ``WatchEvent`` messages. ``listed`` gets the
+    ) -> AbstractAsyncContextManager[AsyncIterator[Sequence[ObjectEvent]]]:
+        """Watch objects as :meth:`watch` does, but yield all events that are ready together. ``listed`` gets the
         existing objects, if the watch begins with them."""
         kind = self.served_kinds.of_resource(request.resource)
         term = required_term(request.label_selector, request.field_selector)
@@ -224,7 +245,7 @@ class ApiServer:
             bookmarks=request.bookmarks,
             clock=self._clock,
             converter=self._store.converter,
-            source=None if term is None else partial(self._shared_watches.watch, term),
+            source=partial(self._shared_watches.watch, term),
             first_page=first_page,
         )
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
@@ -246,12 +267,12 @@ class ApiServer:
 
     # -- writes ---------------------------------------------------------------------------------------------------
 
-    async def create(self, request: api_pb2.CreateRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def created(self, request: api_pb2.CreateRequest, origin: Request | None = None) -> Stored:
         """Create an object. If the object has only a ``generateName``, the server generates the name."""
         kind, obj = await self._sent(request.object)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "CreateOptions")
-        return _wrap(kind, (await self._writes.create(origin, kind, obj, options, self._writer(origin, options))).obj)
+        return (await self._writes.create(origin, kind, obj, options, self._writer(origin, options))).stored
 
     async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
@@ -261,7 +282,7 @@ class ApiServer:
             await call_cooperatively(size, check_text, obj)
         return kind, obj
 
-    async def update(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def updated(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> Stored:
         """Replace everything but the status. If the request has a resource version, it must equal the stored one. For
         some kinds, a missing object is created."""
         kind, obj = await self._sent(request.object)
@@ -274,12 +295,12 @@ class ApiServer:
         change = partial(_updated, kind, "", writer, origin, obj)
         # Our controllers expect NotFound if an object that they have read is gone.
         if not kind.creates_on_update or origin.caller is CONTROL_PLANE:
-            return _wrap(kind, (await self._writes.modify(origin, kind, obj, options, change)).obj)
+            return (await self._writes.modify(origin, kind, obj, options, change)).stored
         new = partial(_created_by_update, kind, obj)
         written, origin.warnings.created = await self._change_or_create(
             origin, kind, obj, options, change, new, writer, sent_bytes=obj.ByteSize()
         )
-        return _wrap(kind, written.obj)
+        return written.stored
 
     async def _writable_kind(self, origin: Request, kind: Kind, namespace: str, name: str) -> Kind:
         """Resolve an unconverted kind to the version in which an object is stored, so that a write needs no conversion.
@@ -291,16 +312,16 @@ class ApiServer:
             return kind
         return kind.in_version(await self._store.stored_version(kind, namespace, name))
 
-    async def update_status(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def status_updated(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> Stored:
         """Replace the status only. If the request has a resource version, it must equal the stored one."""
         kind, obj = await self._sent(request.object)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "UpdateOptions")
         change = partial(_updated, kind, "status", self._writer(origin, options, "status"), origin, obj)
         written = await self._writes.modify(origin, kind, obj, options, change, verb="status", subresource="status")
-        return _wrap(kind, written.obj)
+        return written.stored
 
-    async def patch(self, request: api_pb2.PatchRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def patched(self, request: api_pb2.PatchRequest, origin: Request | None = None) -> Stored:
         """Patch the status, the Scale, a part of a pod, or everything but the status. Returns the whole object. A
         server-side apply creates a missing object."""
         kind = self.served_kinds.of_resource(request.resource)
@@ -325,7 +346,7 @@ class ApiServer:
             written, origin.warnings.created = await self._change_or_create(
                 origin, kind, target, options, change, new, None, sent_bytes=sent_bytes, force=request.force
             )
-            return _wrap(kind, written.obj)
+            return written.stored
         verb = "apply" if is_apply else "status" if part == "status" else "update"
         written = await self._writes.modify(
             origin,
@@ -338,7 +359,7 @@ class ApiServer:
             sent_bytes=sent_bytes,
             force=request.force,
         )
-        return _wrap(kind, written.obj)
+        return written.stored
 
     async def apply(self, request: api_pb2.ApplyRequest, origin: Request | None = None) -> api_pb2.ApplyResponse:
         """Create the object of the manifest, or merge the manifest into the stored object."""
@@ -364,7 +385,7 @@ class ApiServer:
         )
         outcome = answers.CREATED if created else answers.CONFIGURED if result.changed else answers.UNCHANGED
         warnings = (*manifest.warnings, *origin.warnings.told())
-        return answers(object=_wrap(kind, result.obj), outcome=outcome, warnings=warnings)
+        return answers(object=_object(result.stored), outcome=outcome, warnings=warnings)
 
     async def _change_or_create(
         self,
@@ -409,7 +430,7 @@ class ApiServer:
         except AlreadyExistsError:  # another client has just created it
             return await modify()
 
-    async def delete(self, request: api_pb2.DeleteRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def deleted(self, request: api_pb2.DeleteRequest, origin: Request | None = None) -> Stored:
         """Mark an object as deleted, and return its last known state. See ``lifecycle.begin_deletion``.
 
         A stored value that cannot be read as an object is removed at once, because it has no finalizers and no grace
@@ -419,7 +440,7 @@ class ApiServer:
             raise bad_request("disruption: only the control plane may set this field")
         return await self._delete(origin or self._own_request(), request)
 
-    async def _delete(self, origin: Request, request: api_pb2.DeleteRequest) -> api_pb2.Object:
+    async def _delete(self, origin: Request, request: api_pb2.DeleteRequest) -> Stored:
         kind = self.served_kinds.of_resource(request.resource)
         kind = await self._writable_kind(origin, kind, request.namespace, request.name)
         target = kind.new_object(request.namespace, request.name)
@@ -447,15 +468,14 @@ class ApiServer:
             return new
 
         try:
-            deleted = await self._writes.modify(origin, kind, target, request.options, change, verb="delete")
-            return _wrap(kind, deleted.obj)
+            return (await self._writes.modify(origin, kind, target, request.options, change, verb="delete")).stored
         except UnreadableError:
             if request.uid:
                 raise
             await self._writes.remove_unreadable(origin, kind, target, request.options)
-            return _wrap(kind, target)
+            return Stored.of(kind, target)
 
-    async def evict(self, request: api_pb2.EvictRequest, origin: Request | None = None) -> api_pb2.Object:
+    async def evicted(self, request: api_pb2.EvictRequest, origin: Request | None = None) -> Stored:
         """Delete a pod gracefully, for example during a drain, if its disruption budget allows it. As in Kubernetes,
         admission webhooks review the eviction, not the deletion that follows from it."""
         origin = origin or self._own_request()
@@ -497,6 +517,13 @@ class ApiServer:
                 conflict = error
         raise conflict
 
+    create = _returning_object(created)
+    update = _returning_object(updated)
+    update_status = _returning_object(status_updated)
+    patch = _returning_object(patched)
+    delete = _returning_object(deleted)
+    evict = _returning_object(evicted)
+
     async def create_token(self, request: api_pb2.CreateTokenRequest) -> api_pb2.CreateTokenResponse:
         """Issue a token of a service account. The token is bound to a pod."""
         pod = {"kind": "Pod", "apiVersion": "v1", "name": request.for_pod, "uid": request.pod_uid}
@@ -518,11 +545,6 @@ class ApiServer:
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000
-
-
-async def _parsed_events(events: AsyncIterator[bytes]) -> AsyncIterator[api_pb2.WatchEvent]:
-    async for event in events:
-        yield api_pb2.WatchEvent.FromString(event)
 
 
 def _next(kind: Kind, subresource: str, origin: Request, sent: Any, old: Any) -> Any:
@@ -553,7 +575,5 @@ def _created_by_update(kind: Kind, sent: Any) -> Any:
     return new
 
 
-def _wrap(kind: Kind, obj: Any) -> api_pb2.Object:
-    wrapped = api_pb2.Object()
-    getattr(wrapped, kind.field).CopyFrom(obj)
-    return wrapped
+def _object(stored: Stored) -> api_pb2.Object:
+    return api_pb2.Object.FromString(stored.SerializeToString())

@@ -29,6 +29,7 @@ from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.server import ApiServer
+from controlplane.api.stored.changes import ObjectEvent
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.base.clock import Clock, SystemClock
@@ -62,8 +63,8 @@ _PODS: Final = kind_of_resource("pods")
 _audit = logging.getLogger("quarterdeck.audit")
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Reads return objects in their stored format, and do not parse them into messages.
-_Answer = Message | Stored | Page | bytes
+#: Calls return the records of objects, and do not parse them into messages.
+_Answer = Message | Stored | Page | ObjectEvent | bytes
 
 
 class AnswerStream(Protocol):
@@ -73,9 +74,23 @@ class AnswerStream(Protocol):
         """Tell the client that the call was accepted. An error before this point refuses the call."""
         ...
 
-    async def write(self, message: Any) -> None:
-        """Send one message. Wait while flow control blocks the stream."""
+    def write(self, message: Any, /) -> Awaitable[None]:
+        """Send one message, or a batch of a watch's events. Wait while flow control blocks the stream."""
         ...
+
+
+class _EventMessages:
+    """Sends each event of a watch as one gRPC message."""
+
+    def __init__(self, context: AnswerStream) -> None:
+        self._context = context
+
+    async def send_initial_metadata(self, metadata: Any) -> None:
+        await self._context.send_initial_metadata(metadata)
+
+    async def write(self, message: Any) -> None:
+        for event in message:
+            await self._context.write(event)
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,14 +145,14 @@ class ResourceService:
             "Get": _Call(pb.GetRequest, api.stored, "GET", writes=False),
             "List": _Call(pb.ListRequest, api.page, "LIST", writes=False, one=False),
             "Kinds": _Call(pb.KindsRequest, api.kinds, "GET", writes=False),
-            "Create": _Call(pb.CreateRequest, api.create, "POST"),
-            "Update": _Call(pb.UpdateRequest, api.update, "PUT"),
-            "UpdateStatus": _Call(pb.UpdateRequest, api.update_status, "PUT", "status"),
-            "Patch": _Call(pb.PatchRequest, api.patch, "PATCH"),
+            "Create": _Call(pb.CreateRequest, api.created, "POST"),
+            "Update": _Call(pb.UpdateRequest, api.updated, "PUT"),
+            "UpdateStatus": _Call(pb.UpdateRequest, api.status_updated, "PUT", "status"),
+            "Patch": _Call(pb.PatchRequest, api.patched, "PATCH"),
             "Apply": _Call(pb.ApplyRequest, api.apply, "APPLY"),
-            "Delete": _Call(pb.DeleteRequest, api.delete, "DELETE"),
+            "Delete": _Call(pb.DeleteRequest, api.deleted, "DELETE"),
             "Bind": _Call(pb.BindRequest, api.bind, "POST", "binding", "pods"),
-            "Evict": _Call(pb.EvictRequest, api.evict, "POST", "eviction", "pods"),
+            "Evict": _Call(pb.EvictRequest, api.evicted, "POST", "eviction", "pods"),
             "Usage": _Call(pb.UsageRequest, api.running.usage, "LIST", writes=False, one=False),
             "CreateToken": _Call(
                 pb.CreateTokenRequest, api.create_token, "POST", "token", "serviceaccounts", writes=False
@@ -247,21 +262,22 @@ class ResourceService:
                 nonlocal objects_left
                 objects_left = len(page.items) + 1  # a bookmark follows them
                 if request.ticket is not None:
-                    request.ticket.answers_with(page.size_bytes, copies=1)  # events are serialized one at a time
+                    request.ticket.answers_with(page.size_bytes, copies=1)  # events are serialized in small batches
                     request.ticket.free_seats()
 
-            async with self._api.watch_bytes(message, listed) as events:
+            async with self._api.watch_batches(message, listed) as batches:
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())
-                async for event in events:
+                async for events in batches:
                     if by_roles:  # end the watch when the caller loses the permission
                         await access.check(request, asked, local=True)
-                    sent.value += 1
+                    sent.value += len(events)
+                    batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
                     if not objects_left:
-                        await stream.write(reduced_event(event) if reduce else event)
+                        await stream.write(batch)
                         continue
-                    await _write_in_time(stream, reduced_event(event) if reduce else event)
-                    objects_left -= 1
+                    await _write_in_time(stream, batch)
+                    objects_left -= len(batch)
                     if not objects_left:
                         request.leave_flow_control()
 
@@ -352,7 +368,7 @@ class ResourceService:
                     else:
                         await self._enter(request, Attributes("post", url=f"/{SERVICE_NAMES[0]}/{name}"), None)
                         request.leave_flow_control()
-                    await self.stream(name, message, request, context)
+                    await self.stream(name, message, request, _EventMessages(context) if name == "Watch" else context)
             finally:
                 request.leave_flow_control()
 
@@ -439,11 +455,11 @@ def _connected(subresource: str) -> Iterator[None]:
         yield
 
 
-async def _write_in_time(stream: AnswerStream, event: bytes) -> None:
-    """Send one of the first objects of a watch. All of them stay in memory until the client has read the last one."""
+async def _write_in_time(stream: AnswerStream, events: object) -> None:
+    """Send some of the first objects of a watch. All of them stay in memory until the client has read the last one."""
     try:
         async with asyncio.timeout(UNREAD_S_MAX):
-            await stream.write(event)
+            await stream.write(events)
     except TimeoutError as error:
         raise ConnectionResetError(f"the client has not read its watch for {UNREAD_S_MAX:g} s") from error
 

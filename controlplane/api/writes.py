@@ -31,7 +31,7 @@ from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
 from controlplane.api.request import CONTROL_PLANE, Request
-from controlplane.api.stored import storage
+from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import (
     Committed,
     ObjectStore,
@@ -57,7 +57,6 @@ from controlplane.kube.errors import (
     UnavailableError,
     bad_request,
 )
-from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import PatientCaller
 
@@ -95,19 +94,18 @@ class WriteResult:
     """The result of a write. ``changed`` is False if there was nothing to change. ``created_earlier`` means that an
     earlier attempt of the same write has created the object."""
 
-    obj: Any
+    stored: Stored
     changed: bool
     created_earlier: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class _Step:
-    """A prepared change. ``obj`` is the new state, or the last state if ``gone``, which means that the object is
-    removed. ``raw`` is the serialized new state, and empty if ``gone``."""
+    """A prepared change. ``raw`` is the serialized new state, or the last state if ``gone``, which means that the
+    object is removed. ``value`` is the value to store."""
 
-    obj: Any
     raw: bytes
-    op: etcd.RequestOp
+    value: bytes
     plan: AddressPlan
     gone: bool
     unchanged: bool
@@ -176,14 +174,15 @@ class Writes:
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise await self._exists(kind, meta)
-                return WriteResult(obj, True)
+                return WriteResult(Stored(kind, b"", raw, 0), True)
             key, layout = await self._store.new_key(kind, meta.namespace, meta.name, serializable=attempt == 0)
             async with self._chain.quota_turn(kind, meta.namespace):
                 try:
                     charge = await self._chain.charge(write)
                 except ApiError as error:
                     return await self._first_outcome(error, kind, meta, [commit_id], options)
-                request.begin_commit(kind, raw)
+                request.begin_step("commit")
+                announced = versions.announce(kind, key, value, raw)
                 result = await self._store.commit(
                     {key: 0, **write.compare, **plan.compare, **charge.compare},
                     [put_op(key, value), *plan.ops, *charge.ops],
@@ -196,7 +195,7 @@ class Writes:
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
                 read_revision = write.namespace.read_revision if write.namespace is not None else 0
-                return WriteResult(await self._written(kind, obj, result, read_revision, options), True)
+                return WriteResult(await self._written(announced, meta, result, read_revision, options), True)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
             if there and wanted.metadata.name:
                 raise await self._exists(kind, meta)
@@ -302,7 +301,7 @@ class Writes:
                 write = Write(request, kind, operation, None, stored.message(), options, subresource, review, not fresh)
                 if create_id and write.old.metadata.uid in _uids_from(create_id):
                     created = await self._as_committed(kind, target.metadata, Committed(stored.create_revision))
-                    return WriteResult((created or stored).message(), True, created_earlier=True)
+                    return WriteResult(created or stored, True, created_earlier=True)
                 sent = sent_bytes or target.ByteSize()
                 step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
                 if is_outdated and not options.request_id:
@@ -324,14 +323,15 @@ class Writes:
             unchanged = step.unchanged and expected == stored.mod_revision
             if options.dry_run or (unchanged and not await self._store.is_stale(key)):
                 if fresh:
-                    step.obj.metadata.resourceVersion = str(stored.mod_revision)
-                    return WriteResult(step.obj, not step.unchanged)
+                    answer = stored if step.unchanged else Stored(kind, key, step.raw, stored.mod_revision)
+                    return WriteResult(answer, not step.unchanged)
                 fresh = True
                 continue
-            request.begin_commit(kind, step.raw)
+            request.begin_step("commit")
+            announced = None if step.gone else versions.announce(kind, key, step.value, step.raw)
             result = await self._store.commit(
                 {key: expected, **step.plan.compare},
-                [step.op, *step.plan.ops],
+                [delete_op(key) if step.gone else put_op(key, step.value), *step.plan.ops],
                 request_id=id_of_commit(commits),
                 first_attempt_index=options.born_index,
                 patient=_patient(request, kind, namespace, verb),
@@ -341,12 +341,15 @@ class Writes:
                 record(request, kind, namespace, name, verb, result.revision)
                 if step.is_charged:
                     await self._chain.limits.publish(namespace)
-                if verb == "delete" and 0 < result.revision <= stored.read_revision:  # an earlier attempt committed
-                    return WriteResult(await self._as_deleted(kind, target.metadata, result) or step.obj, True)
-                if step.gone:  # as in Kubernetes, an update that removes the last finalizer keeps the old version
-                    step.obj.metadata.resourceVersion = str(result.revision if verb == "delete" else expected)
-                    return WriteResult(step.obj, True)
-                return WriteResult(await self._written(kind, step.obj, result, stored.read_revision, options), True)
+                is_repeated = verb == "delete" and 0 < result.revision <= stored.read_revision
+                if is_repeated and (deleted := await self._as_deleted(kind, target.metadata, result)):
+                    return WriteResult(deleted, True)
+                if announced is None:  # as in Kubernetes, an update that removes the last finalizer keeps the version
+                    versions.retire(kind, key)
+                    revision = result.revision if verb == "delete" else expected
+                    return WriteResult(Stored(kind, key, step.raw, revision), True)
+                written = await self._written(announced, target.metadata, result, stored.read_revision, options)
+                return WriteResult(written, True)
             step.plan.refuse_taken(result.found)
             if wanted_revision and result.found.get(key) != wanted_revision:
                 raise lifecycle.conflict(kind, name)
@@ -380,7 +383,7 @@ class Writes:
         of what the client sent."""
         kind, old, request = write.kind, write.old, write.request
         write.is_apply = verb == "apply"
-        write.new = await call_cooperatively(len(stored.raw) + sent_bytes, change, old)
+        write.new = await call_cooperatively(stored.size_bytes + sent_bytes, change, old)
         if verb != "delete":
             await take_from_other_versions(self._store.converter, kind, write.new, old, force=force or verb != "apply")
         await self._chain.mutate(write)
@@ -393,16 +396,15 @@ class Writes:
         await self._chain.validate(write)
         plan.compare.update(write.compare)
         if gone:
-            return _Step(new, b"", delete_op(stored.key), plan, gone=True, unchanged=False)
+            new.metadata.ClearField("resourceVersion")
+            return _Step(new.SerializeToString(deterministic=True), b"", plan, gone=True, unchanged=False)
         charge = await self._chain.charge(write)
         plan.compare.update(charge.compare)
         plan.ops.extend(charge.ops)
         await call_cooperatively(size, keep_times, new, old)
         value, raw = await self._encoded(kind, new, size, is_applied=verb == "apply")
-        unchanged = raw == stored.raw and _has_storage_version(stored)
-        return _Step(
-            new, raw, put_op(stored.key, value), plan, gone=False, unchanged=unchanged, is_charged=bool(charge.ops)
-        )
+        unchanged = value == stored.value or (raw == stored.raw and _has_storage_version(stored))
+        return _Step(raw, value, plan, gone=False, unchanged=unchanged, is_charged=bool(charge.ops))
 
     async def _encoded(self, kind: Kind, obj: Any, size: int, *, is_applied: bool) -> tuple[bytes, bytes]:
         """Encode an object as ``storage.encode`` does, after its conversion to the storage version. An object that is
@@ -418,17 +420,16 @@ class Writes:
         return value, raw
 
     async def _written(
-        self, kind: Kind, obj: Any, committed: Committed, read_revision: int, options: api_pb2.WriteOptions
-    ) -> Any:
+        self, announced: Stored, meta: Any, committed: Committed, read_revision: int, options: api_pb2.WriteOptions
+    ) -> Stored:
         """The object as it was stored. An earlier attempt of a retried write may already have been committed. This is
         the case if the revision of the commit is not newer than our read; then the object of that revision is
         returned."""
         if options.born_index or 0 < committed.revision <= read_revision:
-            earlier = await self._as_committed(kind, obj.metadata, committed)
+            earlier = await self._as_committed(announced.kind, meta, committed)
             if earlier is not None:
-                return earlier.message()
-        obj.metadata.resourceVersion = str(committed.revision)
-        return obj
+                return earlier
+        return versions.written(announced, committed.revision)
 
     async def _as_committed(self, kind: Kind, meta: Any, committed: Committed) -> Stored | None:
         """Read an object as a committed write has left it. Every error has ``unknown_outcome``, because other errors
@@ -451,11 +452,11 @@ class Writes:
                 raise UnavailableError(error.code, text, reason=error.reason, unknown_outcome=True) from error
             raise ApiError(Code.INTERNAL, text, reason="InternalError", unknown_outcome=True) from error
 
-    async def _as_deleted(self, kind: Kind, meta: Any, committed: Committed) -> Any:
+    async def _as_deleted(self, kind: Kind, meta: Any, committed: Committed) -> Stored | None:
         """Read an object as a committed deletion has left it, or its last state if the deletion has removed it."""
         stored = await self._as_committed(kind, meta, committed)
         stored = stored or await self._as_committed(kind, meta, Committed(committed.revision - 1))
-        return stored and storage.decode(kind, stored.raw, committed.revision)
+        return stored and Stored(kind, stored.key, stored.raw, committed.revision)
 
     async def _first_outcome(
         self,
@@ -487,7 +488,7 @@ class Writes:
                 if verb == "delete" and (deleted := await self._as_deleted(kind, meta, first)):
                     return WriteResult(deleted, True)
                 if stored := await self._as_committed(kind, meta, first):  # None: the write removed the last finalizer
-                    return WriteResult(stored.message(), True)
+                    return WriteResult(stored, True)
                 break
             if first.revision >= revision:  # an older failure is a lost race, after which the write used the next id
                 break

@@ -1,76 +1,89 @@
-"""A cache with a limit in bytes. It evicts the oldest entries first.
+"""Caches with a limit in bytes. All caches of a process also share one budget, and report their use as metrics.
 
-It is for results that depend on their key alone, where the key contains the whole value from which the result was
-computed. So an entry cannot become outdated, whatever is written, deleted or restored. A lookup costs the hash of that
-value: a microsecond per kilobyte, and less if the value is the same Python object as before.
+A cache is for results that cannot become outdated, whatever is written, deleted or restored. So either its key contains
+the whole value from which the result was computed, or its user compares that value.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-__all__ = ["ByteLimitedCache", "VersionCache"]
+from controlplane.base.limits import MIB
+from controlplane.base.plain_metrics import LabeledCounter, LabeledGauge
+
+__all__ = ["CACHES_BYTES_MAX", "HITS", "MISSES", "ByteLimitedCache", "CacheBudget"]
 
 _T = TypeVar("_T")
+#: The size of all caches of a process together.
+CACHES_BYTES_MAX: Final = 192 * MIB
 #: Memory that each entry needs in addition to its stated size: the tuples of key and value, and the slot in the table.
 _ENTRY_BYTES: Final = 400
-_LARGE_BYTES: Final = 32 * 1024
-#: Large entries that were made only once may fill this part of a :class:`VersionCache`.
-_TRIAL_PARTS: Final = 16
-_TRIED_MAX: Final = 8_192
+
+HITS: Final = LabeledCounter("quarterdeck_cache_hits_total", "Lookups that a cache has answered.", ("cache",))
+MISSES: Final = LabeledCounter("quarterdeck_cache_misses_total", "Lookups whose result was computed.", ("cache",))
+_BYTES: Final = LabeledGauge(
+    "quarterdeck_cache_bytes", f"Size of a cache. All caches share {CACHES_BYTES_MAX // MIB} MiB.", ("cache",)
+)
+
+
+class CacheBudget:
+    """The bytes that several caches share. If they need more, the largest cache evicts its oldest entries."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.free_bytes = bytes_max
+        self.caches: list[ByteLimitedCache[Any]] = []
+
+
+_OF_THE_PROCESS: Final = CacheBudget(CACHES_BYTES_MAX)
 
 
 class ByteLimitedCache(Generic[_T]):
-    """A cache that evicts its oldest entries when it exceeds ``bytes_max``."""
+    """A cache that evicts its oldest entries when it exceeds ``bytes_max`` or its budget. The budget never forgets a
+    cache, so create caches at module level. ``name`` is the label in the metrics, and must be unique."""
 
-    __slots__ = ("_bytes", "_bytes_max", "_made")
+    __slots__ = ("_budget", "_bytes", "_bytes_max", "_hits", "_made", "_misses")
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, name: str, budget: CacheBudget = _OF_THE_PROCESS) -> None:
         self._bytes_max = bytes_max
-        self._bytes = 0
+        self._bytes, self._hits, self._misses = _BYTES.labels(name), HITS.labels(name), MISSES.labels(name)
         # A plain dictionary would search its first entry among the slots of all evicted ones.
         self._made: OrderedDict[Hashable, tuple[_T, int]] = OrderedDict()
+        self._budget = budget
+        budget.caches.append(self)
 
     def get(self, key: Hashable) -> _T | None:
         """The cached result for a key, or None."""
+        if (found := self._made.get(key)) is None:
+            self._misses.value += 1
+            return None
+        self._hits.value += 1
+        return found[0]
+
+    def peek(self, key: Hashable) -> _T | None:
+        """Look up a key as :meth:`get` does, but count neither a hit nor a miss."""
         found = self._made.get(key)
         return None if found is None else found[0]
 
     def keep(self, key: Hashable, made: _T, size: int) -> _T:
         """Store ``made`` under a key, and return it. ``size`` is the size of both in bytes."""
-        size += _ENTRY_BYTES
-        before = self._made.pop(key, None)
+        if key in self._made:
+            self.pop(key)
+        size, budget = size + _ENTRY_BYTES, self._budget
         self._made[key] = made, size
-        self._bytes += size - (0 if before is None else before[1])
-        while self._bytes > self._bytes_max:
-            self._bytes -= self._made.popitem(last=False)[1][1]
+        self._bytes.value += size
+        budget.free_bytes -= size
+        while self._bytes.value > self._bytes_max or budget.free_bytes < 0:
+            full = self
+            if self._bytes.value <= self._bytes_max:
+                full = max([(cache._bytes.value, id(cache), cache) for cache in budget.caches])[2]
+            full.pop(next(iter(full._made)))
         return made
 
-
-class VersionCache(Generic[_T]):
-    """A :class:`ByteLimitedCache` for versions of objects. A large entry stays only briefly, unless it is needed again
-    later. Otherwise a client that rewrites large objects would fill the cache with versions that nobody reads."""
-
-    __slots__ = ("_kept", "_on_trial", "_tried")
-
-    def __init__(self, bytes_max: int) -> None:
-        self._kept = ByteLimitedCache[_T](bytes_max)
-        self._on_trial = ByteLimitedCache[_T](bytes_max // _TRIAL_PARTS)
-        #: The hashes of the keys of recent large entries.
-        self._tried: OrderedDict[int, None] = OrderedDict()
-
-    def get(self, key: Hashable) -> _T | None:
-        """The cached result for a key, or None."""
-        found = self._kept.get(key)
-        return self._on_trial.get(key) if found is None else found
-
-    def keep(self, key: Hashable, made: _T, size: int) -> _T:
-        """Store ``made`` under a key, and return it. ``size`` is the size of both in bytes."""
-        if size < _LARGE_BYTES or hash(key) in self._tried:
-            return self._kept.keep(key, made, size)
-        self._tried[hash(key)] = None
-        if len(self._tried) > _TRIED_MAX:
-            self._tried.popitem(last=False)
-        return self._on_trial.keep(key, made, size)
+    def pop(self, key: Hashable) -> _T | None:
+        """Remove the result for a key, and return it. None if there is none."""
+        made, size = self._made.pop(key, (None, 0))
+        self._bytes.value -= size
+        self._budget.free_bytes += size
+        return made

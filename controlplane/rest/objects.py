@@ -12,7 +12,7 @@ import dataclasses
 import json
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any, Final
 
@@ -28,7 +28,6 @@ from controlplane.api.stored.listing import Page, token_at, token_at_newest, too
 from controlplane.api.stored.objects import Stored
 from controlplane.api.stored.selectors import required_value
 from controlplane.api.stored.watching import parse_resource_version
-from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError, StoppedError
@@ -67,7 +66,7 @@ from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
 from controlplane.rest.relay import begin_response
-from controlplane.rest.tables import ObjectTexts, Pieces, as_listed, shown
+from controlplane.rest.tables import ObjectTexts, Pieces, shown
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
 
@@ -81,8 +80,6 @@ _AT_ONCE_BYTES_MAX, _CHUNK_BYTES = MIB, 96 * 1024
 #: WebSocket subprotocols for logs: base64, or binary data, which is the default.
 _BASE64: Final = "base64.binary.k8s.io"
 _LOG_PROTOCOLS: Final = ("binary.k8s.io", _BASE64)
-#: Subresources whose answer is not the object that was written.
-_OTHER_ANSWER: Final = ("eviction", "scale")
 #: Subresources whose answer is a stream that lasts as long as the client wants.
 _STREAMED: Final = ("attach", "exec", "log", "portforward")
 
@@ -99,14 +96,11 @@ class _HttpStream:
     ) -> None:
         self._request = request
         self._response = response
-        self._write = write
+        self.write = write
 
     async def send_initial_metadata(self, metadata: Any) -> None:
         if self._response is not None:
             await begin_response(self._request, self._response)
-
-    async def write(self, message: Any) -> None:
-        await self._write(message)
 
 
 @contextmanager
@@ -138,8 +132,6 @@ class ObjectApi:
         self._service = service
         self._clock = clock
         self._texts = ObjectTexts(clock)
-        #: Serialized events, shared by all watches that request the same format.
-        self._events = ByteLimitedCache[bytes](16 << 20)
         self._execs = ExecClients()
         self._forwards = PortForwards()
 
@@ -161,12 +153,10 @@ class ObjectApi:
         traced.warnings.warn(filter(None, [kind.deprecation]))
         if target.subresource in _STREAMED:
             return await serve(self, request, target)
-        request[FORM] = form = _form_for(request, attributes.verb, kind)
+        request[FORM] = _form_for(request, attributes.verb, kind)
         timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
         try:
             async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
-                if request.method != "GET" and form is WHOLE and target.subresource not in _OTHER_ANSWER:
-                    traced.before_commit = self._texts.draft_soon
                 return await serve(self, request, target)
         except TimeoutError as error:
             text = "Timeout: the request did not complete within the requested timeout"
@@ -201,12 +191,6 @@ class ObjectApi:
         with _api_errors(name, traced):
             await self._service.stream(name, message, traced, _HttpStream(request, response, write))
 
-    async def _object(self, method: str, message: Any, request: web.Request) -> Any:
-        """Call a method of the service that returns an object, and return the message of the object."""
-        answer = await self._call(method, message, request)
-        wrapped = api_pb2.Object.FromString(answer) if isinstance(answer, bytes) else answer
-        return getattr(wrapped, wrapped.WhichOneof("kind") or "unstructured")
-
     async def _stored(self, request: web.Request, target: RequestTarget) -> Stored:
         """Read the object that the path refers to."""
         asked = api_pb2.GetRequest(resource=target.kind.request_name, namespace=target.namespace, name=target.name)
@@ -225,7 +209,7 @@ class ObjectApi:
             raise
         if wanted > stored.read_revision:
             raise too_large_version(wanted, stored.read_revision)
-        return warned(request, await self._one(request, target.kind, stored.raw, stored.mod_revision))
+        return await self._one(request, stored)
 
     async def _revision_from(self, wanted: int, request: web.Request, target: RequestTarget) -> int:
         """Return the newest revision. Raises ApiError if it is older than ``wanted``."""
@@ -235,11 +219,10 @@ class ObjectApi:
             raise too_large_version(wanted, page.revision)
         return page.revision
 
-    async def _one(
-        self, request: web.Request, kind: Kind, raw: bytes, revision: int, *, status: int = 200
-    ) -> web.Response:
-        """Respond with an object in the requested format."""
-        return _typed(await self._texts.one(request[FORM], kind, raw, revision), request[FORM], status)
+    async def _one(self, request: web.Request, stored: Stored, *, status: int = 200) -> web.Response:
+        """Respond with an object in the requested format, and with the warnings of the request."""
+        form = request[FORM]
+        return warned(request, _typed(await self._texts.one(form, stored), form, status))
 
     async def _list(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         try:
@@ -305,7 +288,6 @@ class ObjectApi:
         )
         writer = EventWriter(
             self._texts,
-            self._events,
             target.kind,
             request[FORM],
             framed=not is_websocket(request),
@@ -316,7 +298,7 @@ class ObjectApi:
         if is_websocket(request):
             offered = parameters.websocket_protocols(request)
             response = MessageStream(request, offered, is_text=not request[FORM].is_protobuf)
-        return await self._stream(request, response, "Watch", asked, writer.event, writer.error, wanted.timeout_s)
+        return await self._stream(request, response, "Watch", asked, writer.events, writer.error, wanted.timeout_s)
 
     async def _stream(
         self,
@@ -324,7 +306,7 @@ class ObjectApi:
         response: web.StreamResponse,
         method: str,
         asked: Any,
-        write: Callable[[Any], Awaitable[bytes | None]],
+        write: Callable[[Any], Awaitable[Sequence[bytes]]],
         failed: Callable[[dict[str, Any]], bytes] | None = None,
         timeout_s: int = 0,
     ) -> web.StreamResponse:
@@ -333,10 +315,11 @@ class ObjectApi:
         sent. The stream ends after ``timeout_s``, unless that is 0."""
 
         async def send(message: Any) -> None:
-            data = await write(message)
-            if data:
-                await begin_response(request, response)
-                await response.write(data)
+            for data in await write(message):
+                if data:
+                    if not response.prepared:
+                        await begin_response(request, response)
+                    await response.write(data)
 
         try:
             async with asyncio.timeout(timeout_s or None) as limit:
@@ -416,20 +399,20 @@ class ObjectApi:
         # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
         if meta.resourceVersion and (asked.options.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
             meta.ClearField("resourceVersion")
-        return await self._written(request, target.kind, await self._object("Create", asked, request), status=201)
+        return await self._one(request, await self._call("Create", asked, request), status=201)
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = api_pb2.UpdateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
         meta = getattr(asked.object, target.kind.field).metadata
         if target.subresource and not meta.resourceVersion:
             meta.resourceVersion = ANY_VERSION
-        obj = await self._object("UpdateStatus" if target.subresource else "Update", asked, request)
-        return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
+        stored = await self._call("UpdateStatus" if target.subresource else "Update", asked, request)
+        return await self._one(request, stored, status=201 if request[REQUEST].warnings.created else 200)
 
     async def _patch(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         type_ = parameters.patch_type(request)
-        obj = await self._patched(request, target, type_, await bodies.read(request))
-        return await self._written(request, target.kind, obj, status=201 if request[REQUEST].warnings.created else 200)
+        stored = await self._patched(request, target, type_, await bodies.read(request))
+        return await self._one(request, stored, status=201 if request[REQUEST].warnings.created else 200)
 
     async def _update_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Update a subresource that the service offers only for patches, by a patch that replaces the whole object."""
@@ -438,11 +421,7 @@ class ObjectApi:
             obj.metadata.ClearField("resourceVersion")
         patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
         changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, patch)
-        return await self._written(request, target.kind, changed)
-
-    async def _written(self, request: web.Request, kind: Kind, obj: Any, *, status: int = 200) -> web.Response:
-        """Respond with the written object and the warnings of the write."""
-        return warned(request, await self._one(request, kind, *as_listed(obj), status=status))
+        return await self._one(request, changed)
 
     async def _patched(self, request: web.Request, target: RequestTarget, type_: Any, patch: bytes) -> Any:
         asked = api_pb2.PatchRequest(
@@ -456,7 +435,7 @@ class ObjectApi:
             force=request.method == "PATCH" and parameters.flag(request, "force"),
         )
         try:
-            return await self._object("Patch", asked, request)
+            return await self._call("Patch", asked, request)
         except DecodingError as error:
             is_patch = request.method == "PATCH" and type_ != api_pb2.PatchRequest.APPLY
             raise (status.invalid_patch(error) if is_patch else bad_request(error.message)) from error
@@ -469,19 +448,21 @@ class ObjectApi:
 
     async def _delete(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         kind, wanted = target.kind, await sent_options(request, target.kind)
-        obj = await self._deleted(request, target, wanted)
+        stored = await self._deleted(request, target, wanted)
+        obj = stored.message()
         if not is_gone(kind, obj):  # it stays until its finalizers are removed or its agent has stopped it
             is_accepted = wanted.HasField("orphanDependents") and not wanted.orphanDependents
-            return await self._written(request, kind, obj, status=202 if is_accepted else 200)
+            return await self._one(request, stored, status=202 if is_accepted else 200)
         if not kind.returns_deleted:
             return warned(request, json_response(gone(kind, obj)))
         if kind.qualified not in ("pods", "namespaces"):
             as_before_deletion(obj)
-        return await self._written(request, kind, obj)
+            stored = Stored.of(kind, obj)
+        return await self._one(request, stored)
 
     async def _deleted(self, request: web.Request, target: RequestTarget, wanted: DeleteOptions) -> Any:
         try:
-            return await self._object("Delete", deletion(request, target, wanted), request)
+            return await self._call("Delete", deletion(request, target, wanted), request)
         except ConflictError as error:
             if target.kind.qualified != "namespaces":  # a failed precondition names the kind, not the resource
                 error.subject = ErrorSubject(target.kind.kind, target.name, target.kind.group)
@@ -500,7 +481,7 @@ class ObjectApi:
     async def _evict(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = eviction(request, target, await bodies.value(request))
         try:
-            await self._object("Evict", asked, request)
+            await self._call("Evict", asked, request)
         except ConflictError as error:
             error.subject = error.subject or ErrorSubject(target.kind.kind, target.name)
             raise
@@ -522,8 +503,8 @@ class ObjectApi:
         return json_response(scale_of(target.kind, shown(stored.message())))
 
     async def _set_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
-        obj = await self._patched(request, target, *await scale.patch_of(request))
-        return warned(request, json_response(scale_of(target.kind, shown(obj))))
+        stored = await self._patched(request, target, *await scale.patch_of(request))
+        return warned(request, json_response(scale_of(target.kind, shown(stored.message()))))
 
 
 _Serve = Callable[[ObjectApi, web.Request, RequestTarget], Awaitable[web.StreamResponse]]
@@ -605,12 +586,12 @@ def _typed(body: bytes, form: ResponseForm = WHOLE, status: int = 200) -> web.Re
     return web.Response(body=body, status=status, headers={"Content-Type": form.content_type})
 
 
-async def _log_bytes(chunk: api_pb2.LogChunk) -> bytes:
-    return chunk.data
+async def _log_bytes(chunk: api_pb2.LogChunk) -> Sequence[bytes]:
+    return (chunk.data,)
 
 
-async def _log_text(chunk: api_pb2.LogChunk) -> bytes:
-    return base64.b64encode(chunk.data)
+async def _log_text(chunk: api_pb2.LogChunk) -> Sequence[bytes]:
+    return (base64.b64encode(chunk.data),)
 
 
 def warned(request: web.Request, response: web.Response) -> web.Response:

@@ -31,7 +31,7 @@ _EDITION: Final = "4"
 _KIND_KEY: Final = "x-kubernetes-group-version-kind"
 _PARAMETERS: Final = ("fieldValidation", "dryRun")
 _DEFINITIONS_TAG: Final = varint(v2.Document.DEFINITIONS_FIELD_NUMBER << 3 | 2)
-_custom_pieces: Final[ByteLimitedCache[bytes]] = ByteLimitedCache(32 * MIB)
+_custom_pieces: Final[ByteLimitedCache[bytes]] = ByteLimitedCache(32 * MIB, "openapi")
 #: Clients request ``v2@v1.0``, but they refuse an answer with this content type, because it may not contain an @.
 V2_CONTENT_TYPE: Final = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, Final
 
 from controlplane.api.registry import Kind
-from controlplane.base.byte_limited_cache import ByteLimitedCache
+from controlplane.api.stored.changes import ObjectEvent
+from controlplane.api.stored.versions import Stored
 from controlplane.kube.encoding.envelope import packed
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest.negotiation import ResponseForm
-from controlplane.rest.tables import ObjectTexts, as_listed
+from controlplane.rest.tables import ObjectTexts
 
 __all__ = ["EventWriter"]
 
@@ -24,64 +26,55 @@ class EventWriter:
     """Serialize the events of one watch in the requested format.
 
     Args:
-        events: a cache of events that were serialized for other watches. Most watches of a kind request the same
-            format.
         framed: whether the events share one byte stream. False if each event is a separate message.
         bookmarks: whether the client wants bookmarks.
         is_list: whether the first bookmark must mark the end of the initial objects.
     """
 
     def __init__(
-        self,
-        texts: ObjectTexts,
-        events: ByteLimitedCache[bytes],
-        kind: Kind,
-        form: ResponseForm,
-        *,
-        framed: bool,
-        bookmarks: bool,
-        is_list: bool,
+        self, texts: ObjectTexts, kind: Kind, form: ResponseForm, *, framed: bool, bookmarks: bool, is_list: bool
     ) -> None:
         self._texts = texts
-        self._events = events
         self._kind = kind
         self._form = form
         self._framed = framed
         self._bookmarks = bookmarks
         self._is_list = is_list
         self._headed = True
-        #: The cache key of the format. Tables are not cached, because they contain ages.
-        self._shared = None if form.kind == "Table" else (form.kind, form.api_version, form.content_type, framed)
+        #: The name under which watches share an encoded event. Tables are not shared, because they contain ages.
+        self._format = "" if form.kind == "Table" else f"{form.kind} {form.api_version} {form.content_type} {framed}"
 
     @property
     def content_type(self) -> str:
         """The content type of the stream."""
         return f"{self._form.content_type};stream=watch" if self._form.is_protobuf else self._form.content_type
 
-    async def event(self, raw: bytes) -> bytes | None:
-        """Serialize a ``WatchEvent`` of the service, which is passed in serialized form. Returns None if the client did
-        not request such events."""
-        place = self._shared and (self._shared, raw)
-        if place is not None and (known := self._events.get(place)) is not None:
-            return known
-        event = api_pb2.WatchEvent.FromString(raw)
-        if event.type == api_pb2.WatchEvent.BOOKMARK:
-            return self._written("BOOKMARK", await self._bookmark(event.resource_version)) if self._bookmarks else None
-        item = as_listed(getattr(event.object, self._kind.field))
-        text = self._written(api_pb2.WatchEvent.Type.Name(event.type), await self._object(*item))
-        return text if place is None else self._events.keep(place, text, len(raw) + len(text))
+    async def events(self, events: Sequence[ObjectEvent]) -> Sequence[bytes]:
+        """Serialize a batch of events, and return the pieces to send."""
+        texts = []
+        for event in events:
+            if (text := event.encodings.get(self._format)) is not None:
+                texts.append(text)
+            elif event.object is not None:
+                texts.append(self._written(api_pb2.WatchEvent.Type.Name(event.type), await self._object(event.object)))
+                if self._format:
+                    event.encodings[self._format] = texts[-1]
+            elif self._bookmarks:
+                texts.append(self._written("BOOKMARK", await self._bookmark(event.revision)))
+        return (b"".join(texts),) if self._framed else texts
 
-    async def _object(self, raw: bytes, revision: int) -> bytes:
+    async def _object(self, stored: Stored) -> bytes:
         headed, self._headed = self._headed, False
-        return await self._texts.one(self._form, self._kind, raw, revision, headed=headed)
+        return await self._texts.one(self._form, stored, headed=headed)
 
-    async def _bookmark(self, resource_version: str) -> bytes:
+    async def _bookmark(self, revision: int) -> bytes:
         annotations, self._is_list = _INITIAL_EVENTS_END if self._is_list else {}, False
         if self._form.kind or self._form.is_protobuf:
             obj = self._kind.new_object()
             obj.metadata.annotations.update(annotations)
-            return await self._object(obj.SerializeToString(deterministic=True), int(resource_version))
-        meta: dict[str, Any] = {"resourceVersion": resource_version}
+            obj.metadata.resourceVersion = str(revision)
+            return await self._object(Stored.of(self._kind, obj))
+        meta: dict[str, Any] = {"resourceVersion": str(revision)}
         if annotations:
             meta["annotations"] = annotations
         return json.dumps({"kind": self._kind.kind, "apiVersion": self._kind.api_version, "metadata": meta}).encode()

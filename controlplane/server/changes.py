@@ -110,14 +110,14 @@ class ChangeReader:
             try:
                 for event in events.values():
                     await turns.give()
-                    kv, raw = event.kv, None
+                    kv, stored = event.kv, None
                     if event.type == Event.PUT:
-                        raw = await call_cooperatively(len(kv.value), read_listed, kind, kv)
-                    if raw is None:
+                        stored = await call_cooperatively(len(kv.value), read_listed, kind, kv)
+                    if stored is None:
                         namespace, name = storage.name_in_key(kind, kv.key)
                         changes.deleted.add(namespace=namespace, name=name)
                     else:
-                        changes.objects.append(storage.object_bytes(kind, raw, kv.mod_revision))
+                        changes.objects.append(stored.SerializeToString())
             except UnavailableError:  # this replica cannot decrypt a value; a list reports that, if it is still so
                 answer.expired.append(resource)
             else:

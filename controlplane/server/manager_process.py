@@ -242,20 +242,19 @@ class ManagerProcess(ManagerLink):
 
 
 def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
-    """Return the methods of the resource API that a manager can call. Objects that are only read are sent in their
-    stored form."""
+    """Return the methods of the resource API that a manager can call. Objects are sent from their records."""
     pb = api_pb2
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
-        "Create": _write(api.flow, pb.CreateRequest, api.create),
-        "Update": _write(api.flow, pb.UpdateRequest, api.update),
-        "UpdateStatus": _write(api.flow, pb.UpdateRequest, api.update_status),
-        "Patch": _write(api.flow, pb.PatchRequest, api.patch),
+        "Create": _write(api.flow, pb.CreateRequest, api.created),
+        "Update": _write(api.flow, pb.UpdateRequest, api.updated),
+        "UpdateStatus": _write(api.flow, pb.UpdateRequest, api.status_updated),
+        "Patch": _write(api.flow, pb.PatchRequest, api.patched),
         "Apply": _write(api.flow, pb.ApplyRequest, api.apply),
-        "Delete": _write(api.flow, pb.DeleteRequest, api.delete),
+        "Delete": _write(api.flow, pb.DeleteRequest, api.deleted),
         "Bind": _write(api.flow, pb.BindRequest, api.bind),
-        "Evict": _write(api.flow, pb.EvictRequest, api.evict),
+        "Evict": _write(api.flow, pb.EvictRequest, api.evicted),
         "Usage": _method(pb.UsageRequest, api.running.usage),
     }
 

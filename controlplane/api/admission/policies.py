@@ -31,7 +31,6 @@ from controlplane.api.registry import Kind, KindTable, kind_of_resource
 from controlplane.api.request import Request
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.api.stored.storage import decode
 from controlplane.base.errors import Code
 from controlplane.base.regex import Steps
 from controlplane.kube.encoding.unstructured import fields_of
@@ -321,7 +320,7 @@ class AdmissionPolicies:
         )
         if len(page.items) == limit:
             raise ParamsError(f"more than {_PARAMS_MAX} parameter objects match the binding")
-        return [as_answered(decode(row, raw, revision)) for raw, revision in page.items]
+        return [as_answered(obj) for obj in page.objects()]
 
 
 def _record(asked: AdmissionRequest, what: str, said: str) -> None:

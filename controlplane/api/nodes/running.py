@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.errors import Code
@@ -103,8 +102,7 @@ class RunningPods:
             node = (await self._store.require(_NODES, "", request.node)).message()
             calls = self._calls_to(node, agents)
             return await calls.ask(node, "Usage", request, timeout_s=_USAGE_S)  # type: ignore[no-any-return]
-        page = await list_page(self._store.kv, _NODES, "")
-        nodes = [storage.decode(_NODES, raw, revision) for raw, revision in page.items]
+        nodes = (await list_page(self._store.kv, _NODES, "")).objects()
         turn = asyncio.Semaphore(_ASKED_AT_ONCE)
 
         async def ask(node: Node) -> Any:

@@ -52,11 +52,11 @@ _UPDATES_MAX: Final = 10
 _OLDEST: Final = "ancient-changes"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), sort_keys=True, check_circular=False)
 
-_FIELDS_BY_TEXT: Final = ByteLimitedCache[Fields](4 * MIB)
-_TEXT_BY_FIELDS: Final = ByteLimitedCache[bytes](4 * MIB)
+_FIELDS_BY_TEXT: Final = ByteLimitedCache[Fields](4 * MIB, "decoded_field_sets")
+_TEXT_BY_FIELDS: Final = ByteLimitedCache[bytes](4 * MIB, "encoded_field_sets")
 #: Whole entries, which are equal only for writes of the same second.
-_DECODED: Final = ByteLimitedCache["OwnerEntry"](8 * MIB)
-_ENCODED: Final = ByteLimitedCache[bytes](8 * MIB)
+_DECODED: Final = ByteLimitedCache["OwnerEntry"](8 * MIB, "decoded_managed_fields")
+_ENCODED: Final = ByteLimitedCache[bytes](8 * MIB, "encoded_managed_fields")
 
 
 class OwnerEntry(NamedTuple):

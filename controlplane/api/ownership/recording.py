@@ -45,8 +45,8 @@ _OWNED_METADATA: Final = ("annotations", "finalizers", "generateName", "labels",
 #: Larger objects rarely share their shape with others.
 _SHAPED_BYTES_MAX: Final = 64 * 1024
 
-_CREATED_BY_SHAPE: Final = ByteLimitedCache[ChangedFields](8 * MIB)
-_IN_CURRENT_SCHEMA: Final = ByteLimitedCache[Fields](4 * MIB)
+_CREATED_BY_SHAPE: Final = ByteLimitedCache[ChangedFields](8 * MIB, "created_fields")
+_IN_CURRENT_SCHEMA: Final = ByteLimitedCache[Fields](4 * MIB, "upgraded_field_sets")
 
 
 class FieldWriter(NamedTuple):

@@ -20,7 +20,7 @@ from typing import Final
 from controlplane.api.extensions.conversion_review import Values, converted_objects, review_of
 from controlplane.api.extensions.webhook_client import Call, WebhookError
 from controlplane.api.kind import Conversion, Kind
-from controlplane.api.stored import storage
+from controlplane.api.stored import storage, versions
 from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import call_cooperatively, let_others_run
 from controlplane.base.errors import Code
@@ -52,6 +52,9 @@ class _SharedValue:
     converting: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
+_SHARED: Final = ByteLimitedCache[_SharedValue](8 * MIB, "conversions")
+
+
 class Converter:
     """Calls the conversion webhooks for one replica.
 
@@ -66,7 +69,6 @@ class Converter:
         self._waiting = Counter[str]()
         #: Names of definitions whose failure was logged. A name is removed when the webhook answers again.
         self._failing: set[str] = set()
-        self._shared = ByteLimitedCache[_SharedValue](8 * MIB)
 
     def connect(self, call: Call) -> None:
         """Set the function that calls webhooks. Conversions wait for it."""
@@ -88,8 +90,8 @@ class Converter:
     async def for_watching(self, kind: Kind, stored: KeyValue) -> KeyValue:
         """Return a value as :meth:`for_reading` does. All watches of a version share one call of the webhook."""
         assert kind.conversion is not None
-        place = id(kind), stored.key, stored.mod_revision, stored.value
-        shared = self._shared.get(place) or self._shared.keep(place, _SharedValue(kind), 3 * len(stored.value))
+        place = id(self), id(kind), stored.key, stored.mod_revision, stored.value
+        shared = _SHARED.get(place) or _SHARED.keep(place, _SharedValue(kind), 3 * len(stored.value))
         try:
             async with asyncio.timeout(kind.conversion.timeout_s), shared.converting:
                 if shared.converted is None:
@@ -174,8 +176,8 @@ def _objects_to_change(kind: Kind, batch: Sequence[KeyValue]) -> dict[int, Value
         let_others_run()
         source = kind.in_version(storage.version_in(kv.value) or kind.api_version)
         try:
-            raw = storage.read(source, kv)
-            if source.api_version == kind.api_version and raw == storage.read(kind, kv):
+            raw = versions.read(source, kv).raw
+            if source.api_version == kind.api_version and raw == versions.read(kind, kv).raw:
                 continue
         except UnreadableError:
             continue  # the reader gets the same error, and reports it

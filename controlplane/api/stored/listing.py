@@ -24,6 +24,7 @@ from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.objects import kv_errors, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.selectors import Predicate
+from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
@@ -43,26 +44,26 @@ _MACHINE: Final = SystemClock()
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """One page of a list: objects as ``(raw, mod revision)``, all at one revision. ``remaining`` is the number of
-    further objects, or 0 if it is unknown."""
+    """One page of a list: objects at one revision. ``remaining`` is the number of further objects, or 0 if it is
+    unknown."""
 
     kind: Kind
-    items: list[tuple[bytes, int]]
+    items: list[Stored]
     revision: int
     continue_token: str
     remaining: int
 
     @property
     def size_bytes(self) -> int:
-        return sum(len(raw) for raw, _ in self.items)
+        return sum([item.size_bytes for item in self.items])
 
     def objects(self) -> list[Any]:
         """The objects as messages with their resource versions."""
-        return [storage.decode(self.kind, raw, revision) for raw, revision in self.items]
+        return [item.message() for item in self.items]
 
     def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
         """The page as an encoded ``ListResponse``."""
-        items = [storage.object_bytes(self.kind, raw, revision) for raw, revision in self.items]
+        items = [item.SerializeToString() for item in self.items]
         return storage.list_response_bytes(items, self.revision, self.continue_token, self.remaining)
 
 
@@ -99,7 +100,7 @@ async def list_page(
     places = ObjectKeys(kind, namespace, both=not moved)
     prefixes = [prefix for prefix in places.prefixes if start < storage.prefix_end(prefix)]
     start = max(start, prefixes[0])
-    items: list[tuple[bytes, int]] = []
+    items: list[Stored] = []
     turns = CooperativeLoop(_MACHINE)
     while True:
         chunk = min(limit - len(items), LIST_PAGE_MAX) if limit else LIST_PAGE_MAX
@@ -118,13 +119,14 @@ async def list_page(
         for found in response.kvs if converter is None else await converter.for_reading(kind, response.kvs):
             if not places.hold(found.key):
                 continue
-            read_bytes += len(found.value)
+            size_bytes = len(found.value)
+            read_bytes += size_bytes
             if read_bytes > _READ_AT_ONCE_BYTES:
                 read_bytes = 0
                 await turns.pause()
-            raw = await call_cooperatively(len(found.value), read_listed, kind, found)
-            if raw is not None and (matches is None or matches(storage.decode(kind, raw, found.mod_revision))):
-                items.append((raw, found.mod_revision))
+            item = await call_cooperatively(size_bytes, read_listed, kind, found)
+            if item is not None and (matches is None or matches(item.message())):
+                items.append(item)
         if response.more:
             start = response.kvs[-1].key + b"\0"
         elif len(prefixes) > 1:

@@ -14,13 +14,14 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 from controlplane.api import metrics
 from controlplane.api.registry import Kind
-from controlplane.api.stored import places, storage
+from controlplane.api.stored import places, storage, versions
 from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.encrypted_store import EncryptedStore
+from controlplane.api.stored.versions import Stored
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
@@ -60,28 +61,6 @@ _EQUAL: Final = etcd.Compare.EQUAL
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
-    """An object as it was read. ``read_revision`` is the revision of the store at that time. ``value`` is the value in
-    the store, which can have another version than ``raw``."""
-
-    kind: Kind
-    key: bytes
-    raw: bytes
-    mod_revision: int
-    read_revision: int
-    value: bytes = b""
-    create_revision: int = 0
-
-    def message(self) -> Any:
-        """Decode the object into a new message with its resource version."""
-        return storage.decode(self.kind, self.raw, self.mod_revision)
-
-    def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
-        """The object as an encoded ``Object``."""
-        return storage.object_bytes(self.kind, self.raw, self.mod_revision)
-
-
-@dataclass(frozen=True, slots=True)
 class Committed:
     """The transaction was committed at ``revision``."""
 
@@ -117,9 +96,19 @@ class ObjectStore:
         found, read_revision = await self.find(kind, namespace, name, serializable=serializable, revision=revision)
         if found is None:
             return None
-        (converted,) = await self.converter.for_reading(kind, [found])
-        raw = await call_cooperatively(len(converted.value), storage.read, kind, converted)
-        return Stored(kind, found.key, raw, found.mod_revision, read_revision, found.value, found.create_revision)
+        (converted,) = (found,) if kind.conversion is None else await self.converter.for_reading(kind, [found])
+        shared = await call_cooperatively(len(converted.value), versions.read, kind, converted)
+        content, value = (shared.content, shared.value) if converted is found else (shared.raw, found.value)
+        return Stored(
+            kind,
+            shared.key,
+            content,
+            shared.mod_revision,
+            value,
+            shared.encodings,
+            read_revision,
+            found.create_revision,
+        )
 
     async def stored_version(self, kind: Kind, namespace: str, name: str) -> str:
         """The apiVersion in which a custom object is stored. For a missing object, the kind's storage version."""
@@ -217,28 +206,35 @@ def read_or_skip(kind: Kind, kv: KeyValue) -> bytes | None:
     """Read a value as ``storage.read`` does, but return None if it is no valid object. Lists and watches then skip it.
     Each occurrence is counted, but only the first one is logged."""
     try:
-        return storage.read(kind, kv)
+        return versions.read(kind, kv).raw
     except UnreadableError as error:
-        metrics.DECODE_ERRORS.labels(kind.group, kind.resource).inc()
-        _log_unreadable(kv.mod_revision, error.message)
+        _count_unreadable(kind, kv, error)
         return None
 
 
-def read_listed(kind: Kind, kv: KeyValue) -> bytes | None:
-    """Read a value as :func:`read_or_skip` does, for lists and watches. Their readers treat a missing object as
-    deleted.
+def read_listed(kind: Kind, kv: KeyValue) -> Stored | None:
+    """Read the record of a value for lists and watches, or skip it as :func:`read_or_skip` does. Their readers treat a
+    missing object as deleted.
 
     Raises:
         UnavailableError: the value is encrypted, and this replica lacks the key. If the object were skipped, agents
             would stop its pod, and controllers would create another. Secrets are skipped all the same: nothing here
             acts on them, and a Secret whose key is lost must not block lists.
     """
-    raw = read_or_skip(kind, kv)
-    if raw is None and kv.value.startswith(storage.ENCRYPTED) and kind.acted_on and kind.qualified != "secrets":
+    try:
+        return versions.read(kind, kv)
+    except UnreadableError as error:
+        _count_unreadable(kind, kv, error)
+    if kv.value.startswith(storage.ENCRYPTED) and kind.acted_on and kind.qualified != "secrets":
         place = kv.key.decode(errors="backslashreplace")
         text = f"{place} is encrypted, and this replica cannot read it: all replicas need the same keys"
         raise UnavailableError(Code.UNAVAILABLE, text, reason="ServiceUnavailable")
-    return raw
+    return None
+
+
+def _count_unreadable(kind: Kind, kv: KeyValue, error: UnreadableError) -> None:
+    metrics.DECODE_ERRORS.labels(kind.group, kind.resource).inc()
+    _log_unreadable(kv.mod_revision, error.message)
 
 
 @lru_cache(maxsize=1_000)  # the cache avoids repeated log lines: every list and watch reads the same value

@@ -31,6 +31,7 @@ from controlplane.api.stored.selectors import (
     required_value,
     requirements_of,
 )
+from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.limits import TXN_OPS_MAX
@@ -169,9 +170,9 @@ class _Index:
         token, turns = token_from(newest, b""), CooperativeLoop(self._clock)
         while token:
             page = await list_page(self._kv, self.kind, "", limit=_OBJECTS_PER_READ, continue_token=token)
-            for raw, _ in page.items:
+            for item in page.items:
                 await turns.give()
-                self._add(raw)
+                self._add(item)
             token = page.continue_token
         self._revision, self._wasted = newest, 0
         return True
@@ -204,17 +205,17 @@ class _Index:
     def _apply(self, event: Event) -> None:
         if self._places.hold(event.kv.key):
             self._postings.discard(event.kv.key)
-            if event.type != Event.DELETE and (raw := read_listed(self.kind, event.kv)) is not None:
-                self._add(raw)
+            if event.type != Event.DELETE and (item := read_listed(self.kind, event.kv)) is not None:
+                self._add(item)
 
-    def _add(self, raw: bytes) -> None:
-        obj = self.kind.message.FromString(raw)
+    def _add(self, item: Stored) -> None:
+        obj = item.message()
         terms = [(path, self._readers[path](obj)) for path in self._paths if path != LABELS]
         key = storage.storage_key(self.kind, obj.metadata.namespace, obj.metadata.name)
         self._postings.add(key, [*terms, *label_terms(obj)] if LABELS in self._paths else terms)
 
-    async def _read(self, keys: list[bytes], revision: int, matches: Predicate) -> list[tuple[bytes, int]]:
-        items: list[tuple[bytes, int]] = []
+    async def _read(self, keys: list[bytes], revision: int, matches: Predicate) -> list[Stored]:
+        items: list[Stored] = []
         turns = CooperativeLoop(self._clock)
         for start in range(0, len(keys), TXN_OPS_MAX):
             request = etcd.TxnRequest()
@@ -225,7 +226,7 @@ class _Index:
                 response = await self._kv.txn(request)
             for found in (found for answer in response.responses for found in answer.response_range.kvs):
                 await turns.give()
-                raw = await call_cooperatively(len(found.value), read_listed, self.kind, found)
-                if raw is not None and matches(storage.decode(self.kind, raw, found.mod_revision)):
-                    items.append((raw, found.mod_revision))
+                item = await call_cooperatively(len(found.value), read_listed, self.kind, found)
+                if item is not None and matches(item.message()):
+                    items.append(item)
         return items

@@ -1,8 +1,8 @@
-"""Watch the objects with one name, label or node without examining the changes of all other objects.
+"""One watch of the store serves many watches of clients, so that each change is read once.
 
-Every kubelet watches its Node, its pods and their ConfigMaps in this way. If each such watch had its own watch in the
-store, every change would be decoded once for each of them. Instead, one shared watch of a kind's keys passes each event
-to the readers whose term the object has, before or after the change.
+Every kubelet watches its Node, its pods and their ConfigMaps with a selector that requires one *term*: a name, a label
+or a node. The shared watch passes each change only to the readers whose term the object has, before or after the
+change. Readers without a term get all changes from a second shared watch.
 
 The shared watch has no history. A reader that starts at an earlier revision catches up with a watch of its own. It does
 the same if it is too slow or the shared watch ends, and so it gets the same errors as any other watch.
@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, contextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
-from controlplane.api.registry import Kind
-from controlplane.api.stored.objects import read_listed
+from controlplane.api.stored.changes import BATCH_BYTES, ObjectChange
 from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.selectors import Term, terms_of
-from controlplane.base.clock import Clock, wait_event
-from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
+from controlplane.base.clock import Clock
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, wake_in_turn
 from controlplane.base.errors import StatusError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event
@@ -35,47 +36,53 @@ log = logging.getLogger("quarterdeck.api")
 #: A reader is dropped when its unread events have this size.
 _UNREAD_BYTES_MAX: Final = 1 << 20
 _BOOKMARK_S: Final = 10.0
+#: The time that a reader needs to send an event, in microseconds. The first reader also encodes it.
+_FIRST_READER_US, _READER_US = 300, 30
+
+#: The id of the kind, the namespace, and whether the readers have terms. Each watch holds its kind, so that Python
+#: cannot reuse the id.
+_Key = tuple[int, str, bool]
+_Responses = AsyncIterator[etcd.WatchResponse | list[ObjectChange]]
 
 
 @dataclass(eq=False, slots=True)
 class _Reader:
-    """Gets the events of one term after revision ``start``, until it is dropped."""
+    """Gets the changes of one term after revision ``start``, until it is dropped."""
 
     start: int
-    #: Serialized, because a message would keep the memory of its whole response.
-    unread: list[bytes] = field(default_factory=list)
+    wants_bookmarks: bool
+    unread: deque[ObjectChange] = field(default_factory=deque)
     unread_bytes: int = 0
     is_dropped: bool = False
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    is_bookmark_due: bool = False
+    #: The future for which the reader waits, unless it is in the queue to be woken.
+    sleeper: asyncio.Future[None] | None = None
 
-    def add(self, event: bytes) -> None:
-        if self.unread_bytes > _UNREAD_BYTES_MAX:
-            self.drop()
-        elif not self.is_dropped:
-            self.unread.append(event)
-            self.unread_bytes += len(event)
-            self.changed.set()
-
-    def take(self, since: int) -> list[Event]:
-        """Remove all unread events, and return those after revision ``since``."""
-        events = [Event.FromString(event) for event in self.unread]
-        self.unread, self.unread_bytes = [], 0
-        self.changed.clear()
-        return [event for event in events if event.kv.mod_revision > since]
-
-    def drop(self) -> None:
-        self.unread, self.unread_bytes, self.is_dropped = [], 0, True
-        self.changed.set()
+    def take(self, since: int) -> list[ObjectChange]:
+        """Remove one batch of the unread changes, and return those after revision ``since``."""
+        changes, left_bytes = [], self.unread_bytes - BATCH_BYTES
+        while self.unread and self.unread_bytes > left_bytes:
+            change = self.unread.popleft()
+            self.unread_bytes -= change.size_bytes
+            if change.revision > since:
+                changes.append(change)
+        # A revision is never split, because a reader that is dropped continues after its last revision.
+        while changes and self.unread and self.unread[0].revision == changes[-1].revision:
+            changes.append(self.unread.popleft())
+            self.unread_bytes -= changes[-1].size_bytes
+        return changes
 
 
 class _SharedWatch:
     """One watch of the store, from now on, and its readers. When it ends, it drops them."""
 
-    def __init__(self, kv: KVStore, places: ObjectKeys, clock: Clock) -> None:
+    def __init__(self, kv: KVStore, places: ObjectKeys, clock: Clock, *, has_terms: bool) -> None:
         self._kv = kv
         self._places = places
         self._clock = clock
-        self.readers: dict[Term, set[_Reader]] = {}
+        self._has_terms = has_terms
+        self._bookmark_at_s = clock.monotonic() + _BOOKMARK_S
+        self.readers: dict[Term | None, dict[_Reader, None]] = {}
         #: The readers have got all events up to this revision.
         self.revision = kv.revision
         self.task = asyncio.get_running_loop().create_task(self._run(), name=f"shared-watch-{places.kind.resource}")
@@ -89,26 +96,56 @@ class _SharedWatch:
                     if response.canceled or not all(map(_has_history, response.events)):
                         return
                     await self._pass_on(list(self._places.changes(response.events)), _progress(response))
+                    if not (response.events or response.created) or self._clock.monotonic() >= self._bookmark_at_s:
+                        self._offer_bookmarks()
         except StatusError as error:
             log.debug("event=shared_watch_ended resource=%s reason=%s", self._places.kind.resource, error)
 
     async def _pass_on(self, events: Sequence[Event], revision: int) -> None:
-        turns, terms = CooperativeLoop(self._clock), []
+        kind, turns = self._places.kind, CooperativeLoop(self._clock)
+        by_term: dict[Term | None, list[ObjectChange]] = {}
         for event in events:
-            await turns.give()
-            terms.append(await call_cooperatively(event.ByteSize(), _terms_in, self._places.kind, event))
-        # Nothing waits from here on, so that a new reader gets either all of these events or none.
-        for event, its_terms in zip(events, terms, strict=True):
-            if readers := [reader for term in its_terms for reader in self.readers.get(term, ())]:
-                serialized = event.SerializeToString()
-                for reader in readers:
-                    reader.add(serialized)
+            if by_term:
+                await turns.give()
+            change = await call_cooperatively(len(event.kv.value), ObjectChange, kind, event)
+            for term in _terms_in(change) if self._has_terms else (None,):
+                by_term.setdefault(term, []).append(change)
+        # Nothing waits from here on, so that a new reader gets either all of these changes or none.
+        for term, changes in by_term.items():
+            if term not in self.readers:
+                continue
+            size_bytes, work_us = sum([change.size_bytes for change in changes]), _FIRST_READER_US
+            for reader in self.readers[term]:
+                if reader.unread_bytes > _UNREAD_BYTES_MAX:
+                    self._drop(reader)
+                elif not reader.is_dropped:
+                    reader.unread += changes
+                    reader.unread_bytes += size_bytes
+                    self._wake(reader, work_us * min(len(changes), 8))
+                    work_us = _READER_US
         self.revision = max(self.revision, revision)
+
+    def _offer_bookmarks(self) -> None:
+        self._bookmark_at_s = self._clock.monotonic() + _BOOKMARK_S
+        for readers in self.readers.values():
+            for reader in readers:
+                if reader.wants_bookmarks:
+                    reader.is_bookmark_due = True
+                    self._wake(reader, 2 * _READER_US)
+
+    def _wake(self, reader: _Reader, work_us: int) -> None:
+        if reader.sleeper is not None:
+            wake_in_turn(self, partial(_resolve, reader.sleeper), work_us)
+            reader.sleeper = None
+
+    def _drop(self, reader: _Reader) -> None:
+        reader.unread, reader.unread_bytes, reader.is_dropped = deque(), 0, True
+        self._wake(reader, _FIRST_READER_US)
 
     def _drop_readers(self, _task: object) -> None:
         for readers in self.readers.values():
             for reader in readers:
-                reader.drop()
+                self._drop(reader)
 
 
 class SharedWatches:
@@ -117,20 +154,35 @@ class SharedWatches:
     def __init__(self, kv: KVStore, clock: Clock) -> None:
         self._kv = kv
         self._clock = clock
-        #: By id of the kind, and namespace. Each watch holds its kind, so that the id is not reused.
-        self._watches: dict[tuple[int, str], _SharedWatch] = {}
+        self._watches: dict[_Key, _SharedWatch] = {}
+        #: The first watch without a term reads the store itself, because most kinds have no second one.
+        self._unshared: set[_Key] = set()
 
-    def watch(
-        self, term: Term, places: ObjectKeys, since: int
-    ) -> AbstractAsyncContextManager[AsyncIterator[etcd.WatchResponse]]:
-        """Watch the changes after revision ``since`` as ``KVStore.watch`` does, with previous states and bookmarks.
-        Changes of objects without the term may be left out. No object may have an old key or need a conversion."""
-        return aclosing(self._responses(term, places, since))
+    @asynccontextmanager
+    async def watch(
+        self, term: Term | None, places: ObjectKeys, request: etcd.WatchCreateRequest
+    ) -> AsyncIterator[_Responses]:
+        """Watch as ``KVStore.watch`` does, but yield lists of changes instead of most responses with events. Changes of
+        objects without the term may be left out. No object may have an old key or need a conversion."""
+        key = id(places.kind), places.namespace, term is not None
+        if term is not None or key in self._unshared:
+            async with aclosing(self._responses(key, term, places, request)) as shared:
+                yield shared
+            return
+        self._unshared.add(key)
+        try:
+            async with self._kv.watch(request) as own:
+                yield own
+        finally:
+            self._unshared.remove(key)
 
-    async def _responses(self, term: Term, places: ObjectKeys, since: int) -> AsyncGenerator[etcd.WatchResponse, None]:
-        was_dropped, turns = False, CooperativeLoop(self._clock)
+    async def _responses(
+        self, key: _Key, term: Term | None, places: ObjectKeys, request: etcd.WatchCreateRequest
+    ) -> AsyncGenerator[etcd.WatchResponse | list[ObjectChange], None]:
+        since, was_dropped = request.start_revision - 1, False
+        turns, loop = CooperativeLoop(self._clock), asyncio.get_running_loop()
         while True:
-            with self._reader(term, places) as (shared, reader):
+            with self._reader(key, term, places, wants_bookmarks=request.progress_notify) as (shared, reader):
                 if since < reader.start or was_dropped:
                     async with self._kv.watch(_request(places, since)) as responses:
                         async for response in responses:
@@ -140,31 +192,38 @@ class SharedWatches:
                                 break
                         else:
                             return
-                while True:
-                    is_idle = not await wait_event(reader.changed, self._clock, _BOOKMARK_S)
-                    await turns.give()
-                    if reader.is_dropped:
-                        break
-                    if events := reader.take(since):
-                        since = events[-1].kv.mod_revision
-                        yield etcd.WatchResponse(events=events)
-                    elif is_idle and shared.revision >= since:
-                        since = shared.revision
-                        yield etcd.WatchResponse(header=etcd.ResponseHeader(revision=since))
+                    reader.is_bookmark_due = False
+                while not reader.is_dropped:
+                    if reader.unread:
+                        if changes := reader.take(since):
+                            since = changes[-1].revision
+                            yield changes
+                        if reader.unread:
+                            await turns.give()
+                    elif reader.is_bookmark_due:
+                        reader.is_bookmark_due = False
+                        if shared.revision >= since:
+                            since = shared.revision
+                            yield etcd.WatchResponse(header=etcd.ResponseHeader(revision=since))
+                    else:
+                        reader.sleeper = loop.create_future()
+                        await reader.sleeper
             was_dropped = True
 
     @contextmanager
-    def _reader(self, term: Term, places: ObjectKeys) -> Iterator[tuple[_SharedWatch, _Reader]]:
-        key = id(places.kind), places.namespace
+    def _reader(
+        self, key: _Key, term: Term | None, places: ObjectKeys, *, wants_bookmarks: bool
+    ) -> Iterator[tuple[_SharedWatch, _Reader]]:
         shared = self._watches.get(key)
         if shared is None or shared.task.done():
-            shared = self._watches[key] = _SharedWatch(self._kv, places, self._clock)
-        reader = _Reader(shared.revision)
-        shared.readers.setdefault(term, set()).add(reader)
+            shared = _SharedWatch(self._kv, places, self._clock, has_terms=term is not None)
+            self._watches[key] = shared
+        reader = _Reader(shared.revision, wants_bookmarks)
+        shared.readers.setdefault(term, {})[reader] = None
         try:
             yield shared, reader
         finally:
-            shared.readers[term].remove(reader)
+            del shared.readers[term][reader]
             if not shared.readers[term]:
                 del shared.readers[term]
             if not shared.readers:
@@ -191,7 +250,12 @@ def _has_history(event: Event) -> bool:
     return event.HasField("prev_kv") or event.kv.create_revision == event.kv.mod_revision
 
 
-def _terms_in(kind: Kind, event: Event) -> set[Term]:
-    """The terms of the object before and after the event. Raises UnavailableError as ``read_listed`` does."""
-    raws = (read_listed(kind, kv) for kv in (event.kv, event.prev_kv) if kv.value)
-    return {term for raw in raws if raw is not None for term in terms_of(kind, kind.message.FromString(raw))}
+def _terms_in(change: ObjectChange) -> dict[Term, None]:
+    """The terms of the object before and after a change, as an ordered set."""
+    states = [state for state in (change.now, change.before) if state is not None]
+    return {term: None for state in states for term in terms_of(state.kind, state.message())}
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

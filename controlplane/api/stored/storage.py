@@ -23,7 +23,6 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.api.registry import Kind
-from controlplane.base.byte_limited_cache import VersionCache
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
 from controlplane.base.errors import Code
 from controlplane.base.text import printable
@@ -66,9 +65,6 @@ _MAGIC: Final = b"k8s\0"
 #: The beginning of most values in JSON, because their keys are sorted.
 _VERSION_FIRST: Final = re.compile(rb'\{"apiVersion":"([\w./-]+)"')
 _LEN: Final = 2  # the wire type of strings, bytes and messages
-#: Cache of the message bytes in values that were found to be valid objects, by kind, key and value. Each entry also
-#: holds its kind, so that Python cannot reuse the kind's id for another object.
-_READ: Final = VersionCache[tuple[Kind, bytes]](64 << 20)
 
 
 def storage_key(kind: Kind, namespace: str, name: str) -> bytes:
@@ -196,18 +192,11 @@ def read(kind: Kind, kv: KeyValue) -> bytes:
 
     Clients of the etcd API may write any value below ``/registry/``, so every value is checked before it is passed on.
     One message that cannot be parsed would make a whole list unreadable, and a message under the key of another object
-    would be taken for that object. The result is cached, so that a value is checked once and not for each reader.
+    would be taken for that object. ``versions.read`` caches the result.
 
     Raises:
         UnreadableError: the value is no object of this kind and name. The message says how to remove it.
     """
-    value = kv.value
-    place = id(kind), kv.key, value
-    known = _READ.get(place)
-    return (known or _READ.keep(place, (kind, _read(kind, kv)), 2 * len(value)))[1]
-
-
-def _read(kind: Kind, kv: KeyValue) -> bytes:
     obj: Any
     if kind.is_typed:
         raw = raw_message(kind, kv.key, kv.value)
@@ -217,7 +206,7 @@ def _read(kind: Kind, kv: KeyValue) -> bytes:
             if kind.stored_kind is None:
                 obj = from_stored(kv.value, kind.api_version, kind.kind)
             else:
-                obj = kind.stored_kind.message.FromString(_read(kind.stored_kind, kv))
+                obj = kind.stored_kind.message.FromString(read(kind.stored_kind, kv))
             if kind.from_stored is not None:
                 obj = kind.from_stored(obj)
         except (ValueError, RecursionError) as error:

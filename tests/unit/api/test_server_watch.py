@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from contextlib import AsyncExitStack
 
 import pytest
 
-from controlplane.api.stored import watching
-from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -139,25 +137,26 @@ async def test_an_invalid_resource_version_is_refused(cluster: Cluster, version:
             raise AssertionError("the watch is open")
 
 
-async def test_an_event_is_built_once_for_all_watches_of_a_kind(cluster: Cluster) -> None:
+async def test_an_event_is_built_once_for_many_watches_of_a_kind(cluster: Cluster) -> None:
     asked = api_pb2.WatchRequest(resource="configmaps", namespace="default", resource_version=str(cluster.kv.revision))
-    async with cluster.api.watch_bytes(asked) as one, cluster.api.watch_bytes(asked) as other:
-        first, second = asyncio.ensure_future(anext(one)), asyncio.ensure_future(anext(other))
+    async with AsyncExitStack() as stack:
+        watches = [await stack.enter_async_context(cluster.api.watch_bytes(asked)) for _ in range(5)]
+        waiting = [asyncio.ensure_future(anext(watch)) for watch in watches]
         await asyncio.sleep(0)
         await cluster.create(config_map("x"))
         async with asyncio.timeout(60):
-            assert await first is await second
-        assert api_pb2.WatchEvent.FromString(await first).object.config_map.metadata.name == "x"
+            first, second, *others = await asyncio.gather(*waiting)
+        assert len(cluster.store.watches) == 2
+    assert first == second
+    assert all(event is second for event in others)
+    assert api_pb2.WatchEvent.FromString(first).object.config_map.metadata.name == "x"
 
 
-async def test_events_replayed_for_one_watch_are_not_cached(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A watch that catches up gets events of its own, so a cached one would never be used again. Each cached event
-    keeps its whole response in memory."""
-    kept = ByteLimitedCache[Any](1 << 20)
-    monkeypatch.setattr(watching, "_SEEN", kept)
-    since = str(cluster.kv.revision)
-    for name in "abc":
-        await cluster.create(config_map(name))
-    async with watch(cluster, resource_version=since) as events:
-        assert await events.take(3) == ["ADDED a", "ADDED b", "ADDED c"]
-    assert not kept._made
+async def test_pending_events_come_in_batches_of_a_limited_size(cluster: Cluster) -> None:
+    asked = api_pb2.WatchRequest(resource="configmaps", namespace="default", resource_version=str(cluster.kv.revision))
+    for number in range(20):
+        await cluster.create(config_map(f"map-{number}"))
+    async with cluster.api.watch_batches(asked) as batches:
+        first, second = await anext(batches), await anext(batches)
+    assert len(first) > len(second) > 1
+    assert [event.object.message().metadata.name for event in (*first, *second)] == [f"map-{n}" for n in range(20)]

@@ -80,7 +80,7 @@ async def test_an_automatic_retry_of_grpc_gets_the_first_answer(monkeypatch: pyt
         lost.append(answer)
         raise StatusError(Code.UNAVAILABLE, "the answer is lost", unknown_outcome=True)
 
-    monkeypatch.setattr(cluster.api, "patch", lose_the_first_answer)
+    monkeypatch.setattr(cluster.api, "patched", lose_the_first_answer)
     server = new_server()
     add_services(server, cluster.api)
     port = listen(server, "127.0.0.1:0")

@@ -1,15 +1,17 @@
-"""Watches with selectors share a watch of the store, and report the same events as watches of their own."""
+"""Watches share a watch of the store, and report the same events as watches of their own."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import pytest
 
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import shared_watches, storage
+from controlplane.api.stored import shared_watches, storage, versions
+from controlplane.api.stored.changes import ObjectEvent
+from controlplane.api.stored.objects import put_op
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
 from controlplane.api.stored.selectors import parse_selectors
 from controlplane.api.stored.watching import open_watch
@@ -20,7 +22,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 PODS = kind_of_resource("pods")
-Watch = AbstractAsyncContextManager[AsyncIterator[bytes]]
+Watch = AbstractAsyncContextManager[AsyncIterator[Sequence[ObjectEvent]]]
 
 
 async def settle() -> None:
@@ -39,8 +41,8 @@ class Client:
 
     async def _read(self, watch: Watch) -> None:
         async with watch as events:
-            async for event in events:
-                self.events.append(api_pb2.WatchEvent.FromString(event))
+            async for batch in events:
+                self.events += [api_pb2.WatchEvent.FromString(event.SerializeToString()) for event in batch]
                 await self.reading.wait()
 
     @property
@@ -76,7 +78,7 @@ class Rig:
             resource_version=str(since),
             bookmarks=bookmarks,
         )
-        watches, kind, cluster = [self.cluster.api.watch_bytes(request)], kind_of_resource(resource), self.cluster
+        watches, kind, cluster = [self.cluster.api.watch_batches(request)], kind_of_resource(resource), self.cluster
         if with_own:
             options = {"resource_version": str(since), "bookmarks": bookmarks, "clock": cluster.clock}
             watches.append(
@@ -103,12 +105,12 @@ async def test_the_change_of_a_pod_is_read_for_its_own_node_only(monkeypatch: py
         clients = [r.shared(f"n{number}", r.cluster.kv.revision) for number in range(50)]
         await settle()
         reads: list[bytes] = []
-        read = storage.read
-        monkeypatch.setattr(storage, "read", lambda kind, kv: (reads.append(kv.key), read(kind, kv))[1])
+        read = versions.read
+        monkeypatch.setattr(versions, "read", lambda kind, kv: (reads.append(kv.key), read(kind, kv))[1])
         await r.cluster.create(pod("web", node="n7"))
         await settle()
         assert [client.names for client in clients] == [["web"] if number == 7 else [] for number in range(50)]
-        assert reads.count(storage.storage_key(PODS, "default", "web")) == 2
+        assert reads.count(storage.storage_key(PODS, "default", "web")) == 1
         assert len(r.cluster.store.watches) == 1
 
 
@@ -218,3 +220,39 @@ async def test_readers_continue_after_the_shared_watch_has_ended() -> None:
             await settle()
         assert client.names == ["a", "b"]
         assert len(r.cluster.store.watches) == 1
+
+
+async def test_a_reader_that_does_not_read_holds_a_limited_number_of_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_watches, "_UNREAD_BYTES_MAX", 10_000)
+    async with rig() as r:
+        _, slow, fast = (r.pair("pods", "", "", "", r.cluster.kv.revision, with_own=False)[0] for _ in range(3))
+        slow.reading.clear()
+        await settle()
+        (shared,) = r.cluster.api._shared_watches._watches.values()
+        names = [f"pod-{number}" for number in range(30)]
+        for name in names:
+            await r.cluster.create(pod(name))
+            await settle()
+            assert all(len(reader.unread) <= 5 for reader in shared.readers[None])
+        assert (slow.names, fast.names) == (names[:1], names)
+        slow.reading.set()
+        await settle()
+        assert slow.names == names
+
+
+async def test_a_reader_that_is_dropped_within_a_large_transaction_gets_all_its_events() -> None:
+    async with rig() as r:
+        client = r.shared("n1", r.cluster.kv.revision)
+        client.reading.clear()
+        await settle()
+        names = [f"pod-{number}" for number in range(40)]
+        values = {storage.storage_key(PODS, "default", name): pod(name, node="n1") for name in names}
+        puts = [put_op(key, storage.encode(PODS, obj)[0]) for key, obj in values.items()]
+        await r.cluster.kv.txn(etcd.TxnRequest(success=puts))
+        await settle()
+        (shared,) = r.cluster.api._shared_watches._watches.values()
+        shared.task.cancel()
+        await settle()
+        client.reading.set()
+        await settle()
+        assert client.names == names

@@ -499,5 +499,5 @@ async def test_a_replica_that_missed_a_restore_sees_every_deletion_after_it() ->
     await cluster.delete("nodes", "n1")
     kind = kind_of_resource("nodes")
     async with open_watch(kv, kind, "", matches=None, resource_version=since, bookmarks=False) as events:
-        event = WatchEvent.FromString(await asyncio.wait_for(anext(events), 60))
+        event = WatchEvent.FromString((await asyncio.wait_for(anext(events), 60))[0].SerializeToString())
     assert (event.type, event.object.node.metadata.name) == (WatchEvent.DELETED, "n1")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import selector_index, storage
+from controlplane.api.stored import selector_index, storage, versions
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED
 from controlplane.api.stored.postings import Postings
@@ -50,8 +50,8 @@ async def test_a_list_reads_only_the_pods_of_its_node_and_the_changed_pods(monke
     await cluster.create(pod("late", node="n7"))
     await cluster.create(config_map("unrelated"))
     keys: list[bytes] = []
-    read = storage.read
-    monkeypatch.setattr(storage, "read", lambda kind, kv: (keys.append(kv.key), read(kind, kv))[1])
+    read = versions.read
+    monkeypatch.setattr(versions, "read", lambda kind, kv: (keys.append(kv.key), read(kind, kv))[1])
     assert await on_node(cluster, "n3") == ["p06", "p07"]
     assert [storage.name_in_key(PODS, key)[1] for key in keys] == ["late", "p06", "p07"]
 
@@ -103,8 +103,8 @@ async def test_a_list_by_label_reads_only_matching_objects_once_the_index_is_bui
     for _ in range(2):
         assert await cluster.names(resource, label_selector="n=3") == ["o3"]
     keys: list[bytes] = []
-    read = storage.read
-    monkeypatch.setattr(storage, "read", lambda kind, kv: (keys.append(kv.key), read(kind, kv))[1])
+    read = versions.read
+    monkeypatch.setattr(versions, "read", lambda kind, kv: (keys.append(kv.key), read(kind, kv))[1])
     assert await cluster.names(resource, label_selector="n in (4,5),n!=5") == ["o4"]
     assert await cluster.names(resource, label_selector="other") == []
     assert keys == [storage.storage_key(kind, "default", "o4")]

@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from controlplane.api.registry import built_in
+from controlplane.api.stored import storage, versions
 from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_stored
 from controlplane.kube.kinds import KindInfo, info_of
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.rest.negotiation import WHOLE
 from controlplane.rest.tables import ObjectTexts
 from tests.unit.controllers.workload_rig import fleet
 from tests.unit.controllers.workloads.daemonset_support import SET
@@ -31,7 +34,10 @@ async def test_a_revision_is_stored_and_served_with_the_bytes_of_kubernetes() ->
         await f.live(0.3)
         (revision,) = (await f.client.list(REVISION)).items
         assert DATA in to_stored(revision, "apps/v1")
-        assert DATA in ObjectTexts(f.clock).written(built_in("apps/v1", "ControllerRevision"), revision)
+        kind = built_in("apps/v1", "ControllerRevision")
+        key = storage.storage_key(kind, revision.metadata.namespace, revision.metadata.name)
+        stored = versions.read(kind, KeyValue(key=key, value=to_stored(revision, "apps/v1"), mod_revision=1))
+        assert DATA in await ObjectTexts(f.clock).one(WHOLE, stored)
 
 
 async def test_a_revision_of_an_earlier_release_is_rewritten_and_its_pods_stay() -> None:

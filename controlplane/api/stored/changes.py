@@ -1,0 +1,94 @@
+"""The change of an object, and the event that a watch reports for it.
+
+Objects that do not match the selector, and values that are no objects, do not exist for a watch. It reports an object
+as added when it starts to match, and as deleted when it no longer matches.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from controlplane.api.registry import Kind
+from controlplane.api.stored import storage, versions
+from controlplane.api.stored.objects import read_listed
+from controlplane.api.stored.selectors import Predicate
+from controlplane.api.stored.versions import Stored
+from controlplane.base.errors import Code
+from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableError
+from controlplane.pb.etcd import kv_pb2
+from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
+
+__all__ = ["BATCH_BYTES", "BOOKMARK", "EVENT_BYTES", "ObjectChange", "ObjectEvent"]
+
+#: A watch passes on its events in batches of about this size. Each event counts its values and :data:`EVENT_BYTES`.
+BATCH_BYTES: Final = 32 * 1024
+EVENT_BYTES: Final = 2 * 1024
+_ADDED, _MODIFIED, _DELETED, BOOKMARK = WatchEvent.ADDED, WatchEvent.MODIFIED, WatchEvent.DELETED, WatchEvent.BOOKMARK
+
+
+@dataclass(slots=True, eq=False)
+class ObjectEvent:
+    """An event of a watch. A bookmark has no object. Watches that share the event share its ``encodings``."""
+
+    type: WatchEvent.Type.ValueType
+    revision: int
+    object: Stored | None = None
+    encodings: dict[str, bytes] = field(default_factory=dict)
+
+    def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
+        """The event as an encoded ``WatchEvent``."""
+        if (known := self.encodings.get("grpc")) is None:
+            item = None if self.object is None else self.object.SerializeToString()
+            known = self.encodings["grpc"] = storage.watch_event_bytes(self.type, item, self.revision)
+        return known
+
+
+class ObjectChange:
+    """The states of an object before and after an event of the store. A state is None if there was no valid object.
+
+    Raises:
+        ExpiredError: this replica cannot decrypt the value. A new list does not need it if the object has changed.
+    """
+
+    __slots__ = ("_events", "before", "now", "revision", "size_bytes")
+
+    def __init__(self, kind: Kind, event: kv_pb2.Event) -> None:
+        kv = event.kv
+        self.revision = kv.mod_revision
+        self.now: Stored | None = None
+        self.before: Stored | None = None
+        self._events: dict[int, ObjectEvent] = {}
+        try:
+            if event.type == kv_pb2.Event.DELETE:
+                versions.retire(kind, kv.key)
+            else:
+                self.now = read_listed(kind, kv)
+        except UnavailableError as error:
+            raise ExpiredError(Code.OUT_OF_RANGE, f"{error.message}: list again", reason="Expired") from error
+        if kv.create_revision != self.revision and event.HasField("prev_kv"):
+            with suppress(UnreadableError):  # the error was counted when the value was written
+                self.before = versions.read(kind, event.prev_kv, is_newest=False)
+        elif kv.create_revision != self.revision:
+            self.before = Stored.of(kind, kind.new_object(*storage.name_in_key(kind, kv.key)))
+        self.size_bytes = EVENT_BYTES + sum([len(state.value) for state in (self.now, self.before) if state])
+
+    def event(self, matches: Predicate | None) -> ObjectEvent | None:
+        """The event for a watch with this selector; None if the watch reports nothing.
+
+        If the previous state is compacted, only the object's name is known. The watch then reports a change or a
+        deletion in any case: a superfluous event does no harm, but a missing one would.
+        """
+        now, before = self.now, self.before
+        if matches is not None:
+            if now is not None and not matches(now.message()):
+                now = None
+            if before is not None and before.value and not matches(before.message()):
+                before = None
+        if (state := now or before) is None:
+            return None
+        seen_as = _DELETED if now is None else _ADDED if before is None else _MODIFIED
+        if seen_as not in self._events:
+            self._events[seen_as] = ObjectEvent(seen_as, self.revision, now or state.as_removed(self.revision))
+        return self._events[seen_as]
