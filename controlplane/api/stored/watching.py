@@ -99,7 +99,7 @@ async def _events(
         for item in page.items:
             batch.append(ObjectEvent(WatchEvent.ADDED, item.mod_revision, item))
             size_bytes += EVENT_BYTES + item.size_bytes
-            if size_bytes >= BATCH_BYTES or item is page.items[-1]:
+            if size_bytes >= BATCH_BYTES or turns.are_over or item is page.items[-1]:
                 await turns.give()
                 yield batch
                 batch, size_bytes = [], 0
@@ -127,7 +127,7 @@ async def _events(
                         await turns.give()
                     batch, size_bytes = [], 0
                     for event in places.changes(response.events):
-                        if size_bytes >= BATCH_BYTES:
+                        if size_bytes >= BATCH_BYTES or (size_bytes and turns.are_over):
                             if batch:
                                 yield batch
                             batch, size_bytes = [], 0

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from controlplane.api.rules import apiextensions
-from controlplane.api.stored.changes import BATCH_BYTES, EVENT_BYTES
 from controlplane.api.stored.watching import open_watch
 from controlplane.base import cooperative
 from controlplane.base.process import uncollected
@@ -150,7 +149,7 @@ async def test_watches_begin_a_few_at_a_time_and_send_missed_events_in_slices() 
     await asyncio.gather(*(watch(since, 49) for _ in range(20)))
     counting.cancel()
     assert max(map(begun.count, begun)) <= cooperative.STEPS_A_PASS
-    assert await turns_during(watch(since, 49)) > 49 * EVENT_BYTES / BATCH_BYTES  # one turn for each batch
+    assert await turns_during(watch(since, 49)) > 49
     assert await turns_during(watch("", 50)) > 50
 
 
