@@ -89,7 +89,7 @@ _BEHAVIOR_FIELDS: Final = {
 }
 
 
-def from_v2(obj: Unstructured) -> Unstructured:
+def from_v2(obj: Any) -> Unstructured:
     """Convert a stored object to ``autoscaling/v1``."""
     values = fields_of(obj)
     spec, status = values.get("spec") or {}, values.get("status") or {}
@@ -160,7 +160,7 @@ def _copy_annotations(names: tuple[str, ...], to: Unstructured, source: Unstruct
 
 
 def _converted(obj: Unstructured, api_version: str, spec: Values, status: Values) -> Unstructured:
-    made = Unstructured(api_version=api_version, kind=obj.kind, metadata=obj.metadata)
+    made = Unstructured(api_version=api_version, kind="HorizontalPodAutoscaler", metadata=obj.metadata)
     for name in (*SPEC_ANNOTATIONS, *STATUS_ANNOTATIONS):
         made.metadata.annotations.pop(name, None)
     set_fields(made, {"spec": spec, "status": status} if status or obj.HasField("status") else {"spec": spec})

@@ -2,8 +2,7 @@
 no I/O and reads no clock.
 
 ``kube.encoding.jsonpb`` reads the fields of a message. This module determines the kind, and turns problems into errors.
-Built-in kinds that are stored as JSON are read with their message too, so that they get the same errors and the same
-canonical values.
+:func:`read_inner` returns an object as the API server holds it, and the other functions as a gRPC client sends it.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.kube.encoding.envelope import wire_message_of
 from controlplane.kube.encoding.jsonpb import MessageReader, fields_v1_values, to_json
+from controlplane.kube.encoding.originals import copy_of, fits, with_empty_lists
 from controlplane.kube.encoding.presence import fill_implied
 from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.encoding.unstructured import fields_of, fill, set_fields, to_values
@@ -27,6 +27,7 @@ from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import DecodingError, FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.meta_v1_pb2 import PartialObjectMetadata
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
@@ -37,10 +38,12 @@ __all__ = [
     "decode",
     "dump_yaml",
     "fields_from_dict",
+    "filled",
     "from_dict",
     "load_json",
     "load_manifests",
     "message_class",
+    "read_inner",
     "read_object",
     "to_dict",
 ]
@@ -77,17 +80,18 @@ def to_dict(obj: Message) -> dict[str, Any]:
     Raises:
         KeyError: the message belongs to no kind of this API.
     """
-    if isinstance(obj, Unstructured):
+    if isinstance(obj, Unstructured) or (kind := kind_of(obj)).is_json:
         return to_values(obj)
-    kind = kind_of(obj)
     return {"apiVersion": kind.api_version, "kind": kind.kind, **to_json(obj)}
 
 
-def as_answered(obj: Message) -> dict[str, Any]:
+def as_answered(obj: Any) -> dict[str, Any]:
     """The object as plain values in exactly the form of Kubernetes' answers; see ``kube.encoding.answers``."""
-    if not isinstance(obj, Unstructured):
+    if not isinstance(obj := _inner(obj), Unstructured):
         kind = kind_of(obj)
-        values = {"apiVersion": kind.api_version, "kind": kind.kind, **answer_json(obj)}
+        if kind.is_json and not fits(obj):  # the client sees the stored values, so that it can repair them
+            return {**to_values(kind.to_wire(obj)), "metadata": answer_json(obj.metadata)}
+        values = {"apiVersion": kind.api_version, "kind": kind.kind, **answer_json(filled(kind, obj))}
         if isinstance(obj, Pod):
             values["spec"].setdefault("enableServiceLinks", True)  # earlier releases did not store it
         return values
@@ -103,11 +107,13 @@ def as_answered(obj: Message) -> dict[str, Any]:
 def as_answered_message(obj: Any) -> bytes:
     """Serialize an object as protobuf, with the same content as in :func:`as_answered`. This changes ``obj``. Its kind
     must have a :func:`message_class`."""
-    if isinstance(obj, Unstructured):
+    if isinstance(obj := _inner(obj), Unstructured):
         known = _message_class(obj.api_version, obj.kind)
         assert known is not None
         fields, obj = _completed_fields(obj), known(metadata=obj.metadata)
         MessageReader(unknown=[]).read(fields, obj)
+    elif not isinstance(obj, PartialObjectMetadata):
+        obj = filled(kind_of(obj), obj)
     obj.DiscardUnknownFields()  # they include values of a wrong type, for which Go clients would refuse a whole list
     fill_implied(obj)
     if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
@@ -118,6 +124,19 @@ def as_answered_message(obj: Any) -> bytes:
             entry.fieldsV1.Raw = b"{}"
     encoded: bytes = obj.SerializeToString(deterministic=True)
     return encoded
+
+
+def _inner(obj: Any) -> Any:
+    """Convert an object of a gRPC message to its form inside the API server."""
+    kind = built_in(obj.api_version, obj.kind) if isinstance(obj, Unstructured) else None
+    return kind.from_wire(obj) if kind is not None and kind.is_json else obj
+
+
+def filled(kind: Kind, obj: Any) -> Any:
+    """Return a typed object with the defaults that earlier releases did not store. ``obj`` does not change."""
+    if kind.fill is not None:
+        kind.fill(obj := copy_of(obj))
+    return obj
 
 
 def _completed_fields(obj: Unstructured) -> dict[str, Any]:
@@ -165,6 +184,13 @@ def fields_from_dict(
 def read_object(
     kind: Kind, manifest: Mapping[str, Any], unknown: list[str] | None = None, *, like_go: bool = False
 ) -> Any:
+    """Read an object as :func:`read_inner` does, and return it in its form on gRPC."""
+    return kind.to_wire(read_inner(kind, manifest, unknown, like_go=like_go))
+
+
+def read_inner(
+    kind: Kind, manifest: Mapping[str, Any], unknown: list[str] | None = None, *, like_go: bool = False
+) -> Any:
     """Read an object whose kind is known. ``apiVersion`` and ``kind`` are ignored.
 
     Args:
@@ -177,16 +203,15 @@ def read_object(
     reader, obj = MessageReader(unknown=unknown, like_go=like_go), kind.new_object()
     fields = {name: value for name, value in manifest.items() if name not in _TYPE_META}
     if kind.is_typed:
+        reader.as_stored = kind.is_json
         reader.read(fields, obj)
+        if not reader.faults and (empty := [path for path in kind.empty_lists if at(fields, *path) == []]):
+            obj = with_empty_lists(obj, empty)
     elif (known := message_class(kind)) is not None:
         reader.read(fields, message := known())
         obj.metadata.CopyFrom(message.metadata)
         message.ClearField("metadata")
-        values = to_json(message)
-        for *parent, name in () if reader.faults else kind.empty_lists:
-            if at(fields, *parent, name) == []:
-                at(values, *parent)[name] = []
-        set_fields(obj, values)
+        set_fields(obj, to_json(message))
     else:
         fill(obj, _known(kind, fields, reader), reader)
     if reader.faults:

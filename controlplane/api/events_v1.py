@@ -6,13 +6,13 @@ objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
-from controlplane.kube.encoding.messages import as_message, as_unstructured
-from controlplane.kube.encoding.unstructured import fields_of, set_fields, text_at
-from controlplane.pb.k8s import core_v1_pb2
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.kube.encoding.jsonpb import MessageReader, to_json
+from controlplane.kube.encoding.originals import without_metadata
+from controlplane.kube.encoding.unstructured import text_at
+from controlplane.pb.k8s import core_v1_pb2, events_v1_pb2
 
 __all__ = ["CORE_FIELDS", "SELECTABLE", "from_core", "to_core"]
 
@@ -29,22 +29,27 @@ CORE_FIELDS: Final = {
 _OWN: Final = {core: own for own, core in CORE_FIELDS.items()}
 
 
-def from_core(event: core_v1_pb2.Event) -> Unstructured:
+def from_core(event: core_v1_pb2.Event) -> events_v1_pb2.Event:
     """Convert a core Event to this group."""
-    obj = as_unstructured(event, "events.k8s.io/v1")
-    set_fields(obj, {_OWN.get(name, name): value for name, value in fields_of(obj).items()})
-    return obj
+    made: events_v1_pb2.Event = _renamed(event, events_v1_pb2.Event, _OWN)
+    return made
 
 
-def to_core(obj: Unstructured) -> core_v1_pb2.Event:
-    """Convert an Event of this group to a core Event. Raises ValueError: the fields have wrong types."""
-    renamed = Unstructured(metadata=obj.metadata)
-    set_fields(renamed, {CORE_FIELDS.get(name, name): value for name, value in fields_of(obj).items()})
-    return as_message(renamed, core_v1_pb2.Event)
+def to_core(obj: events_v1_pb2.Event) -> core_v1_pb2.Event:
+    """Convert an Event of this group to a core Event."""
+    made: core_v1_pb2.Event = _renamed(obj, core_v1_pb2.Event, CORE_FIELDS)
+    return made
+
+
+def _renamed(event: Any, message: type[Any], names: Mapping[str, str]) -> Any:
+    """Convert an Event through its JSON values, which leave out empty strings and times."""
+    made, values = message(metadata=event.metadata), to_json(without_metadata(event))
+    MessageReader().read({names.get(name, name): value for name, value in values.items()}, made)
+    return made
 
 
 #: The fields for field selectors.
-SELECTABLE: Final[dict[str, Callable[[Unstructured], str]]] = {
+SELECTABLE: Final[dict[str, Callable[[Any], str]]] = {
     **{name: text_at(name) for name in ("reason", "reportingController", "type")},
     **{
         f"regarding.{name}": text_at("regarding", name)

@@ -16,7 +16,9 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.api.writes import Writes
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.encoding.jsonpb import VALUES_MAX
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.encoding.presence import leave_out_empty
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
@@ -66,10 +68,10 @@ async def take_from_budget(
     ):
         return pod.metadata.resourceVersion
 
-    def take(old: api_pb2.Unstructured) -> Any:
-        budget = as_message(old, PodDisruptionBudget)
-        take_disruption(budget, name, now_s)
-        sent = as_unstructured(budget, _BUDGETS.api_version)
+    def take(old: PodDisruptionBudget) -> Any:
+        sent = as_message(old, PodDisruptionBudget)
+        take_disruption(sent, name, now_s)
+        leave_out_empty(sent.status, VALUES_MAX)
         new = merge_status(_BUDGETS, sent, old, request.warnings.warn)
         record_update(_BUDGETS, new, sent, old, FieldWriter(API_SERVER, now_s, "status"))
         return new
@@ -79,7 +81,7 @@ async def take_from_budget(
     return ""
 
 
-def _read(obj: api_pb2.Unstructured) -> PodDisruptionBudget | None:
+def _read(obj: PodDisruptionBudget) -> PodDisruptionBudget | None:
     try:
         return as_message(obj, PodDisruptionBudget)
     except ValueError as error:  # a client wrote it directly to the store, not through the API

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from controlplane.api.columns import AGE, Column
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.originals import message_from, without_metadata
+from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.errors import ErrorSubject, InvalidError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_subdomain, check_path_segment
@@ -127,7 +129,8 @@ class Kind:
     Attributes:
         api_version, kind, resource, short_names: ``apps/v1``, ``Deployment``, ``deployments``, ``("deploy",)``.
         namespaced: whether its objects live in a namespace.
-        message: the protobuf class of its objects; ``field`` is the member of ``Object`` that holds one.
+        message: the protobuf class of its objects inside the API server.
+        field: the member of ``Object`` that holds an object on gRPC.
         check_name: returns what is wrong with the name of an object, or None.
         any_finalizers: whether finalizers of other programs may lack a domain.
         default: fills in an object's default values, in place.
@@ -170,7 +173,7 @@ class Kind:
             Empty: only cluster administrators.
         columns: the columns of its table. The name comes before them, unless they contain ``NAME``.
 
-    These apply only to kinds without a message of their own, whose class is ``Unstructured``:
+    These apply only to kinds without a member of their own in ``Object``; see :attr:`is_json`:
         stored_version: the apiVersion in which objects are stored. Set for custom kinds, and for additional versions of
             a built-in kind.
         to_stored, from_stored: convert objects to and from the stored version, if more than the apiVersion differs.
@@ -184,10 +187,10 @@ class Kind:
         acted_on: whether objects of this kind have any effect here.
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
-        model: Kubernetes' message of the kind. All rules then get this message in place of the object.
+        model: Kubernetes' message of the kind. ``json_kinds.stored_as_json`` makes it the kind's ``message``.
         empty_lists: the paths of lists that stay in a request although they are empty, for a kind stored as JSON.
-        fill: fills in defaults in an object's plain values, in place. Answers get these defaults too, because earlier
-            releases stored objects without them.
+        fill: fills in defaults in an object, in place; for a kind without a ``model``, in its plain values. Answers get
+            these defaults too, because earlier releases stored objects without them.
     """
 
     api_version: str
@@ -245,7 +248,7 @@ class Kind:
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     model: type[Any] | None = None
     empty_lists: tuple[tuple[str, ...], ...] = ()
-    fill: Callable[[dict[str, Any]], None] | None = None
+    fill: Callable[[Any], None] | None = None
 
     @cached_property
     def group(self) -> str:
@@ -265,8 +268,14 @@ class Kind:
 
     @cached_property
     def is_typed(self) -> bool:
-        """Whether the kind has a protobuf message of its own."""
+        """Whether the objects are Kubernetes' message inside the API server."""
         return self.message is not api_pb2.Unstructured
+
+    @cached_property
+    def is_json(self) -> bool:
+        """Whether the objects are ``Unstructured`` on gRPC. They are stored as JSON, unless there is a
+        ``stored_kind``."""
+        return self.field == "unstructured"
 
     @cached_property
     def request_name(self) -> str:
@@ -277,7 +286,7 @@ class Kind:
     @cached_property
     def has_status(self) -> bool:
         """Whether status is a subresource."""
-        return "status" in self.message.DESCRIPTOR.fields_by_name if self.is_typed else self.with_status
+        return self.with_status if self.is_json else "status" in self.message.DESCRIPTOR.fields_by_name
 
     @cached_property
     def has_generation(self) -> bool:
@@ -325,6 +334,28 @@ class Kind:
             obj.metadata.name = name
         return obj
 
+    def to_wire(self, obj: Any) -> Any:
+        """Convert an object to the form that it has on gRPC. If the forms are the same, return the object itself."""
+        if not (self.is_json and self.is_typed):
+            return obj
+        made = api_pb2.Unstructured(api_version=self.api_version, kind=self.kind, metadata=obj.metadata)
+        set_fields(made, fields_of(obj))
+        return made
+
+    def from_wire(self, obj: Any) -> Any:
+        """The reverse of :meth:`to_wire`."""
+        if type(obj) is self.message:
+            return obj
+        made = message_from(self.message, fields_of(obj))
+        made.metadata.CopyFrom(obj.metadata)
+        return made
+
+    def wrap(self, obj: Any) -> api_pb2.Object:
+        """An ``Object`` with a copy of the object."""
+        wrapped = api_pb2.Object()
+        getattr(wrapped, self.field).CopyFrom(self.to_wire(obj))
+        return wrapped
+
     @cached_property
     def field_number(self) -> int:
         """The number of the ``Object`` member that holds this kind."""
@@ -332,7 +363,7 @@ class Kind:
 
     def check(self, obj: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
         """Raise InvalidError if a new object breaks a rule. ``warn`` gets the warnings."""
-        faults = FieldErrors()
+        obj, faults = self.from_wire(obj), FieldErrors()
         validate_name(obj.metadata, self.check_name, faults)
         faults.at_least("metadata.generation", obj.metadata.generation, 0)
         self.validate_metadata(obj, faults)
@@ -347,6 +378,8 @@ class Kind:
 
     def check_update(self, new: Any, old: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
         """Raise InvalidError if the new object, or the change, breaks a rule. ``warn`` gets the warnings."""
+        if type(new) is not self.message:
+            new, old = self.from_wire(new), self.from_wire(old)
         faults, own = self._metadata_errors(new, old), FieldErrors(by_control_plane=by_control_plane)
         # Many updates change only finalizers or owners. The rest was validated when it was written.
         if self._content(new) != self._content(old):
@@ -390,10 +423,10 @@ class Kind:
 
     def _content(self, obj: Any) -> Any:
         """The parts of an object that ``validate`` and ``validate_update`` judge."""
-        if self.is_typed and not hasattr(obj, "spec"):
+        if not self.is_json and not hasattr(obj, "spec"):
             return obj
         meta = obj.metadata
-        return obj.spec if self.is_typed else (obj.fields, obj.status), meta.labels, meta.annotations, meta.generateName
+        return without_metadata(obj) if self.is_json else obj.spec, meta.labels, meta.annotations, meta.generateName
 
     def _report(self, obj: Any, faults: FieldErrors, warn: Warn) -> None:
         warn(faults.warnings)

@@ -24,7 +24,7 @@ from controlplane.api.rules.batch import JOB_NAME
 from controlplane.api.signing_requests import APPROVAL, for_approval
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.kube.encoding.messages import read_message
+from controlplane.kube.encoding.originals import copy_of
 from controlplane.kube.encoding.presence import keep_form, same
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.utf8 import is_utf8
@@ -171,7 +171,7 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
             new.ClearField("status")
     kind.carry_over(new, old)
     kind.default(new)
-    if kind.is_typed:
+    if not kind.is_json:
         keep_form(new, old)
     if not kind.namespaced:
         new.metadata.ClearField("namespace")
@@ -221,7 +221,7 @@ def merge_status(kind: Kind, new: Any, old: Any, warn: Warn) -> Any:
     # sets ANY_VERSION instead.
     if new.metadata.resourceVersion and new.metadata != old.metadata:
         _take_metadata(kind, merged, new, old)
-    if new.status != old.status and not (kind.is_typed and same(new.status, old.status)):
+    if new.status != old.status and (kind.is_json or not same(new.status, old.status)):
         merged.status.CopyFrom(new.status)
     if merged != old:
         kind.on_status(merged, old)
@@ -293,28 +293,24 @@ def _check_version(kind: Kind, new: Any) -> None:
 
 def _check_text(kind: Kind, new: Any, old: Any = None) -> None:
     """Refuse strings that are not UTF-8. If the stored object already has such strings, the update is allowed."""
-    if not kind.is_typed:  # the fields of untyped objects are JSON, which is valid text
+    if kind.is_json:  # the other fields come from JSON, which is valid text
         new, old = new.metadata, old and old.metadata
     if is_utf8(new) or (old is not None and not is_utf8(old)):
         return
     faults = FieldErrors()
     faults.invalid(kind.field, "(text)", "a string in it is not UTF-8; other bytes belong in binaryData, or in base64")
-    raise invalid(kind, str(new.metadata.name if kind.is_typed else new.name), faults)
+    raise invalid(kind, str(new.name if kind.is_json else new.metadata.name), faults)
 
 
 def _differs(kind: Kind, name: str, new: Any, old: Any) -> bool:
     """Whether an update changes one of the fields of ``Kind.desired``."""
     if kind.is_typed or name.startswith("metadata."):
+        if kind.is_json and attrgetter(name)(new) != attrgetter(name)(old):
+            keep_form(new := copy_of(new), old)  # the defaults may have changed the form
         return bool(attrgetter(name)(new) != attrgetter(name)(old))
     if name == EVERYTHING:
         return bool(new.fields != old.fields or new.status != old.status)
-    if new.fields == old.fields:
-        return False
-    if kind.model is None:
-        return fields_of(new).get(name) != fields_of(old).get(name)
-    wanted, stored = (read_message(obj, kind.model)[0] for obj in (new, old))
-    keep_form(wanted, stored)
-    return bool(getattr(wanted, name) != getattr(stored, name))
+    return new.fields != old.fields and fields_of(new).get(name) != fields_of(old).get(name)
 
 
 def _keep_identity(new: Any, old: Any) -> None:

@@ -36,11 +36,11 @@ def _declared() -> Iterator[Kind]:
 
 
 _DECLARED: Final = tuple(_declared())
-#: The kinds that have a message of their own and a member in ``Object``, in the order of these members.
-KINDS: Final = tuple(sorted((kind for kind in _DECLARED if kind.is_typed), key=lambda kind: kind.field_number))
+#: The kinds that have a member of their own in ``Object``, in the order of these members.
+KINDS: Final = tuple(sorted((kind for kind in _DECLARED if not kind.is_json), key=lambda kind: kind.field_number))
 #: All built-in kinds: first :data:`KINDS`, then those that are stored as JSON.
 BUILT_IN: Final = KINDS + tuple(
-    stored_as_json(kind) if kind.schema is None else kind for kind in _DECLARED if not kind.is_typed
+    stored_as_json(kind) if kind.schema is None else kind for kind in _DECLARED if kind.is_json
 )
 
 
@@ -80,7 +80,7 @@ class KindTable:
         return row
 
     def of_object(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
-        """The kind of an ``Object``, and the message that it holds. Raises ApiError (BadRequest)."""
+        """The kind of an ``Object``, and its message in the form of gRPC. Raises ApiError (BadRequest)."""
         field = wrapped.WhichOneof("kind")
         if field is None:
             members = ", ".join(member.name for member in api_pb2.Object.DESCRIPTOR.fields)
@@ -88,7 +88,7 @@ class KindTable:
         obj = getattr(wrapped, field)
         if field == "unstructured":
             kind = self.of_manifest(obj.api_version, obj.kind)
-            if kind.is_typed:
+            if not kind.is_json:
                 raise bad_request(f"a {kind.kind} is sent as `{kind.field}`, not as `unstructured`")
             return kind, obj
         return _BY_MESSAGE[type(obj)], obj
@@ -117,9 +117,9 @@ class KindTable:
 
 
 _BY_MANIFEST: Final = {(kind.api_version, kind.kind): kind for kind in BUILT_IN}
-_BY_MESSAGE: Final = {row.message: row for row in KINDS}
+_BY_MESSAGE: Final = {row.message: row for row in BUILT_IN if row.is_typed}
 _TYPED: Final = KindTable(KINDS)
-#: Lookup functions for the kinds that have a message of their own.
+#: Lookup functions for the kinds of :data:`KINDS`.
 kind_of_resource: Final = _TYPED.of_resource
 kind_of_manifest: Final = _TYPED.of_manifest
 

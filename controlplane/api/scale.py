@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from controlplane.api.codec import as_answered, load_json, read_object, to_dict
+from controlplane.api.codec import as_answered, load_json, read_inner, to_dict
 from controlplane.api.columns import selector as label_selector
 from controlplane.api.columns import selector_text
 from controlplane.api.kind import Kind, invalid
@@ -103,7 +103,7 @@ def scaled(kind: Kind, old: Any, request: PatchRequest, writer: FieldWriter, war
     patch: Any = scale.spec.replicas
     for name in reversed(kind.scale.replicas):
         patch = {name: patch}
-    new = read_object(kind, merge_patch(to_dict(old), patch), [])
+    new = read_inner(kind, merge_patch(to_dict(old), patch), [])
     if _spec(scale.spec.replicas) != live["spec"] or request.type == PatchRequest.APPLY:
         write_entries(new.metadata, _carried_back(kind, entries, after))
     return new

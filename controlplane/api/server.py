@@ -269,23 +269,21 @@ class ApiServer:
 
     async def created(self, request: api_pb2.CreateRequest, origin: Request | None = None) -> Stored:
         """Create an object. If the object has only a ``generateName``, the server generates the name."""
-        kind, obj = await self._sent(request.object)
+        kind, obj = await self._sent(request.object, origin)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "CreateOptions")
         return (await self._writes.create(origin, kind, obj, options, self._writer(origin, options))).stored
 
-    async def _sent(self, wrapped: api_pb2.Object) -> tuple[Kind, Any]:
+    async def _sent(self, wrapped: api_pb2.Object, origin: Request | None) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
-        size = wrapped.ByteSize()
-        await call_cooperatively(size, drop_mistyped_fields, obj)
-        if not kind.is_typed:
-            await call_cooperatively(size, check_text, obj)
-        return kind, obj
+        if origin is not None and origin.sent is not None:
+            return kind, origin.sent
+        return kind, await call_cooperatively(wrapped.ByteSize(), _received, kind, obj)
 
     async def updated(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> Stored:
         """Replace everything but the status. If the request has a resource version, it must equal the stored one. For
         some kinds, a missing object is created."""
-        kind, obj = await self._sent(request.object)
+        kind, obj = await self._sent(request.object, origin)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "UpdateOptions")
         if kind.is_unconverted:
@@ -314,7 +312,7 @@ class ApiServer:
 
     async def status_updated(self, request: api_pb2.UpdateRequest, origin: Request | None = None) -> Stored:
         """Replace the status only. If the request has a resource version, it must equal the stored one."""
-        kind, obj = await self._sent(request.object)
+        kind, obj = await self._sent(request.object, origin)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "UpdateOptions")
         change = partial(_updated, kind, "status", self._writer(origin, options, "status"), origin, obj)
@@ -545,6 +543,14 @@ class ApiServer:
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000
+
+
+def _received(kind: Kind, obj: Any) -> Any:
+    """Check the object of a gRPC request, and convert it to its form inside the server."""
+    drop_mistyped_fields(obj)
+    if kind.is_json:
+        check_text(obj)
+    return kind.from_wire(obj)
 
 
 def _next(kind: Kind, subresource: str, origin: Request, sent: Any, old: Any) -> Any:

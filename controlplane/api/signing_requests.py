@@ -6,9 +6,8 @@ import dataclasses
 from typing import Final
 
 from controlplane.api.kind import Kind
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.users import UserInfo
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ExtraValue
 
 __all__ = ["APPROVAL", "SIGNING_REQUESTS", "for_approval", "sign"]
 
@@ -16,24 +15,15 @@ APPROVAL: Final = "approval"
 SIGNING_REQUESTS: Final = "certificatesigningrequests.certificates.k8s.io"
 
 
-def sign(request: Unstructured, user: UserInfo) -> None:
+def sign(request: CertificateSigningRequest, user: UserInfo) -> None:
     """Set the user fields of a new CertificateSigningRequest to the user who creates it. Approvers rely on these
     fields, so the client's own values are discarded."""
-    fields = fields_of(request)
-    spec = fields.get("spec")
-    if not isinstance(spec, dict):
-        return  # the validation refuses it
-    said = {
-        "username": user.name,
-        "uid": user.uid,
-        "groups": list(user.groups),
-        "extra": {key: list(values) for key, values in user.extra.items()},
-    }
-    for name, value in said.items():
-        spec.pop(name, None)
-        if value:
-            spec[name] = value
-    set_fields(request, fields)
+    spec = request.spec
+    for name in ("username", "uid", "groups", "extra"):
+        spec.ClearField(name)
+    if request.HasField("spec"):  # otherwise the validation refuses it
+        extra = {key: ExtraValue(items=values) for key, values in user.extra.items()}
+        spec.MergeFrom(type(spec)(username=user.name or None, uid=user.uid or None, groups=user.groups, extra=extra))
 
 
 def for_approval(kind: Kind) -> Kind:
@@ -41,7 +31,6 @@ def for_approval(kind: Kind) -> Kind:
     return dataclasses.replace(kind, on_status=_take_conditions)
 
 
-def _take_conditions(new: Unstructured, old: Unstructured) -> None:
-    conditions = fields_of(new).get("status", {}).get("conditions")
-    status = {**fields_of(old).get("status", {}), "conditions": conditions}
-    set_fields(new, {**fields_of(new), "status": {name: value for name, value in status.items() if value}})
+def _take_conditions(new: CertificateSigningRequest, old: CertificateSigningRequest) -> None:
+    status = type(old.status)(certificate=old.status.certificate or None, conditions=new.status.conditions)
+    new.status.CopyFrom(status)

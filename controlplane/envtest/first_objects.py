@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.api.access.permissions import enforce_roles
-from controlplane.api.codec import read_object
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_create
@@ -55,7 +54,7 @@ async def create_first_objects(store: ObjectStore, service_cidr: str, *, now_s: 
         with kv_errors():
             if (await store.kv.range(RangeRequest(key=key, keys_only=True, serializable=True))).kvs:
                 continue
-        made = read_object(kind, manifest) if kind.is_typed else from_values(manifest, kind.api_version, kind.kind)
+        made = from_values(manifest, kind.api_version, kind.kind, kind.message)
         made.metadata.uid, made.metadata.creationTimestamp.seconds = new_uuid(rand), now_s
         if kind.has_generation:
             made.metadata.generation = 1

@@ -14,7 +14,6 @@ from controlplane.api.ownership.fields import schema_errors
 from controlplane.api.ownership.go_values import go_values
 from controlplane.api.server import ApiServer
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at, items_at
@@ -125,7 +124,7 @@ async def _deny_external_ips(write: Write) -> None:
 
 
 async def _refuse_privileged(write: Write) -> None:
-    values = to_json(write.new) if write.kind.is_typed else fields_of(write.new)
+    values = fields_of(write.new)
     path, faults = _POD_SPECS[write.kind.qualified], FieldErrors()
     for group in ("containers", "initContainers", "ephemeralContainers"):
         for index, container in enumerate(items_at(values, *path, group)):

@@ -167,7 +167,8 @@ class KindInfo:
     @classmethod
     def of(cls, kind: _Served) -> KindInfo:
         """The row for a kind of the API server's table."""
-        return cls(kind.message, kind.kind, kind.api_version, kind.request_name, kind.field, kind.namespaced)
+        message = api_pb2.Unstructured if kind.field == "unstructured" else kind.message
+        return cls(message, kind.kind, kind.api_version, kind.request_name, kind.field, kind.namespaced)
 
     @property
     def qualified(self) -> str:

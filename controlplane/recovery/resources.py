@@ -145,9 +145,9 @@ def contents_of(source: Path | Iterable[KeyValue], encryption_config: Path | Non
                 which = _id_of(kind, kv.key)
                 if which in found.objects and is_at_old_place(kind, kv.key):
                     continue  # an old copy that was put back after the object had moved; the API does not show it
-                raw = raw_message(kind, kv.key, kv.value) if kind.is_typed else read(kind, kv)
-                found.objects[which] = decode(kind, raw, kv.mod_revision)
-                if not kind.is_typed:
+                raw = read(kind, kv) if kind.is_json else raw_message(kind, kv.key, kv.value)
+                found.objects[which] = kind.to_wire(decode(kind, raw, kv.mod_revision))
+                if kind.is_json:
                     found.infos[which] = KindInfo.of(kind)
                 continue
             except ApiError as error:

@@ -9,11 +9,12 @@ from typing import Any, Final, TypeVar
 from aiohttp import web
 from google.protobuf.message import Message
 
-from controlplane.api.codec import load_json, message_class, read_object
+from controlplane.api.codec import load_json, message_class, read_inner
 from controlplane.api.registry import Kind, built_in, invalid
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
+from controlplane.base.identity import IdentityKind
 from controlplane.kube.encoding.documents import load_yaml_documents
 from controlplane.kube.encoding.envelope import unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader
@@ -57,7 +58,8 @@ async def read(request: web.Request) -> bytes:
 
 
 async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
-    """Read the object in the body. If it has no namespace, it gets the one in the path.
+    """Read the object in the body into ``Request.sent``, and return the ``Object`` for the call, which may have only
+    the kind and the metadata. If the object has no namespace, it gets the one in the path.
 
     Raises:
         ApiError: the object cannot be read, or does not match the path.
@@ -89,7 +91,7 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb
         if given != wanted and (is_custom or given not in (None, "")):
             raise bad_request(f"the {field} of the object ({str(given or '')[:64]}) does not match the path ({wanted})")
     try:
-        obj = read_object(kind, said, warnings.unknown, like_go=True)
+        obj = read_inner(kind, said, warnings.unknown, like_go=True)
     except DecodingError as error:
         problems = ", ".join(f"{cause.field}: {cause.message}" for cause in error.causes)
         text = f'{kind.kind} in version "{kind.version}" cannot be handled as a {kind.kind}: {problems}'
@@ -102,9 +104,13 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb
         check_namespace(meta, target)
     if target.name and meta.name != target.name:
         raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({target.name})")
-    wrapped = api_pb2.Object()
-    getattr(wrapped, kind.field).CopyFrom(obj)
-    return wrapped
+    traced = request[REQUEST]
+    traced.sent = obj
+    # Only the limits of agents depend on more than the metadata.
+    if kind.is_json and (traced.identity is None or traced.identity.kind is not IdentityKind.NODE):
+        head = api_pb2.Unstructured(api_version=kind.api_version, kind=kind.kind, metadata=meta)
+        return api_pb2.Object(unstructured=head)
+    return kind.wrap(obj)
 
 
 def check_namespace(meta: Any, target: RequestTarget) -> None:

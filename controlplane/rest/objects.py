@@ -395,7 +395,7 @@ class ObjectApi:
 
     async def _create(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = api_pb2.CreateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
-        meta = getattr(asked.object, target.kind.field).metadata
+        meta = request[REQUEST].sent.metadata
         # Kubernetes checks the version only when it stores the object, and only if it is a number other than 0.
         if meta.resourceVersion and (asked.options.dry_run or not re.fullmatch("0*[1-9][0-9]*", meta.resourceVersion)):
             meta.ClearField("resourceVersion")
@@ -403,7 +403,7 @@ class ObjectApi:
 
     async def _update(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         asked = api_pb2.UpdateRequest(options=options.write_options(request), object=await bodies.sent(request, target))
-        meta = getattr(asked.object, target.kind.field).metadata
+        meta = request[REQUEST].sent.metadata
         if target.subresource and not meta.resourceVersion:
             meta.resourceVersion = ANY_VERSION
         stored = await self._call("UpdateStatus" if target.subresource else "Update", asked, request)
@@ -416,7 +416,8 @@ class ObjectApi:
 
     async def _update_part(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Update a subresource that the service offers only for patches, by a patch that replaces the whole object."""
-        obj = getattr(await bodies.sent(request, target), target.kind.field)
+        await bodies.sent(request, target)
+        obj = request[REQUEST].sent
         if obj.metadata.resourceVersion == ANY_VERSION:
             obj.metadata.ClearField("resourceVersion")
         patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()

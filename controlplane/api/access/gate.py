@@ -31,6 +31,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.identity import ADMINS, Identity, IdentityKind
 from controlplane.kube.calls import ResourceCalls
+from controlplane.kube.encoding.originals import without_metadata
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError, bad_request
 from controlplane.kube.users import AUTHENTICATED, USERS, Attributes, UserInfo, service_account, user_named
@@ -462,12 +463,12 @@ def _refused(resource: str, name: str, why: str) -> ApiError:
     return ApiError(Code.PERMISSION_DENIED, f"{subject} is forbidden: {why}", reason="Forbidden")
 
 
-def _grants(obj: Any) -> tuple[bytes, dict[str, str]]:
+def _grants(obj: Any) -> tuple[Any, dict[str, str]]:
     """Return everything in a stored role or binding that affects permissions.
 
     This includes labels, because aggregated ClusterRoles select other ClusterRoles by label.
     """
-    return obj.fields.text, dict(obj.metadata.labels)
+    return without_metadata(obj), dict(obj.metadata.labels)
 
 
 def _shown(rule: Rule) -> str:

@@ -75,7 +75,7 @@ async def make_default_roles(calls: ResourceCalls, store: ObjectStore, *, now_s:
     await asyncio.gather(*(make(one) for one, found in zip(DEFAULTS, there, strict=True) if not found))
     if not in_force:
         made = decode(OPEN_BINDING, kinds.of_manifest)
-        kind, opened = made.kind, made.message
+        kind, opened = made.kind, made.kind.from_wire(made.message)
         lifecycle.prepare_create(kind, opened, now_s=now_s, rand=rand)
         kind.check(opened)
         value, _ = storage.encode(kind, opened)

@@ -15,8 +15,6 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.kube.encoding.messages import read_message
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.errors import ApiError, UnreadableError
 from controlplane.kube.volumes import (
     ATTRIBUTES_FINALIZER,
@@ -31,7 +29,7 @@ from controlplane.kube.volumes import (
 )
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
 __all__ = [
     "PROTECTION_FINALIZERS",
@@ -59,19 +57,18 @@ class ClaimClasses:
         self._store = store
         self._classes = classes
 
-    async def complete(self, claim: Unstructured) -> None:
+    async def complete(self, claim: PersistentVolumeClaim) -> None:
         """Set the default class in a new claim that specifies none. Of several defaults, the newest counts."""
-        if names_class(_read(claim)):
+        if names_class(claim):
             return
         if default := await newest_default(self._store, self._classes, *DEFAULT_CLASS_MARKS):
-            fields = fields_of(claim)
-            set_fields(claim, {**fields, "spec": {**(fields.get("spec") or {}), "storageClassName": default}})
+            claim.spec.storageClassName = default
 
-    async def check_growth(self, claim: Unstructured) -> None:
+    async def check_growth(self, claim: PersistentVolumeClaim) -> None:
         """Check that the StorageClass of a claim allows expansion. Raises ApiError: Forbidden."""
-        name = class_of(_read(claim))
+        name = class_of(claim)
         found = await self._store.get(self._classes, "", name) if name else None
-        if found is None or fields_of(found.message()).get("allowVolumeExpansion") is not True:
+        if found is None or not found.message().allowVolumeExpansion:
             why = (
                 "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must "
                 "support resize"
@@ -96,31 +93,20 @@ async def protect_storage(write: Write) -> None:
 
 def grows(kind: Kind, new: Any, old: Any) -> bool:
     """Return whether an object is a claim that requests more storage than the stored claim."""
-    return kind.qualified == "persistentvolumeclaims" and requested(_read(new)) > requested(_read(old))
-
-
-def _read(claim: Unstructured) -> PersistentVolumeClaim:
-    """Convert a claim to its message. Values that do not fit are left out; validation reports them."""
-    return read_message(claim, PersistentVolumeClaim)[0]
+    return kind.qualified == "persistentvolumeclaims" and requested(new) > requested(old)
 
 
 async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, rand: Rand) -> None:
     """Create the default StorageClass ``local``, once in the life of a cluster. The leader calls this."""
-    made = Unstructured(api_version=classes.api_version, kind=classes.kind)
+    made = StorageClass(
+        provisioner=LOCAL_PROVISIONER, volumeBindingMode="WaitForFirstConsumer", allowVolumeExpansion=True
+    )
     made.metadata.name = "local"
     made.metadata.annotations[DEFAULT_CLASS_MARKS[0]] = "true"
-    fields = {
-        "provisioner": LOCAL_PROVISIONER,
-        "volumeBindingMode": "WaitForFirstConsumer",
-        "allowVolumeExpansion": True,
-    }
-    set_fields(made, fields)
     await make_once(store, classes, made, _MADE_KEY, now_s=now_s, rand=rand)
 
 
-async def make_once(
-    store: ObjectStore, classes: Kind, made: Unstructured, mark: bytes, *, now_s: int, rand: Rand
-) -> None:
+async def make_once(store: ObjectStore, classes: Kind, made: Any, mark: bytes, *, now_s: int, rand: Rand) -> None:
     """Create a class together with the key ``mark``, unless that key exists. So a deleted class stays deleted."""
     with kv_errors():
         if (await store.kv.range(etcd.RangeRequest(key=mark, keys_only=True))).kvs:

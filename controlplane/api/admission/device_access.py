@@ -12,8 +12,6 @@ from controlplane.api.admission.step import Write
 from controlplane.api.kind import invalid
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.field_errors import FieldErrors
 
 __all__ = ["WRITES", "check_admin_access"]
@@ -30,16 +28,15 @@ _NAMESPACES: Final = kind_of_resource("namespaces")
 
 async def check_admin_access(store: ObjectStore, write: Write) -> None:
     """Raise InvalidError if a new request or a new allocation has administrative access without permission."""
-    values, meta = fields_of(write.new), write.new.metadata
+    new, meta = write.new, write.new.metadata
     if write.old is None:
-        spec = values.get("spec") if write.kind.kind == "ResourceClaim" else at(values, "spec", "spec")
-        path, items = "spec.devices.requests", [at(one, "exactly") for one in items_at(spec, "devices", "requests")]
-    elif at(fields_of(write.old), "status", "allocation") is None:
-        path = "status.allocation.devices.results"
-        items = list(items_at(values, *path.split(".")))
+        spec = new.spec if write.kind.kind == "ResourceClaim" else new.spec.spec
+        path, items = "spec.devices.requests", [one.exactly for one in spec.devices.requests]
+    elif not write.old.status.HasField("allocation"):
+        path, items = "status.allocation.devices.results", new.status.allocation.devices.results
     else:
         return
-    index = next((index for index, one in enumerate(items) if at(one, "adminAccess")), None)
+    index = next((index for index, one in enumerate(items) if one.adminAccess), None)
     if index is None:
         return
     namespace = await store.require(_NAMESPACES, "", meta.namespace)

@@ -22,8 +22,6 @@ from controlplane.api.registry import built_in, invalid
 from controlplane.api.request import CONTROL_PLANE, AuthenticatedCaller
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
-from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.errors import InvalidError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.validation import forgive_stored
@@ -121,8 +119,8 @@ class EarlierRules:
     async def _set_of_claim(self, namespace: str, claim: str) -> str:
         """The name of the StatefulSet whose template a claim has, or an empty string. Such a claim has no owner."""
         for one in (await list_page(self._store.kv, self._stateful_sets, namespace)).objects():
-            for template in items_at(fields_of(one), "spec", "volumeClaimTemplates"):
-                if claim.rpartition("-")[0] == f"{at(template, 'metadata', 'name')}-{one.metadata.name}":
+            for template in one.spec.volumeClaimTemplates:
+                if claim.rpartition("-")[0] == f"{template.metadata.name}-{one.metadata.name}":
                     return str(one.metadata.name)
         return ""
 

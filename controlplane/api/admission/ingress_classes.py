@@ -11,11 +11,10 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors
 from controlplane.base.rand import Rand
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.ingress_annotations import REFUSE, RESTRICTED, restriction_of, settings_by_class
 from controlplane.kube.ingresses import CONTROLLER, DEFAULT_CLASS, OLD_CLASS, class_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass
 
 __all__ = ["IngressClasses", "refuse_restricted_by_default"]
 
@@ -36,12 +35,12 @@ class IngressClasses:
         The class is the default only if there are no Ingresses and classes yet. Otherwise an upgrade would open ports
         and take Ingresses from another controller.
         """
-        made = Unstructured(api_version=self._classes.api_version, kind=self._classes.kind)
+        made = IngressClass()
         made.metadata.name = "quarterdeck"
         if not (await self._has_objects(self._classes) or await self._has_objects(ingresses)):
             made.metadata.annotations[DEFAULT_CLASS] = "true"
         made.metadata.annotations[RESTRICTED] = REFUSE
-        set_fields(made, {"spec": {"controller": CONTROLLER}})
+        made.spec.controller = CONTROLLER
         await make_once(self._store, self._classes, made, _MADE_KEY, now_s=now_s, rand=rand)
 
     async def _has_objects(self, kind: Kind) -> bool:
@@ -50,16 +49,12 @@ class IngressClasses:
         with kv_errors():
             return bool((await self._store.kv.range(request)).kvs)
 
-    async def complete(self, ingress: Unstructured) -> None:
+    async def complete(self, ingress: Ingress) -> None:
         """Set the default class, if there is one, in a new Ingress that does not specify a class."""
-        fields = fields_of(ingress)
-        spec = fields.get("spec") or {}
-        if not isinstance(spec, dict) or spec.get("ingressClassName") is not None:
-            return
-        if OLD_CLASS in ingress.metadata.annotations:
+        if ingress.spec.HasField("ingressClassName") or OLD_CLASS in ingress.metadata.annotations:
             return
         if default := await newest_default(self._store, self._classes, DEFAULT_CLASS):
-            set_fields(ingress, {**fields, "spec": {**spec, "ingressClassName": default}})
+            ingress.spec.ingressClassName = default
 
     async def warn_of_restriction(self, write: Write) -> None:
         """Warn if an Ingress of a built-in class has annotations that restrict access."""

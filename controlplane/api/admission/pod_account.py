@@ -17,11 +17,9 @@ from controlplane.api.rules.core.pod_defaults import TOKEN_VOLUME
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand, SeededRand
-from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.encoding.values import at, items_at
 from controlplane.kube.names import check_path_segment
 from controlplane.kube.objects import MIRROR_ANNOTATION, containers_of
-from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, VolumeSource
+from controlplane.pb.k8s.core_v1_pb2 import LocalObjectReference, Pod, ServiceAccount, VolumeSource
 
 __all__ = ["ROOT_CERTIFICATES", "PodAccounts", "without_token_volumes"]
 
@@ -68,19 +66,18 @@ class PodAccounts:
         if stored is None:
             why = f'error looking up service account {pod.metadata.namespace}/{name}: serviceaccount "{name}" not found'
             raise write.forbidden(why)
-        message = stored.message()
-        account = fields_of(message)
+        account = stored.message()
         if not pod.spec.imagePullSecrets:
-            names = [one.get("name") for one in account.get("imagePullSecrets") or ()]
+            names = [one.name for one in account.imagePullSecrets]
             pod.spec.imagePullSecrets.extend(LocalObjectReference(name=one) for one in names if one)
-        mounts = account.get("automountServiceAccountToken") is not False
+        mounts = account.automountServiceAccountToken or not account.HasField("automountServiceAccountToken")
         if pod.spec.HasField("automountServiceAccountToken"):
             mounts = pod.spec.automountServiceAccountToken
         if mounts:
             # With a request id, the name of the volume is derived from that id, so that a retry creates the same pod.
             request_id = write.options.request_id
             _mount_token(pod, SeededRand(f"account {request_id.hex()}") if request_id else self._rand, tls=self._tls)
-        if message.metadata.annotations.get(_ONLY_LISTED_SECRETS) in _TRUE:
+        if account.metadata.annotations.get(_ONLY_LISTED_SECRETS) in _TRUE:
             _check_secrets(write, account)
 
     async def _find(self, namespace: str, name: str) -> Stored | None:
@@ -113,7 +110,7 @@ def _check_mirror(write: Write) -> None:
         raise write.forbidden("a mirror pod may not use ServiceAccountToken volume projections")
 
 
-def _check_secrets(write: Write, account: dict[str, Any]) -> None:
+def _check_secrets(write: Write, account: ServiceAccount) -> None:
     """Refuse a pod that uses Secrets which its account does not list."""
     spec = write.new.spec
     containers = containers_of(spec)
@@ -123,7 +120,7 @@ def _check_secrets(write: Write, account: dict[str, Any]) -> None:
         *(one.secretRef.localObjectReference.name for c in containers for one in c.envFrom),
     )
     for field, used in (("secrets", mounted), ("imagePullSecrets", [one.name for one in spec.imagePullSecrets])):
-        listed = {"", *(at(one, "name") for one in items_at(account, field))}
+        listed = {"", *(one.name for one in getattr(account, field))}
         for name in used:
             if name not in listed:
                 why = f"service account {spec.serviceAccountName} does not reference that secret in {field}"

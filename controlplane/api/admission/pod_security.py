@@ -11,6 +11,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from functools import reduce
 from typing import Any, Final, NamedTuple
 
 from controlplane.api.admission.pod_security_standards import LATEST, LEVELS, Violation, violations
@@ -22,11 +23,9 @@ from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.jsonpb import MessageReader
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, PodTemplateSpec
+from controlplane.pb.k8s.core_v1_pb2 import Namespace
 
 __all__ = ["PodSecurity"]
 
@@ -186,14 +185,7 @@ def _images(spec: Any) -> list[tuple[str, str]]:
 
 def _template(kind: Kind, obj: Any) -> Any:
     """Return the pod template of a workload."""
-    if kind.is_typed:
-        return obj.spec.template
-    values: Any = fields_of(obj)
-    for name in kind.template:
-        values = values.get(name) if isinstance(values, dict) else None
-    template = PodTemplateSpec()
-    MessageReader(unknown=[]).read(values or {}, template)
-    return template
+    return reduce(getattr, kind.template, obj)
 
 
 def _first_of(names: list[str]) -> str:

@@ -6,8 +6,8 @@ unless the ``preemptionPolicy`` of the new pod is ``Never``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 from controlplane.api.admission.earlier_rules import EarlierRules
 from controlplane.api.admission.step import Write
@@ -15,8 +15,8 @@ from controlplane.api.registry import Kind
 from controlplane.api.rules.scheduling import SYSTEM
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
+from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 __all__ = ["PodPriorities"]
 
@@ -59,10 +59,10 @@ class PodPriorities:
 
     async def check_single_default(self, write: Write) -> None:
         """Refuse a second PriorityClass with ``globalDefault``. Raises ApiError: Forbidden."""
-        if not fields_of(write.new).get("globalDefault") or (write.old and fields_of(write.old).get("globalDefault")):
+        if not write.new.globalDefault or (write.old and write.old.globalDefault):
             return
         for other in (await list_page(self._store.kv, self._classes, "")).objects():
-            if fields_of(other).get("globalDefault"):
+            if other.globalDefault:
                 why = f"PriorityClass {other.metadata.name} is already marked as default. Only one default can exist"
                 raise write.forbidden(why)
 
@@ -71,8 +71,7 @@ class PodPriorities:
         if not self.may_have(self._classes.resource):
             return None
         classes = (await list_page(self._store.kv, self._classes, "", serializable=True)).objects()
-        said = [(fields_of(one), one.metadata.name) for one in classes]
-        return min(((_read(fields), name) for fields, name in said if fields.get("globalDefault")), default=None)
+        return min(((_read(one), one.metadata.name) for one in classes if one.globalDefault), default=None)
 
     async def _find(self, name: str) -> tuple[int, str] | None:
         if name in SYSTEM:
@@ -80,12 +79,12 @@ class PodPriorities:
         for serializable in (True, False):  # read with a quorum if this replica, which may lag, does not know the class
             found = await self._store.get(self._classes, "", name, serializable=serializable)
             if found is not None:
-                return _read(fields_of(found.message()))
+                return _read(found.message())
         return None
 
 
-def _read(fields: Mapping[str, Any]) -> tuple[int, str]:
-    return int(fields.get("value", 0)), str(fields.get("preemptionPolicy") or _PREEMPT)
+def _read(found: PriorityClass) -> tuple[int, str]:
+    return found.value, found.preemptionPolicy or _PREEMPT
 
 
 def _contradiction(spec: PodSpec, found: tuple[int, str] | None) -> str:

@@ -32,7 +32,8 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.messages import as_message, as_unstructured
+from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.encoding.originals import copy_of
 from controlplane.kube.errors import ApiError
 from controlplane.kube.pod_amounts import Amounts, amounts, written
 from controlplane.kube.quota_usage import add_used, counted_form, counted_resource, in_scope, usage_of
@@ -89,7 +90,7 @@ class NamespaceLimits:
         if not ranges:
             return
         wanted = obj
-        if not kind.is_typed:
+        if kind.qualified != "pods":
             wanted = amounts(as_message(obj, PersistentVolumeClaim).spec.resources.requests)
         said = problems(kind.kind, wanted, [one for one, _ in ranges])
         if said:
@@ -173,10 +174,9 @@ class NamespaceLimits:
 
     def _with_used(self, quota: ResourceQuota, taken: Amounts) -> etcd.RequestOp:
         """The operation that adds amounts to the status of a quota."""
-        old = as_unstructured(quota, self._quotas.api_version)
-        add_used(quota, taken)
-        new = as_unstructured(quota, self._quotas.api_version)
-        record_update(self._quotas, new, new, old, FieldWriter(API_SERVER, self._clock.wall_ms() // 1000, "status"))
+        new = copy_of(quota)
+        add_used(new, taken)
+        record_update(self._quotas, new, new, quota, FieldWriter(API_SERVER, self._clock.wall_ms() // 1000, "status"))
         value, _ = storage.encode(self._quotas, new)
         return put_op(self._key(quota), value)
 

@@ -11,7 +11,7 @@ import copy
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from controlplane.api.codec import as_answered, read_object
+from controlplane.api.codec import as_answered, read_inner
 from controlplane.api.extensions.admission_match import AdmissionRequest, text_of
 from controlplane.api.patches.patch import merge_patch
 from controlplane.api.registry import Kind
@@ -99,11 +99,10 @@ class ReviewedObject:
         if to.conversion is not None:
             return (await self._converter.convert([values], to, self.message.ByteSize()))[0]
         if _has_own_fields(source, to):
-            obj = read_object(source, values, [])
+            obj = read_inner(source, values, [])
             obj = obj if source.to_stored is None else source.to_stored(obj)
             obj = obj if to.from_stored is None else to.from_stored(obj)
-            obj.api_version = to.api_version
-            return as_answered(obj)
+            return {**as_answered(obj), "apiVersion": to.api_version}
         return {**values, "apiVersion": to.api_version}
 
 
@@ -123,7 +122,7 @@ def _scaled(kind: Kind, message: Any, scale: dict[str, Any]) -> Any:
 
 def _decoded(kind: Kind, values: dict[str, Any], *, strict: bool) -> Any:
     try:
-        obj = read_object(kind, values, None if strict else [])
+        obj = read_inner(kind, values, None if strict else [])
     except ApiError as error:
         raise InvalidChangeError(error.message) from error
     kind.default(obj)  # the next webhook or policy must see the defaults, too

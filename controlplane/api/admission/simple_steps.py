@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import base64
 from typing import Final
 
 from controlplane.api.admission.step import Write
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.rules.core.pod_defaults import add_default_tolerations
-from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.encoding.values import at
 from controlplane.kube.pod_mobility import is_interchangeable
 
 __all__ = ["refuse_master_certificates", "taint_new_node", "tolerate_failed_nodes"]
@@ -36,11 +33,11 @@ async def refuse_master_certificates(write: Write) -> None:
     """Refuse a request for a client certificate of the group ``system:masters``, which no role can limit."""
     from cryptography import x509  # imported here because it is slow to load
 
-    spec = fields_of(write.new).get("spec")
-    if at(spec, "signerName") != "kubernetes.io/kube-apiserver-client":
+    spec = write.new.spec
+    if spec.signerName != "kubernetes.io/kube-apiserver-client":
         return
     try:
-        subject = x509.load_pem_x509_csr(base64.b64decode(at(spec, "request") or "")).subject
+        subject = x509.load_pem_x509_csr(spec.request).subject
     except (ValueError, x509.InvalidVersion) as error:
         raise write.forbidden(f"failed to parse CSR: {error}") from error
     if any(one.value == "system:masters" for one in subject.get_attributes_for_oid(x509.NameOID.ORGANIZATION_NAME)):

@@ -6,7 +6,6 @@ account is created later, ``controllers.access.serviceaccounts`` writes the Secr
 
 from __future__ import annotations
 
-import base64
 from typing import Final
 
 from controlplane.api.access.tokens import ServiceAccountTokens
@@ -14,8 +13,7 @@ from controlplane.api.admission.pod_account import ROOT_CERTIFICATES
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.core_v1_pb2 import Secret
 
 __all__ = ["TokenSecrets"]
 
@@ -35,15 +33,13 @@ class TokenSecrets:
         self._tokens = tokens
         self._accounts = ServedKinds().of_resource("serviceaccounts")
 
-    async def complete(self, secret: Unstructured, old: Unstructured | None) -> None:
+    async def complete(self, secret: Secret, old: Secret | None) -> None:
         """Add the token, the namespace and the CA certificate to a Secret, if its service account exists.
 
         ``old`` is the stored Secret, or None for a new one.
         """
-        if _TYPE.encode() not in secret.fields.text:
-            return
-        fields, meta = fields_of(secret), secret.metadata
-        if fields.get("type") != _TYPE or (old is not None and fields_of(old).get("immutable")):
+        meta, data = secret.metadata, secret.data
+        if secret.type != _TYPE or (old is not None and old.immutable):
             return
         name = meta.annotations.get(_ACCOUNT)
         if not name:
@@ -52,20 +48,14 @@ class TokenSecrets:
         account = None if stored is None else stored.message().metadata
         if account is None or meta.annotations.get(_UID, account.uid) != account.uid:
             return
-        data = dict(fields.get("data") or {})
         if not data.get("token"):
-            data["token"] = _encoded(await self._tokens.issue_for_secret(account, meta.name))
-        data["namespace"] = _encoded(meta.namespace)
+            data["token"] = (await self._tokens.issue_for_secret(account, meta.name)).encode()
+        data["namespace"] = meta.namespace.encode()
         if authority := await self._authority():
-            data["ca.crt"] = _encoded(authority)
+            data["ca.crt"] = authority.encode()
         meta.annotations[_UID] = account.uid
-        set_fields(secret, {**fields, "data": data})
 
     async def _authority(self) -> str:
         """Return the CA certificate of the API, or an empty string without TLS."""
         stored = await self._store.get(_CONFIG_MAPS, _PUBLISHED_IN, ROOT_CERTIFICATES, serializable=True)
         return "" if stored is None else str(stored.message().data.get("ca.crt", ""))
-
-
-def _encoded(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()

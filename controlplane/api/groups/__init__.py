@@ -7,8 +7,8 @@ To add a kind:
 2. Write the rules of the kind, such as defaults and validation, in ``api.rules``, and name these functions in the
    declaration. Rules do not need to check the types of fields, because Kubernetes' published schema does.
 3. If clients send protobuf, or if rules or controllers need typed objects, add the message to ``proto/k8s`` with
-   Kubernetes' field numbers and the options of ``go.proto``, and run ``make gen``. If rules or controllers use the
-   message, name it as ``model``.
+   Kubernetes' field numbers and the options of ``go.proto``, and run ``make gen``. Name the message as ``model``.
+   The objects then are that message inside the API server.
 4. Add a sample with every field to ``tests/api_diff/samples``.
 
 The HTTP API, discovery, storage, tables, default roles, snapshots and clients use the declaration. Most objects are

@@ -14,6 +14,7 @@ from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import autoscaling as rules
 from controlplane.kube.encoding.messages import read_message
+from controlplane.kube.encoding.originals import fits
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
@@ -78,9 +79,9 @@ _V2: Final = stored_as_json(
 
 def _default_v1(obj: Unstructured) -> None:
     if not read_message(obj, AutoscalerV1)[1]:  # otherwise validation refuses the object
-        stored = autoscaling_v1.to_v2(obj)
+        stored = _V2.from_wire(autoscaling_v1.to_v2(obj))
         _V2.default(stored)
-        if not read_message(stored, HorizontalPodAutoscaler)[1]:
+        if fits(stored):
             obj.CopyFrom(autoscaling_v1.from_v2(stored))
 
 
@@ -93,7 +94,7 @@ def _validate_v1(obj: Unstructured, faults: FieldErrors) -> None:
     """Apply the rules of version v2. As in Kubernetes, errors name the fields of that version."""
     faults.causes += read_message(obj, AutoscalerV1)[1]
     if not faults.causes:
-        stored = autoscaling_v1.to_v2(obj)
+        stored = _V2.from_wire(autoscaling_v1.to_v2(obj))
         _V2.validate(stored, faults)
         _V2.validate_status(stored, faults)
 

@@ -27,6 +27,7 @@ _LEASE: Final = stored_as_json(
     )
 )  # fmt: skip
 
+# These rules also run if the stored Lease does not fit its message.
 KINDS: Final = (
     dataclasses.replace(_LEASE, on_create=rules.drop_disabled_fields, on_update=rules.drop_disabled_fields),
 )

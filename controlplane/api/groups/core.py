@@ -327,7 +327,6 @@ KINDS: Final = (
     Kind(
         *names_of("v1", "Secret"),
         model=core.Secret,
-        fill=secret.fill_secret,
         default=secret.default_secret,
         validate=secret.validate_secret,
         validate_update=secret.validate_secret_update,

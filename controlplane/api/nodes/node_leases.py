@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Final
 
 from controlplane.api import lifecycle, registry
@@ -19,9 +18,10 @@ from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_o
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
-from controlplane.kube.encoding.unstructured import set_fields, text_at
+from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.pb.k8s.coordination_v1_pb2 import Lease, LeaseSpec
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
@@ -40,7 +40,9 @@ _OUR_RENEWAL: Final = "quarterdeck.dev/renewed-for-agent"
 #: After a longer time without a successful read, the control plane may have been unable to accept renewals.
 _INTERRUPTED_S: Final = 20.0
 
-_renew_time = text_at("spec", "renewTime")
+
+def _renew_time(lease: Lease) -> str:
+    return str(to_json(LeaseSpec(renewTime=lease.spec.renewTime)).get("renewTime", ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +110,7 @@ class NodeLeases:
         raw = read_or_skip(_LEASE, kv)
         if raw is None:
             return SeenLease(kv.mod_revision)
-        lease = api_pb2.Unstructured.FromString(raw)
+        lease = Lease.FromString(raw)
         renew_time = _renew_time(lease)
         is_ours = lease.metadata.annotations.get(_OUR_RENEWAL) == renew_time
         before = before or SeenLease(0)
@@ -142,18 +144,19 @@ class NodeLeases:
             unchanged = {key: write for key, write in writes.items() if result.found.get(key) == write[0]}
             writes = unchanged if len(unchanged) < len(writes) else {}
 
-    def _renewed(self, node: Node, seen: SeenLease) -> api_pb2.Unstructured:
+    def _renewed(self, node: Node, seen: SeenLease) -> Lease:
         """The Lease as a kubelet writes it. The Node owns it, so the garbage collector deletes it with the Node."""
         name, wall_ms = node.metadata.name, self._clock.wall_ms()
         if seen.raw is None:
-            lease = api_pb2.Unstructured(api_version=_LEASE.api_version, kind=_LEASE.kind)
+            lease = Lease()
             lease.metadata.name, lease.metadata.namespace = name, lifecycle.NODE_LEASE_NAMESPACE
             lifecycle.prepare_create(_LEASE, lease, now_s=wall_ms // 1000, rand=self._rand)
         else:
-            lease = api_pb2.Unstructured.FromString(seen.raw)
-        now = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        set_fields(lease, {"spec": {"holderIdentity": name, "leaseDurationSeconds": _DURATION_S, "renewTime": now}})
-        lease.metadata.annotations[_OUR_RENEWAL] = now
+            lease = Lease.FromString(seen.raw)
+        lease.DiscardUnknownFields()  # the original JSON of a Lease that does not fit its message
+        lease.spec.CopyFrom(LeaseSpec(holderIdentity=name, leaseDurationSeconds=_DURATION_S))
+        lease.spec.renewTime.seconds, lease.spec.renewTime.nanos = wall_ms // 1000, wall_ms % 1000 * 1_000_000
+        lease.metadata.annotations[_OUR_RENEWAL] = _renew_time(lease)
         owners = [owner.uid for owner in lease.metadata.ownerReferences]
         if seen.is_ours and owners == [node.metadata.uid] and len(lease.metadata.managedFields) == 1:
             lease.metadata.managedFields[0].time.seconds = wall_ms // 1000

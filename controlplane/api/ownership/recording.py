@@ -13,7 +13,7 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from controlplane.api.codec import as_answered
+from controlplane.api.codec import as_answered, filled
 from controlplane.api.kind import Kind
 from controlplane.api.ownership import upgrade
 from controlplane.api.ownership.entries import PATH_BYTES, UPDATE, OwnerEntry, after_update, read_entries, write_entries
@@ -78,7 +78,9 @@ def _has_malformed_version(entries: Iterable[OwnerEntry]) -> bool:
 
 def _created(kind: Kind, obj: Any) -> ChangedFields:
     schema, size_bytes = schema_of(kind), obj.ByteSize()
-    key = (kind.qualified, shape_of(obj, schema)) if kind.is_typed and size_bytes <= _SHAPED_BYTES_MAX else None
+    # Kinds that are stored as JSON may have embedded objects, whose fields are not part of a shape.
+    has_shape = not (kind.stored_kind or kind).is_json and size_bytes <= _SHAPED_BYTES_MAX
+    key = (kind.qualified, shape_of(obj, schema)) if has_shape else None
     created = _CREATED_BY_SHAPE.get(key)
     if created is None:
         values = go_values(obj)
@@ -136,16 +138,19 @@ def _changed_parts(
     change only the status or the metadata."""
     # The result of a write of the status is the sent status with its defaults, so they need not be computed again.
     is_status = _SPEC in reset and _STATUS not in reset
-    names = [
+    fields = [
         field.name
         for field in (() if is_status and kind.has_go_type else sent.DESCRIPTOR.fields)
         if field.name not in ("metadata", "api_version", "kind")
         and path_of(field.name) not in reset
         and not (is_status and field.name == "status")
-        and _value_of(sent, field.name) != _value_of(old, field.name)
     ]
+    names = _differing(fields, sent, old)
     if not is_status and (names or sent.metadata.labels != old.metadata.labels):  # some labels have defaults
         sent = _with_defaults(kind, sent)
+        if names and kind.is_json and kind.is_typed:  # a default may change another field, as `stringData` does
+            old = filled(kind, old)
+            names = _differing(fields, sent, old)
     before, after = ({name: _value_of(obj, name) for name in names} for obj in (old, sent))
     if is_status and new.status != old.status:
         before["status"], after["status"] = old.status, new.status
@@ -162,6 +167,10 @@ def _changed_parts(
         given, kept = (_values_of(kind, {"status": obj.status}).get("status", {}) for obj in (sent, new))
         values["status"] = given | kept
     return _values_of(kind, before), values
+
+
+def _differing(names: Iterable[str], one: Any, other: Any) -> list[str]:
+    return [name for name in names if _value_of(one, name) != _value_of(other, name)]
 
 
 def _value_of(obj: Any, name: str) -> Any:

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Any, Final
 
-from controlplane.api.codec import load_json, read_object
+from controlplane.api.codec import load_json, read_inner
 from controlplane.api.kind import Kind
 from controlplane.api.ownership.entries import BEFORE_FIRST_APPLY, UPDATE, OwnerEntry
 from controlplane.api.ownership.fields import Fields, Path, compare, path_of
@@ -147,7 +147,7 @@ def _client_side_fields(kind: Kind, old: Any, live: dict[str, Any]) -> Fields:
 
 
 def _with_defaults(kind: Kind, manifest: dict[str, Any]) -> dict[str, Any]:
-    obj = read_object(kind, manifest, [])
+    obj = read_inner(kind, manifest, [])
     kind.default(obj)
     return go_values(obj)
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final
 
-from controlplane.api.codec import load_json, read_object
+from controlplane.api.codec import load_json, read_inner
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import conflict
 from controlplane.api.ownership import upgrade
@@ -78,7 +78,7 @@ def server_side_applied(
         force=request.force,
         forced_fields=_client_side_fields(kind, live) if writer.manager == _KUBECTL else frozenset(),
     )
-    new = read_object(kind, values, [], like_go=True)
+    new = read_inner(kind, values, [], like_go=True)
     if old is None:
         _check_new(kind, new, request)
     else:

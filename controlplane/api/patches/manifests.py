@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.codec import decode, load_json, read_object, to_dict
+from controlplane.api.codec import decode, load_json, read_inner, to_dict
 from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.patches.patch import three_way_merge
@@ -59,7 +59,7 @@ class Manifest:
         except ValueError:  # the annotation is damaged, so the last applied manifest is unknown
             original = {}
         merged = three_way_merge(original, dict(self.values), live, schema_of(self.kind))
-        message = read_object(self.kind, merged)
+        message = read_inner(self.kind, merged)
         self._remember(message)
         return message
 
@@ -82,7 +82,7 @@ def applied(text: bytes, default_namespace: str, of_manifest: Callable[[object, 
     """
     values = load_json(text)
     decoded = decode(values, of_manifest)
-    kind, message = decoded.kind, decoded.message
+    kind, message = decoded.kind, decoded.kind.from_wire(decoded.message)
     meta = message.metadata
     if not meta.name:
         hint = " (apply cannot generate one: use create)" if meta.generateName else ""

@@ -18,6 +18,7 @@ from controlplane.api.patches.server_side_apply import check_conflicts
 from controlplane.api.registry import built_in
 from controlplane.api.stored.conversion import Converter
 from controlplane.base.cooperative import call_cooperatively
+from controlplane.kube.encoding.originals import without_metadata
 from controlplane.kube.errors import ApiError
 
 __all__ = ["take_from_other_versions"]
@@ -31,7 +32,7 @@ async def take_from_other_versions(converter: Converter, kind: Kind, new: Any, o
         ApiError: the conversion webhook fails, and ``force`` is false.
     """
     versions = {one.apiVersion for one in new.metadata.managedFields} - {kind.api_version}
-    if not versions or (not kind.is_typed and (new.fields, new.status) == (old.fields, old.status)):
+    if not versions or (kind.is_json and without_metadata(new) == without_metadata(old)):
         return
     size_bytes = new.ByteSize() + old.ByteSize()
     for version in sorted(versions):

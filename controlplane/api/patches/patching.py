@@ -6,7 +6,7 @@ from collections.abc import Container
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api.codec import as_answered, load_json, read_object
+from controlplane.api.codec import as_answered, load_json, read_inner
 from controlplane.api.kind import Kind, invalid
 from controlplane.api.lifecycle import POD_PARTS, conflict
 from controlplane.api.ownership.go_values import schema_of
@@ -17,6 +17,7 @@ from controlplane.api.patches.strategic import strategic_merge
 from controlplane.api.request import ANY_VERSION
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.originals import has_original
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.kube.field_errors import FieldErrors
@@ -67,7 +68,7 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     """
     patch = load_json(request.patch, warnings.repeated)
     # Most patches change only metadata or the status. The other fields need no conversion to JSON and back.
-    names = _patched_fields(request, patch) if kind.is_typed else None
+    names = _patched_fields(request, patch) if kind.is_typed and not (kind.is_json and has_original(old)) else None
     part, rest = _parted(old, names)
     if not _may_use_entries(request, patch):
         part.metadata.ClearField(_ENTRIES)
@@ -77,7 +78,7 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     after = patched_values(before, patch, request, schema_of(kind))
     if request.type != PatchRequest.STRATEGIC:
         _check_type(kind, after, old.metadata.name)
-    new = read_object(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
+    new = read_inner(kind, after, warnings.unknown, like_go=warnings.unknown is not None)
     warnings.check(kind)
     new.MergeFrom(rest)
     check_identity(kind, new, old)
@@ -167,5 +168,5 @@ def _parted(obj: Any, names: Container[str] | None) -> tuple[Any, Any]:
     if names is not None:
         others.CopyFrom(obj)
         for field, _ in obj.ListFields():
-            (others if field.name in names else named).ClearField(field.name)
+            (others if field.json_name in names else named).ClearField(field.name)
     return named, others

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_service, check_name_subdomain
 from controlplane.pb.k8s.apiregistration_v1_pb2 import APIService, APIServiceSpec
@@ -15,10 +14,10 @@ _GROUP_PRIORITY_MAX: Final = 20_000
 _VERSION_PRIORITY_MAX: Final = 1_000
 
 
-def fill(values: dict[str, Any]) -> None:
-    """Set the default port in an APIService whose values can have any type."""
-    if isinstance(service := at(values, "spec", "service"), dict) and service.get("port") is None:
-        service["port"] = 443
+def fill(api: APIService) -> None:
+    """Set the default port."""
+    if api.spec.HasField("service") and not api.spec.service.HasField("port"):
+        api.spec.service.port = 443
 
 
 def on_create(api: APIService) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 from controlplane.api.rules.rbac import GROUP
 from controlplane.kube.encoding.presence import same
@@ -47,13 +46,12 @@ def _rules(rules: Iterable[PolicyRule], faults: FieldErrors, *, namespaced: bool
             faults.invalid(f"{at}.nonResourceURLs", urls, why)
 
 
-def fill_binding(values: dict[str, Any]) -> None:
-    """Set the API group of the role, and of users and groups, in a binding whose values can have any type."""
-    subjects = values.get("subjects")
-    users = [one for one in subjects if isinstance(one, dict)] if isinstance(subjects, list) else []
-    for one in (values.setdefault("roleRef", {}), *(one for one in users if one.get("kind") in ("User", "Group"))):
-        if isinstance(one, dict) and one.get("apiGroup") in (None, ""):
-            one["apiGroup"] = GROUP
+def fill_binding(binding: _Binding) -> None:
+    """Set the API group of the role, and of users and groups."""
+    binding.roleRef.apiGroup = binding.roleRef.apiGroup or GROUP
+    for subject in binding.subjects:
+        if subject.kind in ("User", "Group") and not subject.apiGroup:
+            subject.apiGroup = GROUP
 
 
 def validate_binding(binding: _Binding, faults: FieldErrors) -> None:

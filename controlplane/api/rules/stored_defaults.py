@@ -5,19 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from controlplane.kube.encoding.jsonpb import MessageReader, to_json
-
 __all__ = ["fill_spec"]
 
 
-def fill_spec(model: type[Any], default: Callable[[Any], None]) -> Callable[[dict[str, Any]], None]:
+def fill_spec(model: type[Any], default: Callable[[Any], None]) -> Callable[[Any], None]:
     """Return the function ``fill`` for a kind whose defaults are all in its spec."""
 
-    def fill(values: dict[str, Any]) -> None:
-        made, reader = model(), MessageReader(unknown=[])
-        reader.read(values.get("spec") or {}, made.spec)
-        if not reader.faults:
-            default(made)
-            values["spec"] = to_json(made.spec)
+    def fill(obj: Any) -> None:
+        default(made := model(spec=obj.spec))
+        obj.spec.CopyFrom(made.spec)
 
     return fill

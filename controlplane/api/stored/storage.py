@@ -132,7 +132,7 @@ def encode(kind: Kind, obj: Any) -> tuple[bytes, bytes]:
     for name in ("resourceVersion", "selfLink"):
         obj.metadata.ClearField(name)
     raw: bytes = obj.SerializeToString(deterministic=True)
-    if not kind.is_typed:
+    if kind.is_json:
         stored = obj if kind.to_stored is None else kind.to_stored(obj)
         if kind.stored_kind is not None:
             return encode(kind.stored_kind, stored)[0], raw
@@ -198,13 +198,13 @@ def read(kind: Kind, kv: KeyValue) -> bytes:
         UnreadableError: the value is no object of this kind and name. The message says how to remove it.
     """
     obj: Any
-    if kind.is_typed:
+    if not kind.is_json:
         raw = raw_message(kind, kv.key, kv.value)
         obj = parse_utf8(kind.message, raw) or _parsed_leniently(kind, kv.key, raw)
     else:
         try:
             if kind.stored_kind is None:
-                obj = from_stored(kv.value, kind.api_version, kind.kind)
+                obj = from_stored(kv.value, kind.api_version, kind.kind, kind.message)
             else:
                 obj = kind.stored_kind.message.FromString(read(kind.stored_kind, kv))
             if kind.from_stored is not None:
@@ -217,7 +217,7 @@ def read(kind: Kind, kv: KeyValue) -> bytes:
     if not is_at_its_key or (namespace and not kind.namespaced):
         raise _unreadable(kind, kv.key, f"its namespace {namespace!r} and name {name!r} do not match its key")
     metadata.ClearField("resourceVersion")  # kube-apiserver stores an empty one
-    if kind.is_typed:
+    if not kind.is_json:
         return _canonical(obj, raw)
     encoded: bytes = obj.SerializeToString(deterministic=True)
     return encoded
@@ -317,6 +317,8 @@ def _unreadable(kind: Kind, key: bytes, why: str) -> UnreadableError:
 
 def object_bytes(kind: Kind, raw: bytes, revision: int) -> bytes:
     """An ``Object`` that holds the message with the resource version ``revision``. ``raw`` must be canonical."""
+    if kind.is_json and kind.is_typed:
+        return kind.wrap(decode(kind, raw, revision)).SerializeToString(deterministic=True)
     version = b"%d" % revision
     # The message of every kind begins with metadata (1). Its resourceVersion (6) takes a tag and a length of one byte.
     start, size = read_varint(raw, 1) if raw[:1] == b"\x0a" else (0, 0)

@@ -100,7 +100,7 @@ class Stored:
             getattr(wrapped, kind.field).metadata.ClearField("resourceVersion")
             return wrapped.SerializeToString()
         # For other kinds, an ``Object`` is only a copy of the bytes, which is not worth its memory.
-        is_converted = kind.field == "unstructured" and not kind.is_custom
+        is_converted = kind.is_json and kind.is_typed
         return self._remember(api_pb2.Object, encoded) if is_converted else encoded
 
     def as_removed(self, revision: int) -> Stored:

@@ -24,7 +24,7 @@ from controlplane.base.cooperative import let_others_run
 from controlplane.base.errors import Code
 from controlplane.base.text import TextError, decode_text
 from controlplane.base.yaml_limits import check_yaml
-from controlplane.kube.errors import ApiError
+from controlplane.kube.errors import ApiError, bad_request
 
 __all__ = [
     "DEPTH_MAX",
@@ -35,6 +35,7 @@ __all__ = [
     "load_settings",
     "load_yaml_documents",
     "refuse_constant",
+    "sorted_json",
 ]
 
 #: Maximum nesting depth of lists and mappings in a document. The fields of our kinds are nested at most about 15 levels
@@ -99,6 +100,18 @@ def load_json(text: str | bytes, repeated: list[str] | None = None, *, keep_floa
         raise DocumentError(f"not valid JSON: {error}") from error
 
 
+def sorted_json(values: Any) -> bytes:
+    """Write JSON with sorted keys and no spaces, so that equal values have equal bytes. Raises ApiError."""
+    let_others_run()
+    try:
+        return _SORTED.encode(values).encode()
+    except UnicodeEncodeError as error:
+        raise bad_request(f"a string in the object is not valid Unicode: {error.reason}") from error
+    except ValueError as error:
+        raise bad_request(f"the object has a number that JSON cannot represent: {error}") from error
+
+
+_SORTED: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
 _SURROGATE: Final = re.compile(r"\\u[dD][89a-fA-F]")
 #: An escaped backslash or a surrogate pair in the first group, or else half of a pair.
 _ESCAPE: Final = re.compile(r"(?i)(\\\\|\\ud[89ab][\da-f]{2}\\ud[c-f][\da-f]{2})|\\ud[89a-f][\da-f]{2}")

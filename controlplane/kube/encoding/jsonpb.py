@@ -150,7 +150,10 @@ def _json_from(value: Any, message: Any) -> None:
 
 
 def _extension_from(value: Any, message: Any) -> None:
-    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    try:
+        text = json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+    except ValueError as error:
+        raise _WrongValueError(f"has a number that JSON cannot represent: {error}") from error
     message.raw = escaped_as_by_go(_string(text).encode())
 
 
@@ -240,6 +243,7 @@ class _Field:
             messages.
         zero: the value of a null in a list or map of plain values.
         in_go: the texts that Go accepts and their description, if it accepts fewer texts than this module.
+        omits_empty: whether :func:`to_json` leaves out the field if it is an empty string or the zero time.
     """
 
     field: str
@@ -250,6 +254,7 @@ class _Field:
     special: _Special | None
     zero: Any
     in_go: tuple[re.Pattern[str], str] | None
+    omits_empty: bool
 
 
 @cache
@@ -268,7 +273,7 @@ def _fields_of(descriptor: Descriptor) -> dict[str, _Field]:
             d.name, (), is_map, bool(d.is_repeated) and not is_map,
             _scalar(value) if value.message_type is None else None,
             _SPECIAL.get(value.message_type.full_name) if value.message_type is not None else None,
-            _zero(value), _in_go(value),
+            _zero(value), _in_go(value), _omits_empty(d),
         )  # fmt: skip
     return found
 
@@ -277,6 +282,14 @@ def _zero(field: FieldDescriptor) -> Any:
     if field.cpp_type == FieldDescriptor.CPPTYPE_STRING:
         return ""
     return False if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL else 0
+
+
+def _omits_empty(field: FieldDescriptor) -> bool:
+    if field.is_repeated:
+        return False
+    if field.message_type is not None:
+        return field.message_type.full_name in (f"{_META}Time", f"{_META}MicroTime")
+    return field.type == FieldDescriptor.TYPE_STRING and not has_presence(field)
 
 
 def _in_go(field: FieldDescriptor) -> tuple[re.Pattern[str], str] | None:
@@ -296,11 +309,14 @@ class MessageReader:
         faults: the errors, with paths.
         unknown: collects the paths of unknown fields, at most FAULTS_MAX. If it is None, unknown fields are errors.
         like_go: whether times and base64 must have exactly the form that Go accepts.
+        as_stored: whether to leave out the empty values that :func:`to_json` leaves out. The message then equals the
+            one that is read from its JSON.
     """
 
     faults: list[FieldCause] = field(default_factory=list)
     unknown: list[str] | None = None
     like_go: bool = False
+    as_stored: bool = False
     _values_left: int = VALUES_MAX
 
     def read(self, values: Any, message: Message, path: str = "", depth: int = 0) -> None:
@@ -334,7 +350,8 @@ class MessageReader:
             if self._values_left < 0:
                 self._fault(_below(path, name), f"the document has more than {VALUES_MAX} values")
                 return
-            if value is None:
+            omits_empty = known.omits_empty and self.as_stored
+            if value is None or (omits_empty and value == "" and known.special is None):
                 continue
             holder: Any = message
             for step in known.holder:
@@ -350,7 +367,10 @@ class MessageReader:
                 elif known.scalar is not None:
                     setattr(holder, known.field, known.scalar(value))
                 else:
-                    self._message(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+                    inner = getattr(holder, known.field)
+                    self._message(known, value, inner, _below(path, name), depth + 1)
+                    if omits_empty and not inner.seconds and not inner.nanos:
+                        holder.ClearField(known.field)
             except _WrongValueError as error:
                 self._fault(_below(path, name), str(error))
 

@@ -1,7 +1,10 @@
 """Pure functions that convert between plain JSON values, ``Unstructured`` messages and stored bytes.
 
-``Unstructured`` represents kinds that have no message of their own. It contains the fields as JSON text with sorted
-keys, so that equal objects have equal bytes. The objects are stored as JSON, like custom resources in Kubernetes.
+``Unstructured`` represents custom kinds, and on gRPC also the built-in kinds that have no member in ``Object``. It
+contains the fields as JSON text with sorted keys, so that equal objects have equal bytes. Inside the API server, those
+built-in kinds are Kubernetes' messages, which the functions that only read an object accept too.
+
+The objects are stored as JSON, like custom resources in Kubernetes.
 kube-apiserver can also read its own kinds in this format. Objects that kube-apiserver stored in protobuf can be read
 here, too.
 """
@@ -10,16 +13,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any, Final
 
+from google.protobuf.descriptor import Descriptor
+
 from controlplane.base.cooperative import let_others_run
-from controlplane.kube.encoding.documents import load_json
+from controlplane.kube.encoding.documents import load_json, sorted_json
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json
+from controlplane.kube.encoding.originals import message_fields, message_from
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import check, with_defaults
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.k8s import go_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -44,34 +52,26 @@ _OWN: Final = frozenset({"apiVersion", "kind", "metadata", "status"})
 COMPARED_AS_BYTES: Final = ("apps/v1", "ControllerRevision")
 
 
-def _text(values: Any) -> bytes:
-    let_others_run()
-    try:
-        return json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
-    except UnicodeEncodeError as error:
-        raise bad_request(f"a string in the object is not valid Unicode: {error.reason}") from error
-    except ValueError as error:
-        raise bad_request(f"the object has a number that JSON cannot represent: {error}") from error
-
-
 def go_json(values: Mapping[str, Any]) -> bytes:
     """Return exactly the bytes that Go's ``json.Marshal`` writes for a map of these values."""
-    return escaped_as_by_go(_text(values))
+    return escaped_as_by_go(sorted_json(values))
 
 
-def fields_of(obj: api_pb2.Unstructured) -> dict[str, Any]:
+def fields_of(obj: Any) -> dict[str, Any]:
     """Return all fields except apiVersion, kind and metadata, as plain values."""
     let_others_run()
+    if not isinstance(obj, api_pb2.Unstructured):
+        return message_fields(obj)
     values: dict[str, Any] = json.loads(obj.fields.text or b"{}")
     if obj.HasField("status"):
         values["status"] = json.loads(obj.status.text or b"{}")
     return values
 
 
-def text_at(*path: str, absent: str = "") -> Callable[[api_pb2.Unstructured], str]:
+def text_at(*path: str, absent: str = "") -> Callable[[Any], str]:
     """Return a function that reads the value at a path of fields as text, for the field selectors of a kind."""
 
-    def read(obj: api_pb2.Unstructured) -> str:
+    def read(obj: Any) -> str:
         value: Any = fields_of(obj)
         for name in path:
             value = value.get(name) if isinstance(value, dict) else None
@@ -82,9 +82,9 @@ def text_at(*path: str, absent: str = "") -> Callable[[api_pb2.Unstructured], st
 
 def set_fields(obj: api_pb2.Unstructured, values: Mapping[str, Any]) -> None:
     """Set all fields except apiVersion, kind and metadata."""
-    obj.fields.text = _text({name: value for name, value in values.items() if name not in _OWN})
+    obj.fields.text = sorted_json({name: value for name, value in values.items() if name not in _OWN})
     if _is_status_of(obj, values.get("status")):
-        obj.status.text = _text(values["status"])
+        obj.status.text = sorted_json(values["status"])
     else:
         obj.ClearField("status")
 
@@ -106,10 +106,17 @@ def check_text(obj: api_pb2.Unstructured) -> None:
     set_fields(obj, {**fields, "status": status} if obj.HasField("status") else fields)
 
 
-def to_values(obj: api_pb2.Unstructured) -> dict[str, Any]:
+def to_values(obj: Any) -> dict[str, Any]:
     """Return the whole object as plain values."""
-    head = {"apiVersion": obj.api_version, "kind": obj.kind, "metadata": to_json(obj.metadata)}
-    return {**head, **fields_of(obj)}
+    api_version, kind = (
+        (obj.api_version, obj.kind) if isinstance(obj, api_pb2.Unstructured) else _type_of(obj.DESCRIPTOR)
+    )
+    return {"apiVersion": api_version, "kind": kind, "metadata": to_json(obj.metadata), **fields_of(obj)}
+
+
+@cache
+def _type_of(message: Descriptor) -> tuple[str, str]:
+    return str(message.file.GetOptions().Extensions[go_pb2.api_version]), message.name
 
 
 def fill(obj: api_pb2.Unstructured, values: Mapping[str, Any], reader: MessageReader) -> None:
@@ -161,14 +168,14 @@ def _judged(obj: api_pb2.Unstructured) -> dict[str, Any]:
     return {**head, **fields_of(obj)}
 
 
-def to_stored(obj: api_pb2.Unstructured, api_version: str) -> bytes:
+def to_stored(obj: Any, api_version: str) -> bytes:
     """Encode an object for the store."""
-    encode = go_json if (api_version, obj.kind) == COMPARED_AS_BYTES else _text
-    return encode({**to_values(obj), "apiVersion": api_version}) + b"\n"
+    values = {**to_values(obj), "apiVersion": api_version}
+    return (go_json if (api_version, values["kind"]) == COMPARED_AS_BYTES else sorted_json)(values) + b"\n"
 
 
-def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructured:
-    """Decode a stored object as one of ``api_version``.
+def from_stored(value: bytes, api_version: str, kind: str, message: type[Any] = api_pb2.Unstructured) -> Any:
+    """Decode a stored object as a ``message`` of ``api_version``.
 
     Raises:
         ValueError: the value is not an object of that kind. The message contains the reason.
@@ -178,17 +185,20 @@ def from_stored(value: bytes, api_version: str, kind: str) -> api_pb2.Unstructur
         values = unpacked(value) if value.startswith(ENVELOPE) else json.loads(value)
     except ApiError as error:
         raise ValueError(error.message) from error
-    return from_values(values, api_version, kind)
+    return from_values(values, api_version, kind, message)
 
 
-def from_values(values: Any, api_version: str, kind: str) -> api_pb2.Unstructured:
+def from_values(values: Any, api_version: str, kind: str, message: type[Any] = api_pb2.Unstructured) -> Any:
     """Convert plain values to an object of ``api_version``. Raises ValueError as :func:`from_stored` does."""
     if not isinstance(values, dict) or values.get("kind") != kind or not isinstance(values.get("metadata"), dict):
         raise ValueError("the JSON value is not an object of this kind with metadata")
-    obj = api_pb2.Unstructured(api_version=api_version, kind=kind)
     reader = MessageReader()
     try:
-        fill(obj, values, reader)
+        if message is api_pb2.Unstructured:
+            fill(obj := message(api_version=api_version, kind=kind), values, reader)
+        else:
+            obj = message_from(message, values)
+            reader.read(values["metadata"], obj.metadata, "metadata")
     except ApiError as error:
         raise ValueError(error.message) from error
     if reader.faults:

@@ -84,7 +84,7 @@ def in_go(value):
     return {field.name: item for field, item in fields if item or has_presence(field)}
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind.is_typed], ids=lambda kind: kind.kind)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if not kind.is_json], ids=lambda kind: kind.kind)
 async def test_protobuf_has_the_same_defaults_as_json(kind):
     texts, raw = ObjectTexts(SystemClock()), with_empty_parts(kind.message()).SerializeToString()
     as_protobuf = await texts.one(ResponseForm(content_type=PROTOBUF), Stored(kind, b"", raw, 5))

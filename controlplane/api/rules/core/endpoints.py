@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from ipaddress import ip_network
-from typing import Any, Final
+from typing import Final
 
 from controlplane.api.rules.addresses import check_ip, form_warnings, parse_ip
-from controlplane.kube.encoding.values import fill_in, items_at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_label, check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import EndpointAddress, Endpoints
@@ -66,10 +65,10 @@ def validate_host_name(name: str, path: str, faults: FieldErrors) -> None:
         faults.invalid(path, name, "must be a DNS name, not an IP address")
 
 
-def fill_endpoints(values: dict[str, Any]) -> None:
-    for subset in items_at(values, "subsets"):
-        for port in items_at(subset, "ports"):
-            fill_in(port, {"protocol": "TCP"})
+def fill_endpoints(endpoints: Endpoints) -> None:
+    for subset in endpoints.subsets:
+        for port in subset.ports:
+            port.protocol = port.protocol or "TCP"
 
 
 def validate_endpoints(endpoints: Endpoints, faults: FieldErrors) -> None:

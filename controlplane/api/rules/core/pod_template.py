@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 from controlplane.api.rules.core.pod import validate_template
 from controlplane.api.rules.core.pod_defaults import default_pod_spec, default_pod_template
@@ -11,7 +10,6 @@ from controlplane.api.rules.core.pod_warnings import template_warnings
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.presence import same
-from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec, PodTemplate
 
@@ -22,13 +20,12 @@ def default(obj: PodTemplate) -> None:
     default_pod_template(obj.template)
 
 
-def fill(values: dict[str, Any]) -> None:
-    """Fill in the defaults as JSON, for answers with an object that an earlier release stored without them."""
-    reader, spec = MessageReader(unknown=[]), PodSpec()
-    reader.read(at(values, "template", "spec") or {}, spec)
-    if isinstance(values.get("template"), dict) and not reader.faults:
-        default_pod_spec(spec)
-        values["template"]["spec"] = answer_json(spec)
+def fill(obj: PodTemplate) -> None:
+    """Fill in the defaults of the pod's spec, which is stored in the form of answers."""
+    if obj.HasField("template"):
+        default_pod_spec(obj.template.spec)
+        MessageReader(as_stored=True).read(answer_json(obj.template.spec), spec := PodSpec())
+        obj.template.spec.CopyFrom(spec)
 
 
 def validate(obj: PodTemplate, faults: FieldErrors) -> None:

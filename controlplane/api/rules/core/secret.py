@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from controlplane.api.rules.core.config_map import validate_frozen_data
 from controlplane.base.limits import MIB
@@ -13,16 +13,10 @@ from controlplane.kube.names import check_config_key
 from controlplane.kube.validation import immutable
 from controlplane.pb.k8s.core_v1_pb2 import Secret
 
-__all__ = ["default_secret", "fill_secret", "secret_warnings", "validate_secret", "validate_secret_update"]
+__all__ = ["default_secret", "secret_warnings", "validate_secret", "validate_secret_update"]
 
 _TLS: Final = "kubernetes.io/tls"
 _ACCOUNT: Final = "kubernetes.io/service-account.name"
-
-
-def fill_secret(values: dict[str, Any]) -> None:
-    """Remove whitespace from base64 data. Earlier releases stored it, but clients in Go cannot decode it."""
-    if isinstance(data := values.get("data"), dict):
-        values["data"] = {key: "".join(text.split()) if isinstance(text, str) else text for key, text in data.items()}
 
 
 def default_secret(secret: Secret) -> None:

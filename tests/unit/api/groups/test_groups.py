@@ -10,7 +10,6 @@ import pytest
 from controlplane.api import groups
 from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.registry import BUILT_IN, Kind
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 
@@ -38,11 +37,9 @@ def test_an_update_runs_the_carry_over_function_of_its_kind() -> None:
     kind = stored_as_json(
         Kind("scheduling.k8s.io/v1", "PriorityClass", "priorityclasses", model=PriorityClass, carry_over=carry_over)
     )
-    old, new = kind.new_object(), kind.new_object()
-    set_fields(old, {"value": 1, "description": "batch work"})
-    set_fields(new, {"value": 2})
+    old, new = PriorityClass(value=1, description="batch work"), PriorityClass(value=2)
     kind.carry_over(new, old)
-    assert fields_of(new) == {"value": 2, "description": "batch work"}
+    assert new == PriorityClass(value=2, description="batch work")
 
 
 @pytest.mark.parametrize("name", [module.name for module in pkgutil.iter_modules(groups.__path__)])

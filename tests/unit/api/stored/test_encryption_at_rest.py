@@ -46,7 +46,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_values_that_kubernetes_encrypted_are_decrypted(key: str, folder: Path) -> None:
     opened = encryption(folder, *KUBERNETES).open(key.encode(), base64.b64decode(GOLDEN[key]))
     kind = ServedKinds().of_resource(key.split("/")[2])
-    if kind.is_typed:
+    if not kind.is_json:
         raw = storage.read(kind, KeyValue(key=key.encode(), value=opened.value))
         assert storage.decode(kind, raw, 1).data == {"a": "b"}
     else:
