@@ -34,7 +34,7 @@ log = logging.getLogger("quarterdeck.api")
 
 class ApiReplicas:
     """Finds replicas that serve the Kubernetes API. Create this once the current replica serves it. ``stopping``
-    returns whether the current replica is about to stop."""
+    returns whether the current replica is about to stop, or its port is still closed."""
 
     def __init__(self, group: ReplicaGroup, stopping: Callable[[], bool], *, non_voting: bool = False) -> None:
         self._group = group

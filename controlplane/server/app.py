@@ -5,7 +5,7 @@ A replica is one process with one event loop. It starts in the order of this mod
 1. :func:`run` installs signal handlers and finds out which member of the cluster this replica is (``member``). Then it
    runs an :class:`App`. If a disk error made the App stop, it runs a new App (``supervision``).
 2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port. A replica that
-   returns to its cluster serves that port only in the next step.
+   returns to its cluster serves that port only after the next step, or when it leads.
 3. :meth:`App._start_later` runs when the replica takes part in the cluster. It starts the HTTP port, the informers, the
    controllers that only the leader can run (``leader_tasks``), and the manager process (``manager_process``). Every
    replica has a manager. The leader appoints one of them (``appointment``), which runs all other controllers and the
@@ -25,6 +25,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -122,6 +123,8 @@ _SERVER_GRACE_S = 0.3
 _TAKING_PART_MS = 1_000
 #: How many times a replica that knows a leader repeats that wait.
 _CATCH_UP_TRIES: Final = 5
+#: After that start, a returning replica keeps its client port closed for at most this time while it fills its caches.
+_WARM_UP_S: Final = 5.0
 #: How long a replica of an earlier release that uses an etcd cluster may take to restart and register again.
 _SETTLING_S: Final = 30.0
 #: How long agents may take to move from a stopping replica to another one, which then reports them to the leader.
@@ -329,6 +332,8 @@ class App:
         self._background: set[asyncio.Task[None]] = set()
         self._broken: asyncio.Future[BaseException] | None = None
         self._caches_synced = asyncio.Event()
+        self._has_led = asyncio.Event()
+        self._port_opened = asyncio.Event()
         self._stopping = False
         self._collectors: list[Collector] = []
 
@@ -358,9 +363,10 @@ class App:
         self._collect(self._object_counts)
         show_zero_errors()
         await self._health.set_serving(True)
-        is_returning = self._is_returning()
-        if not is_returning:
-            await self._server.start()
+        if self._is_returning():
+            self._spawn(self._open_port_later(), "client-port")
+        else:
+            await self._open_port()
         if self.tls is not None:
             self._spawn(self.tls.run(), "certificates")
         if self._alone:
@@ -380,18 +386,39 @@ class App:
             self.diagnosis.sources.append(backups.findings)
             self._spawn(backups.run(), "backup-status")
         self._spawn(self._follow_leadership(), "leadership")
-        self._spawn(self._start_later(opens_port=is_returning), "start-later")
+        self._spawn(self._start_later(), "start-later")
 
     def _is_returning(self) -> bool:
-        """Return whether this process has restarted, and other replicas can serve its clients. Then the client port
-        stays closed until requests are answered at once: a client that is refused tries another replica, but a client
-        that is accepted waits."""
-        if not self._alone or not isinstance(self.backend, EmbeddedBackend):
-            return False
-        if not isinstance(self._server, H2Server):
+        """Return whether other replicas may be serving the clients of this one. Then the client port stays closed until
+        requests are answered at once: a client that is refused tries another replica, but a client that is accepted
+        waits."""
+        if not self._alone or not isinstance(self._server, H2Server):
             return False  # grpcio accepts connections as soon as its port is bound
+        if not isinstance(self.backend, EmbeddedBackend):
+            return True  # only etcd knows the other replicas
         status = self.backend.raft.status()
         return status.applied_index > 1 and len(status.members) > 1
+
+    async def _open_port(self) -> None:
+        await self._server.start()
+        self._port_opened.set()
+
+    async def _open_port_later(self) -> None:
+        """Open the client port after the warm-up, or when this replica leads, because no other one may be serving."""
+        await run_until_first(self._warm_up(), self._has_led.wait())
+        if not self._stopping:
+            await self._open_port()
+
+    async def _warm_up(self) -> None:
+        """Do the work for which the first requests would wait. If that fails, they report the store's problem."""
+        await self._controllers_made.wait()
+        if self.group.status().leader:
+            with suppress(StatusError, TimeoutError):
+                async with asyncio.timeout(_WARM_UP_S):
+                    await self.informers.wait_synced()
+                    await self.webhooks.look()
+                    # The replica has fallen behind again while it imported modules and listed objects.
+                    await self.group.read_barrier(timeout_ms=_READ_CHECK_TIMEOUT_MS)
 
     async def _take_part(self) -> None:
         """Return when this replica has caught up, or after a time limit, which is longer if a leader is known."""
@@ -404,7 +431,7 @@ class App:
                     continue
             return
 
-    async def _start_later(self, *, opens_port: bool) -> None:
+    async def _start_later(self) -> None:
         """Start the HTTP port, controllers and scheduler once this replica takes part in the cluster."""
         await self._take_part()
         # Import these modules only now, because writes do not need them, and importing them takes as long as the rest
@@ -436,8 +463,6 @@ class App:
             expected={one.name: one.metrics for one in self._config.initial_cluster} if raft is None else {},
         )
         routes = (*kubernetes.recorded(self.backend.routes()), *kubernetes.routes(), *targets.routes())
-        if opens_port:
-            await self._server.start()
         await self._serve_http(
             later.ObservabilityServer,
             routes,
@@ -462,7 +487,9 @@ class App:
             cluster_cidr=self._config.cluster_cidr,
             sessions=self.sessions.table,
             replica_grace_s=self.backend.isolation_ms / 1000 + _MOVING_S,
-            replicas=later.ApiReplicas(self.group, lambda: self._stopping, non_voting=self._config.non_voting),
+            replicas=later.ApiReplicas(
+                self.group, lambda: self._stopping or not self._port_opened.is_set(), non_voting=self._config.non_voting
+            ),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
             ports=() if self._stand_in is None else (443,),  # no agent listens there
@@ -725,6 +752,8 @@ class App:
         """Handle a change of leadership: cancel the work for the previous term, and wake :meth:`_follow_leadership`."""
         self._led_term = term if leading else None
         self._leadership_changed.set()
+        if leading:
+            self._has_led.set()
         if self._leading is not None:
             self._leading.cancel()
 
@@ -795,6 +824,7 @@ class App:
 
     async def _note_synced(self) -> None:
         await self.informers.wait_synced()
+        await self._port_opened.wait()
         self._caches_synced.set()
 
     def _check_store(self) -> str | None:

@@ -45,11 +45,11 @@ class WebhookConfigurations:
         self._known: list[Sequence[Unstructured]] = [()] * len(_KINDS)
         self._changes_wait = False
         self._looking: asyncio.Task[None] | None = None
-        admission.look = self._look
+        admission.look = self.look
         for informer in self._informers:
             informer.on_change(self._changed)
 
-    async def _look(self) -> None:
+    async def look(self) -> None:
         """List the configurations. Concurrent writes share one list, and continue when it is complete."""
         if self._looking is None:
             self._looking = asyncio.create_task(self._list())
@@ -57,7 +57,7 @@ class WebhookConfigurations:
 
     async def _list(self) -> None:
         try:
-            pages = [await self._client.list(kind.as_type) for kind in _KINDS]
+            pages = await asyncio.gather(*(self._client.list(kind.as_type) for kind in _KINDS))
         finally:
             self._looking = None
         self._known = [page.items for page in pages]
