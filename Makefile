@@ -145,8 +145,9 @@ endif
 
 scale: setup ## Fill a cluster with simulated nodes and pods, and kill its leader
 ## NODES=100 PODS=1000     its size
+## STORE=embedded|etcd     keep the state in the replicas, or in etcd 3.7 (needs Go)
 ## SCALE=--help            more options
-	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
+	@$(BIN)/python -m tools.bench.scale $(call said,NODES,--nodes $(NODES)) $(if $(PODS),--pods $(PODS)) $(call said,STORE,--store $(STORE)) $(call said,PORT_BASE,--port-base $(PORT_BASE)) $(SCALE)
 
 dr-drill: setup-dev ## Rehearse disasters and time each recovery; about 15 minutes
 ## DRILL=--help            options

@@ -12,7 +12,6 @@ Exit code: 0 measured, 1 a case has failed, 2 the run could not start, 130 inter
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import signal
 import sys
@@ -38,7 +37,7 @@ from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, 
 from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITHOUT_ETCD
 from tools.bench.context import BenchContext
 from tools.bench.figures import table
-from tools.bench.go_programs import current_etcd, current_kwok, version_of
+from tools.bench.go_programs import current_etcd, current_kwok, put_on_path, version_of
 from tools.bench.kwok import find_kwok
 from tools.bench.page import SECTIONS
 
@@ -128,7 +127,7 @@ def main(
         progress = BenchProgress(names, settings, time.monotonic, None if budget is None else budget * 60)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-bench-", ignore_cleanup_errors=True) as folder:
             if etcd is not None:
-                _put_on_path(etcd, Path(folder) / "bin")
+                put_on_path(etcd, Path(folder) / "bin")
             context = BenchContext(Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok)
             failures = uvloop.run(_measure(names, context, lambda name, done: _publish(name, done, etcd, out)))
     except ConfigError as error:
@@ -162,13 +161,6 @@ def _kwok(asked: str | None) -> str | None:
     except ConfigError as error:
         _say(str(error))
         return None
-
-
-def _put_on_path(etcd: str, folder: Path) -> None:
-    """Make this program the ``etcd`` on PATH, where local clusters look for it."""
-    folder.mkdir()
-    (folder / "etcd").symlink_to(etcd)
-    os.environ["PATH"] = f"{folder}{os.pathsep}{os.environ['PATH']}"
 
 
 async def _measure(

@@ -18,7 +18,7 @@ from typing import Final
 from controlplane.base.errors import ConfigError
 from tools.bench.kwok import STAGES
 
-__all__ = ["current_etcd", "current_kwok", "version_of"]
+__all__ = ["current_etcd", "current_kwok", "put_on_path", "version_of"]
 
 _FOLDER: Final = Path(sys.prefix) / "bench"
 _ETCD_RELEASE: Final = "3.7"
@@ -56,6 +56,13 @@ def current_etcd(asked: str | None, say: _Say) -> str:
     if not program.is_file():
         _build(program, _build_etcd, say, f"a release {_ETCD_RELEASE} of github.com/etcd-io/etcd with --etcd PATH")
     return str(program)
+
+
+def put_on_path(etcd: str, folder: Path) -> None:
+    """Make this program the ``etcd`` on PATH, where local clusters look for it."""
+    folder.mkdir()
+    (folder / "etcd").symlink_to(etcd)
+    os.environ["PATH"] = f"{folder}{os.pathsep}{os.environ['PATH']}"
 
 
 def current_kwok(say: _Say) -> str:

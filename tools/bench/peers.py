@@ -32,6 +32,7 @@ from controlplane.local.hosts import Hosts
 from controlplane.local.restore import restore_replicas
 from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
 from controlplane.pb.etcd import rpc_pb2
+from controlplane.pb.quarterdeck.v1 import operator_pb2
 from tools.bench.looplag import LoopLag
 
 __all__ = ["OURS", "PEER", "PUT", "RANGE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
@@ -41,6 +42,7 @@ PEER: Final = "etcd"
 PUT: Final = "/etcdserverpb.KV/Put"
 RANGE: Final = "/etcdserverpb.KV/Range"
 STATUS: Final = "/etcdserverpb.Maintenance/Status"
+_OUR_STATUS: Final = "/quarterdeck.v1.Operator/Status"
 
 #: This is long because a member may first have to read a million keys.
 _SERVING_S: Final = 300.0
@@ -49,7 +51,7 @@ _SERVING_S: Final = 300.0
 class BenchCluster:
     """One cluster of three members. ``kind`` is :data:`OURS` or :data:`PEER`. With ``hosts``, each member runs in its
     own network namespace. ``tls`` enables TLS on all links. ``archive`` enables the backups of our store.
-    `make cluster` enables both."""
+    `make cluster` enables both. With ``on_etcd``, our replicas keep their state in three more processes of etcd."""
 
     def __init__(
         self,
@@ -61,10 +63,11 @@ class BenchCluster:
         *,
         tls: bool = False,
         archive: bool = False,
+        on_etcd: bool = False,
     ) -> None:
         self.kind = kind
         replicas = 3 if kind == OURS else 1  # a plan needs at least one replica; for etcd it is never started
-        store = "embedded" if kind == OURS else "etcd"
+        store = "embedded" if kind == OURS and not on_etcd else "etcd"
         spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls, archive=ARCHIVE * archive)
         spec = dataclasses.replace(spec, extra_replica_args=replica_args)
         if hosts is not None:
@@ -76,6 +79,7 @@ class BenchCluster:
         #: Name of a member -> its client endpoint.
         self.endpoints: dict[str, str] = {member.name: member.client for member in members}
         self._client_tls = tls_for_grpc(self.cluster)
+        self._etcd_below = [member.name for member in spec.store] if on_etcd else []
 
     @property
     def clients(self) -> list[str]:
@@ -91,15 +95,17 @@ class BenchCluster:
     async def start(self) -> float:
         """Start all members that do not run. Return the seconds until a write was acknowledged."""
         begin = time.monotonic()
-        for name in self.endpoints:
+        for name in (*self._etcd_below, *self.endpoints):
             await self._start(name)
         await self.serving()
         return time.monotonic() - begin
 
     async def serving(self, *, via: str | None = None) -> None:
-        """Wait until a write is acknowledged, through the member ``via`` or through any member."""
+        """Wait until a write is acknowledged, through the member ``via`` or through any member. Replicas on etcd do
+        not serve its API, so they need only answer."""
         end = time.monotonic() + _SERVING_S
-        message = rpc_pb2.PutRequest(key=b"bench/serving").SerializeToString()
+        put = rpc_pb2.PutRequest(key=b"bench/serving").SerializeToString()
+        method, message = (_OUR_STATUS, b"") if self._etcd_below else (PUT, put)
         names = [via] if via is not None else list(self.endpoints)
         while time.monotonic() < end:
             self.cluster.check_alive(names)
@@ -108,7 +114,7 @@ class BenchCluster:
                     async with asyncio.timeout(2.0):
                         client = await connect(self.endpoints[name], self.client_tls())
                         try:
-                            await client.unary(PUT, message)
+                            await client.unary(method, message)
                         finally:
                             client.close()
                     return
@@ -141,6 +147,10 @@ class BenchCluster:
             with contextlib.suppress(OSError, CallFailedError):
                 client = await connect(endpoint, self.client_tls())
                 try:
+                    if self._etcd_below:
+                        if name := operator_pb2.StatusResponse.FromString(await client.unary(_OUR_STATUS, b"")).leader:
+                            return name
+                        continue
                     status = rpc_pb2.StatusResponse.FromString(await client.unary(STATUS, b""))
                 finally:
                     client.close()
@@ -262,13 +272,14 @@ async def started(
     *,
     tls: bool = False,
     archive: bool = False,
+    on_etcd: bool = False,
 ) -> AsyncIterator[BenchCluster]:
     """Start a new cluster, wait until every member serves, and delete the cluster at the end.
 
     Raises:
         ConfigError: another program uses one of its ports.
     """
-    peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive)
+    peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive, on_etcd=on_etcd)
     try:
         if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
             other = hints.options(port_base="N")

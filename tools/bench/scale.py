@@ -6,7 +6,8 @@ long, controllers and scheduler soon work again, and Kubernetes' objectives for 
 met. It also prints the processor time, memory and disk of each replica.
 
 The cluster has three replicas with TLS and backups, as that of `make cluster`. It lives in a temporary folder and is
-removed at the end, also after Ctrl-C.
+removed at the end, also after Ctrl-C. With `--store etcd`, the replicas keep their state in three members of etcd 3.7,
+which is built with Go at the first run. The leading replica is killed, and no member of etcd.
 
 Exit code: 0 PASS, 1 FAIL, 2 the run could not start, 130 interrupted.
 """
@@ -30,9 +31,10 @@ import uvloop
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.programs import compiled
-from controlplane.local.spec import ARCHIVE
+from controlplane.local.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
 from tools.bench.apiserver import ApiFront, of_replicas, working
+from tools.bench.go_programs import current_etcd, put_on_path, version_of
 from tools.bench.observer import PODS, ClusterObserver, ReadyPods, observed
 from tools.bench.peers import OURS, BenchCluster, started
 from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProberProcess, TimedKind, probing
@@ -69,6 +71,7 @@ class ScalePlan:
     with_agents: bool
     kill: bool
     timeout_s: float
+    on_etcd: bool = False
 
     @property
     def simulator(self) -> str:
@@ -83,6 +86,8 @@ class ScalePlan:
 @click.option(
     "--agents", "with_agents", is_flag=True, help="Simulate our agents, whose heartbeats cost more, not kubelets."
 )
+@click.option("--store", type=click.Choice(STORES), default="embedded", help="Where the state is kept (STORE).")
+@click.option("--etcd", metavar="PATH", help="The program for --store etcd. Default: etcd 3.7 on PATH, or built.")
 @click.option("--kill/--no-kill", default=True, help="Kill the leader twice.")
 @click.option("--timeout", type=click.FloatRange(1), default=1_800.0, help="Seconds until all pods must be ready.")
 @click.option(
@@ -98,6 +103,8 @@ def main(
     pods: int | None,
     program: str | None,
     with_agents: bool,
+    store: str,
+    etcd: str | None,
     kill: bool,
     timeout: float,
     stall: float,
@@ -111,12 +118,19 @@ def main(
             raise ConfigError(f"{pods:,} pods need at least {-(-pods // room):,} nodes, because a node runs {room}")
         if program and with_agents:
             raise ConfigError("KWOK cannot simulate agents; use either --kwok or --agents")
+        if etcd and store != "etcd":
+            raise ConfigError("--etcd needs --store etcd")
         if room * nodes - pods < _PROBER_PODS:
             nodes += 1
             click.echo("one node is added, because the others have no room for the pods of the measurement")
-        plan = ScalePlan(nodes, pods, kwok.find_kwok(program) if program else None, with_agents, kill, timeout)
+        program = kwok.find_kwok(program) if program else None
+        plan = ScalePlan(nodes, pods, program, with_agents, kill, timeout, on_etcd=store == "etcd")
         _allow_open_files(nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
+            if plan.on_etcd:
+                etcd = current_etcd(etcd, click.echo)
+                put_on_path(etcd, Path(folder) / "bin")
+                click.echo(f"the store is etcd {version_of(etcd)}")
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
     except (KeyboardInterrupt, asyncio.CancelledError):
         click.echo("interrupted; the cluster was removed", err=True)
@@ -149,7 +163,7 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
     modules = "compiled modules" if compiled() else "interpreted modules; `make native` compiles them"
     click.echo(f"{plan.nodes:,} simulated nodes and {plan.pods:,} pods on three replicas with TLS ({modules})")
     room = agents.room_for(plan.nodes) if plan.with_agents else ()
-    async with started(OURS, folder, port_base, None, room, tls=True, archive=True) as ours:
+    async with started(OURS, folder, port_base, None, room, tls=True, archive=True, on_etcd=plan.on_etcd) as ours:
         try:
             front = of_replicas(ours)
             await working(front)
@@ -293,13 +307,16 @@ class _ScaleRun:
 
     def _show_usage(self) -> None:
         cluster = self._ours.cluster
+        folders = {one.name: cluster.store_dir(one.name) for one in cluster.spec.store}
+        folders = folders or {name: cluster.replica_dir(name) for name in self._ours.endpoints}
         click.echo(f"  {'process':14} {'processor time':>14} {'at full size':>16} {'peak memory':>12} {'disk':>10}")
         for name, spent_s in sorted(self._usage.cpu_s.items()):
             steady = f"{self._steady_cores[name]:.0%} of a core" if name in self._steady_cores else "-"
-            disk = _megabytes(disk_bytes(cluster.replica_dir(name))) if name in self._ours.endpoints else "-"
+            disk = _megabytes(disk_bytes(folders[name])) if name in folders else "-"
             memory = _megabytes(self._usage.peak_bytes[name])
             click.echo(f"  {name:14} {spent_s:12,.0f} s {steady:>16} {memory:>12} {disk:>10}")
-        click.echo(f"  {'backups':59} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
+        if not self._plan.on_etcd:
+            click.echo(f"  {'backups':59} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
 
     def _left_s(self) -> float:
         return self._began_s + self._plan.timeout_s - time.monotonic()
