@@ -71,6 +71,8 @@ class _Settings:
     instances: tuple[str, ...] | None
     #: The group, without its machines. None if the number of instances is fixed.
     group: NodeGroup | None
+    #: The file that lists the instances.
+    plan: Path | None = None
 
 
 class LocalProvider(CloudProvider):
@@ -81,20 +83,33 @@ class LocalProvider(CloudProvider):
     def __init__(self, config: Path | None = None) -> None:
         super().__init__(config)
         try:
-            _read(config)
+            settings = _read(config)
         except CloudError as error:
             raise ConfigError(f"--cloud-config {error}") from error
         self._balancers = _Addresses(config)
+        #: The latest settings, and the contents of their files.
+        self._known: tuple[_Settings, list[bytes]] = settings, []
 
     async def instance(self, node: Node) -> Instance | None:
         """The instance of a node. An agent in the plan of the cluster counts as existing, even if it is not running."""
-        settings = await asyncio.to_thread(_read, self.config)
+        settings = await asyncio.to_thread(self._current_settings)
         name = node.metadata.name
         if settings.instances is not None and name not in settings.instances:
             return None
         number = settings.instances.index(name) if settings.instances is not None else sum(name.encode())
         zone = settings.zones[number % len(settings.zones)] if settings.zones else ""
         return Instance(f"{self.name}://{name}", zone=zone, region=settings.region)
+
+    def _current_settings(self) -> _Settings:
+        """Parse the files only if they have changed, because a new manager asks for the instances of all nodes."""
+        settings, before = self._known
+        try:
+            contents = [path.read_bytes() for path in (self.config, settings.plan) if path is not None]
+        except OSError:
+            return _read(self.config)  # it explains the error, or finds that the plan has moved
+        if contents != before:
+            self._known = (settings := _read(self.config)), contents
+        return settings
 
     @property
     def load_balancers(self) -> LoadBalancers:
@@ -210,7 +225,7 @@ def _settings(top: Section, folder: Path) -> _Settings:
             raise top.invalid(f"{folder / name} is not the plan of a local cluster", "instances") from error
     zones = tuple(top.texts("zones")) if "zones" in top.values else _numbered_zones(zone_count)
     group = _group(top.section("nodes")) if "nodes" in top.values else None
-    return _Settings(network, top.text("region", _REGION), zones, instances, group)
+    return _Settings(network, top.text("region", _REGION), zones, instances, group, folder / name if name else None)
 
 
 def _numbered_zones(count: int) -> tuple[str, ...]:

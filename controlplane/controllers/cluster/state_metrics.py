@@ -90,6 +90,10 @@ class ObjectMetrics:
         """Add this collector to a registry. ``registry.unregister(self)`` removes it."""
         registry.register(self)
 
+    def describe(self) -> list[Metric]:
+        """Keep the registry from collecting when a manager takes over, which would read all pods in one step."""
+        return []
+
     def collect(self) -> Iterator[Metric]:
         """Return all metrics. The registry calls this at each scrape."""
         leading = self._leading()

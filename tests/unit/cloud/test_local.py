@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
 
 from controlplane.base.errors import ConfigError
+from controlplane.cloud import local
 from controlplane.cloud.__main__ import main
 from controlplane.cloud.local import LocalProvider
 from controlplane.cloud.provider import CloudError, NodeGroup, load_provider
@@ -50,6 +52,16 @@ async def test_instances_are_the_nodes_of_the_plan_in_zones_in_turn(config: Path
         ("local://node-2", "b", "local"),
         None,
     ]
+
+
+async def test_the_files_are_parsed_again_only_after_a_change(config: Path) -> None:
+    """Regression: a new manager parsed the files for each of 1,000 nodes, which delayed its controllers for seconds."""
+    provider = LocalProvider(config)
+    with mock.patch.object(local, "read_settings", wraps=local.read_settings) as parse:
+        assert not any([await provider.instance(node("node-3")) for _ in range(20)])
+    assert parse.call_count == 2
+    (config.parent / "cluster.json").write_text(json.dumps({"replicas": [{}], "nodes": [{"name": "node-3"}]}))
+    assert await provider.instance(node("node-3")) is not None
 
 
 async def test_there_are_as_many_zones_as_replicas_if_none_are_named(config: Path) -> None:
