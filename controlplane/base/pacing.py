@@ -6,6 +6,10 @@ only that instance. Data that has no turn yet stays in the kernel, where TCP slo
 
 Each :class:`Lane` has its own time budget, so no lane can starve another. The callers of a lane take turns, and so do
 the connections of a caller. A caller with one connection therefore waits for one turn of a caller with thousands.
+
+The shares of one iteration add up to 17 ms: 10 ms for the lanes of a port, 1 ms for starting requests
+(``api.flow.control``), and 6 ms for background work (``cooperative``). On a busy loop, the lanes and long work get more
+so that they do not starve, and the sum is at most 65 ms. The last turn of each share may exceed it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ from functools import partial
 
 import pytest
 
+from controlplane.api.flow import control
+from controlplane.base import pacing
 from controlplane.base.cooperative import (
     LONG_S,
     LONG_S_MAX,
@@ -77,6 +79,13 @@ def test_all_kinds_of_work_share_one_budget_and_none_starves(others_s: float, lo
     # The first slices include the first parts of all tasks. Later, one part may begin just before the time ends.
     assert max(slices_s[2:]) <= SHORT_US / 1e6 + long_s + 2 * PART_S
     assert sum(len(one) == 3 for one in busy.iterations) >= 20
+
+
+@pytest.mark.interpreted
+def test_the_shares_of_an_iteration_add_up_to_the_documented_bounds() -> None:
+    fixed_s, lanes_s = control._STARTS_S + SHORT_US / 1e6, sum(pacing._BUDGETS_S)
+    assert fixed_s + lanes_s + LONG_S == pytest.approx(0.017)
+    assert fixed_s + lanes_s * pacing._STRETCH_MAX + LONG_S_MAX == pytest.approx(0.065)
 
 
 def test_long_work_gets_a_share_of_a_busy_loop() -> None:
