@@ -8,5 +8,6 @@ as a step function without I/O. ``replica`` runs these steps with real disks, li
 - Durable state: ``storage`` recovers it from the write-ahead ``log`` and the ``snapshots``, which use the ``disk``.
   ``reserve`` keeps space for the log on a disk that others fill.
 - ``snapshot_transfer`` creates snapshots, and sends them to followers that lag behind the log.
+- ``spacing`` makes the entries of a busy leader fewer and larger.
 - ``config`` has the settings, and ``metrics`` the metrics.
 """

@@ -83,6 +83,8 @@ _NEVER_S = float("inf")
 #: The longest wait of a write for other writes, and the number of waiting writes that ends the wait.
 _WAIT_S: Final = 0.05
 _WAITING_MAX: Final = 64
+#: This number of ordinary writes ends the pause between two entries.
+_SPACED_MAX: Final = 16
 #: The first Hello.revision whose peers understand pre-votes.
 _PRE_VOTE_REVISION = 1
 #: Formats of log entries, by the first Hello.revision whose peers can read them.
@@ -200,9 +202,11 @@ class Core:
         self._proposals = Proposals()
         #: Monotonic time until which the writes that are neither forwarded nor appended may wait. 0: they may not.
         self.waits_until = 0.0
+        #: Monotonic time until which all writes wait for this leader's next entry: see ``spacing``.
+        self.spaced_until = 0.0
         #: Monotonic time at which an entry was last applied.
         self.applied_s = -_NEVER_S
-        self._notices = CommitNotices()
+        self._notices = CommitNotices(lambda peer_id: self.engine.match_index(peer_id))
         self._reads = Reads(config, [], int.from_bytes(rand.token(6), "big"))
         self._linked: set[int] = set()
         #: Protocol revision of each peer when its link last came up.
@@ -286,7 +290,7 @@ class Core:
         if kind == "append_entries":
             answer = self.engine.answer_heartbeat(peer_id, message.term, message.append_entries)
             return None if answer is None else [answer]
-        if kind == "forward" and message.forward.patient and self.engine.is_leader:
+        if kind == "forward" and (message.forward.patient or self.spaced_until) and self.engine.is_leader:
             self._accept(peer_id, message.forward, self._clock.monotonic())
             return [] if self.waits_until else None  # the step drops the writes as duplicates, and appends the queue
         return None
@@ -322,7 +326,7 @@ class Core:
         waits: bool = False,
     ) -> None:
         """Replicate a write. ``done`` is called with the outcome, no later than ``deadline`` (monotonic seconds)."""
-        self._note_write(waits=waits)
+        self._note_writes(1, waits=waits)
         self._proposals.add(payload, request_id, deadline, first_attempt_index or self.engine.applied_index, done)
 
     def advance_waiting_writes(self) -> list[tuple[int, raft_pb2.RaftMessage]] | None:
@@ -584,14 +588,18 @@ class Core:
     def _accept(self, peer_id: int, forward: raft_pb2.Forward, now: float) -> None:
         self._note_leading()
         self._notices.expect_waiting(peer_id, now)
-        self._note_write(waits=forward.patient)
+        self._note_writes(len(forward.proposals), waits=forward.patient)
         self._proposals.accept(forward.proposals)
 
-    def _note_write(self, *, waits: bool) -> None:
-        """Update :attr:`waits_until` before a write is added. Only the first write of an entry can begin a wait."""
-        if not waits or (backlog := self._proposals.backlog) >= _WAITING_MAX:
+    def _note_writes(self, count: int, *, waits: bool) -> None:
+        """Update :attr:`waits_until` before writes are added. A patient write never delays an earlier one."""
+        backlog = self._proposals.backlog + count
+        if not waits:
+            is_spaced = self.spaced_until > 0 and backlog < _SPACED_MAX and self._clock.monotonic() < self.spaced_until
+            self.waits_until = self.spaced_until if is_spaced else 0.0
+        elif backlog >= _WAITING_MAX:
             self.waits_until = 0.0
-        elif not backlog:
+        elif backlog == count:
             self.waits_until = self._clock.monotonic() + _WAIT_S
 
     def _handle_read_message(self, ready: Ready, peer_id: int, message: raft_pb2.RaftMessage) -> None:
@@ -642,7 +650,7 @@ class Core:
             return
         self._leading_term = engine.leading_term
         self._notices.clear()
-        self.waits_until = 0.0
+        self.waits_until = self.spaced_until = 0.0
         if engine.is_leader:
             tail = engine.entries(engine.commit_index + 1, engine.last_index + 1)
             self._proposals.lead(command[1:] for command, _, _ in tail if command[:1] == b"\x00")

@@ -51,6 +51,7 @@ from controlplane.raft.log import Flush, LogOwner
 from controlplane.raft.membership import Founding, Membership, membership_of, read_founding, write_founding
 from controlplane.raft.reserve import REFILL_S, LogReserve
 from controlplane.raft.snapshot_transfer import SnapshotTransfer
+from controlplane.raft.spacing import Spacing
 from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage
 from controlplane.raft.types import (
     AddMember,
@@ -123,6 +124,7 @@ class Replica:
         dial, listen, listener: see PeerLinks.
         address: the address at which peers reach this replica. None means the address in the list of members.
         reserve_bytes: the disk space that is reserved for the log: see LogReserve.
+        busy_s: see Spacing. None means that entries are never spaced.
     """
 
     def __init__(
@@ -147,6 +149,7 @@ class Replica:
         listener: Callable[..., Listener] = Listener,
         address: str | None = None,
         reserve_bytes: int = 0,
+        busy_s: Callable[[], float] | None = None,
     ) -> None:
         config.validate()
         self._config = config
@@ -177,6 +180,7 @@ class Replica:
         self._open_disk = open_disk or (lambda: RealDisk(self._data_dir, create=self._create_data_dir))
         self._disk: OpenDisk | None = None
         self._reserve = LogReserve(data_dir, reserve_bytes) if reserve_bytes else None
+        self._spacing = None if busy_s is None else Spacing(busy_s)
         self._refilling: asyncio.Task[None] | None = None
         self._storage: Storage | None = None
         self._core: Core | None = None
@@ -305,6 +309,7 @@ class Replica:
                 send=self._links.send,
                 released=self._released,
                 attend=self._snapshot_tasks.attend,
+                spacing=self._spacing,
             )
             self._directory.follow(self._links)
             await self._links.start()
@@ -575,7 +580,7 @@ class Replica:
                 first_attempt_index=first_attempt_index,
                 waits=waits,
             )
-            if waits and self._loop is not None:
+            if self._core.waits_until and self._loop is not None:
                 self._loop.advance_waiting_writes()
                 return future
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step
@@ -766,6 +771,7 @@ class ReadyLoop:
         send: sends a message to a peer. Returns False if the message is lost.
         released: called after the messages and answers of a step have been sent.
         attend: called between two steps, to do other work. If it returns an awaitable, the loop awaits it.
+        spacing: chooses the pause between two entries. None means no pause.
     """
 
     def __init__(
@@ -779,6 +785,7 @@ class ReadyLoop:
         send: Callable[[int, raft_pb2.RaftMessage], bool],
         released: Callable[[Ready], None],
         attend: Callable[[Ready], Awaitable[object] | None],
+        spacing: Spacing | None = None,
     ) -> None:
         self._core = core
         self._storage = storage
@@ -788,6 +795,7 @@ class ReadyLoop:
         self._send = send
         self._released = released
         self._attend = attend
+        self._spacing = spacing
         self._kicked = False
         self._sleeper: asyncio.Future[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -851,6 +859,9 @@ class ReadyLoop:
         while not stopping():
             self._kicked, began_s = False, self._clock.monotonic()
             ready = core.step()
+            if ready.batched and self._spacing is not None:
+                pause_s = self._spacing.after_entry(ready.batched, began_s)
+                core.spaced_until = began_s + pause_s if pause_s and core.engine.is_leader else 0.0
             flush = journal.take_dirty()
             # Send these messages before this disk has the log, so that followers write and sync the entries at the same
             # time. See Core._split_by_sync.

@@ -41,6 +41,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2, operator_pb2_g
 from controlplane.raft.config import RaftConfig, make_members
 from controlplane.raft.membership import Founding
 from controlplane.raft.replica import Replica
+from controlplane.raft.spacing import runnable_s
 from controlplane.raft.types import RaftHandle
 from controlplane.recovery import quarantine
 from controlplane.recovery.recording import RecordingStore
@@ -231,6 +232,7 @@ class EmbeddedBackend:
             listen=config.listen_peer or None,
             address=config.me.peer if self._knows_its_address else None,
             reserve_bytes=config.disk_reserve_bytes,
+            busy_s=runnable_s,
         )
         self.group = self.raft
         self.kv = LocalKV(

@@ -107,6 +107,7 @@ class SimNode:
         breakage: Breakage,
         services: bool = True,
         compared: bool = False,
+        busy: bool = False,
         retention: Retention = Retention(),  # noqa: B008 - frozen
     ) -> None:
         self.me = me
@@ -120,6 +121,7 @@ class SimNode:
         self._breakage = breakage
         self._services = services
         self._compared = compared
+        self._busy = busy
         self._retention = retention
         self.disk = SimDisk(SeededRand(scheduler.rand.randint(0, 1 << 30)))
         self.alive = False
@@ -181,6 +183,7 @@ class SimNode:
             rand=rand,
             open_disk=lambda: self.disk,
             listener=SimPort,
+            busy_s=self.clock.monotonic if self._busy else None,
         )
         try:
             self.kv = LocalKV(

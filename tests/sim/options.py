@@ -78,6 +78,8 @@ class Options:
     readers: int = 0
     #: Whether replicas compare their state hashes.
     compared: bool = False
+    #: Whether the replicas count as busy all the time, so that a leader spaces its entries.
+    busy: bool = False
     #: The period of history that the replicas keep in automatic compactions; 0: they never compact.
     retention_s: float = 0.0
     #: Whether watchers use the Watch service's streams instead of the control plane's interface inside a replica.
@@ -130,13 +132,17 @@ def draw(seed: int) -> Options:
         options = replace(options, restores=rand.randint(1, 2))
     elif rand.random() < 0.25:
         options = replace(options, users=2)
-    return replace(
+    options = replace(
         options,
         readers=rand.randint(0, 2),
         compared=rand.random() < 0.5,
         retention_s=pick(0.0, 0.5, 1.0) if "compact" in faults else 0.0,
         streams=rand.random() < 0.7,
+        busy=rand.random() < 0.3,
     )
+    if rand.random() < 0.15:  # each write follows the last one so soon that a leader holds entries back
+        options = replace(options, delay_max_s=0.0003, sync_max_s=0.0005, think_s=0.001, clients=2, faults_s=1.5)
+    return options
 
 
 def past_failure(path: Path) -> tuple[int, Options]:

@@ -131,6 +131,7 @@ class World:
             breakage=self._breakage,
             services=services,
             compared=self.options.compared,
+            busy=self.options.busy,
             retention=Retention(seconds=self.options.retention_s or None),
         )
         self.nodes.append(node)
