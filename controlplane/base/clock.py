@@ -75,6 +75,16 @@ class ManualClock:
                 future.set_result(None)
 
 
+def until_tick_s(clock: Clock, period_s: float) -> float:
+    """Return the seconds until the wall time is next a multiple of ``period_s``.
+
+    Periodic writes of all processes use these moments, so that an idle cluster archives them in one file. Wrong wall
+    clocks cost only that saving. A tick within 50 ms counts as past, because a timer may end a little early.
+    """
+    period_ms = round(period_s * 1000)
+    return (period_ms + 50 - (clock.wall_ms() + 50) % period_ms) / 1000
+
+
 async def wait_event(event: asyncio.Event, clock: Clock, timeout_s: float) -> bool:
     """Wait until ``event`` is set or ``timeout_s`` seconds of ``clock`` have passed. Return whether the event is set.
 

@@ -59,6 +59,9 @@ _EXPIRIES_PER_TICK: Final = 200
 _EXPIRY_RETRY_S: Final = 1.0
 _EXPIRY_TIMEOUT_MS: Final = 5_000
 _CHECKPOINT_EVERY_S: Final = 60.0
+#: A lease with more time left, such as that of a join token, gets a checkpoint only at etcd's interval.
+_LONG_LEASE_S: Final = 3_600
+_LONG_CHECKPOINT_S: Final = 300.0
 _CHECKPOINTS_PER_ENTRY: Final = 1_000
 _ASK_AGAIN_S: Final = 0.05
 
@@ -387,7 +390,8 @@ class Lessor:
         for lease_id, deadline_s in timers.deadlines_s.items():
             lease = self._leases.get(lease_id)
             left_s = max(1, math.ceil(deadline_s - now_s))
-            if lease is not None and remaining_s(lease) - left_s >= _CHECKPOINT_EVERY_S / 2:
+            passed_s_min = _LONG_CHECKPOINT_S if left_s > _LONG_LEASE_S else _CHECKPOINT_EVERY_S / 2
+            if lease is not None and remaining_s(lease) - left_s >= passed_s_min:
                 low.append(rpc_pb2.LeaseCheckpoint(ID=lease_id, remaining_TTL=left_s))
         for i in range(0, len(low), _CHECKPOINTS_PER_ENTRY):
             part = [c for c in low[i : i + _CHECKPOINTS_PER_ENTRY] if not _renewed(timers, c, now_s)]

@@ -68,8 +68,8 @@ _CHUNK_BYTES: Final = 512 * 1024
 _COPIED: Final = re.compile(
     r"cluster-keys\.json\.age|[-0-9a-f]+/(snapshots/[-0-9a-f]+\.qdsnap\.age(\.json)?|log/[-0-9a-f]+\.(qdlog\.age|qdpack))"
 )
-#: A file in the outbox. It exists if a machine has asked for the copy since it was last brought up to date.
-_WANTED: Final = ".wanted"
+#: The folders whose copy a machine has asked for since it was last brought up to date. A file would wear the disk.
+_WANTED: Final[set[Path]] = set()
 
 
 def backup_flags(machine: MachineSettings, folder: Path) -> list[str]:
@@ -194,7 +194,7 @@ def limit_log(folder: Path) -> None:
 def fill_outbox(folder: Path) -> None:
     """Put encrypted copies of the newest snapshot, of the log after it and of the keys into the outbox. Call
     :func:`save_keys` first. This reads a whole snapshot, so call it in a thread."""
-    (folder / _OUTBOX / _WANTED).unlink(missing_ok=True)
+    _WANTED.discard(folder)
     own = open_objects(str(backups_of(folder)))
     saved = [(name, cluster) for cluster in clusters(own) for name in Repository(own, cluster).snapshots()]
     plain = [(name, cluster) for name, cluster in saved if not name.encrypted]
@@ -215,7 +215,7 @@ def fill_outbox(folder: Path) -> None:
 
 def is_outbox_wanted(folder: Path) -> bool:
     """Whether a machine waits for a newer copy."""
-    return (folder / _OUTBOX / _WANTED).exists()
+    return folder in _WANTED
 
 
 def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
@@ -226,8 +226,7 @@ def read_outbox(folder: Path, request: Mapping[str, Any]) -> dict[str, Any]:
     """
     outbox = folder / _OUTBOX
     if "file" not in request:
-        outbox.mkdir(mode=0o700, exist_ok=True)
-        (outbox / _WANTED).touch()
+        _WANTED.add(folder)
         sizes = {}
         for name in _copied_files(outbox):
             with contextlib.suppress(FileNotFoundError):  # a segment was merged meanwhile

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.clock import Clock, run_until_first, until_tick_s
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
@@ -38,12 +38,12 @@ _NAMESPACE: Final = "kube-system"
 #: The identity of every Quarterdeck manager begins with this prefix. The identity of a Kubernetes program begins with a
 #: host name.
 _OURS: Final = "quarterdeck/"
-#: Duration of a Lease, as in Kubernetes' programs by default.
+#: Duration of a Lease that names none, as in Kubernetes' programs by default.
 _DURATION_S: Final = 15
-_RENEW_S: Final = 5.0
-#: Duration and renewal interval of a Lease that is offered to Kubernetes' program. That program must read the same
-#: Lease twice before it takes it, and reads it at least every 4.4 s.
-_OFFERED: Final = {CONTROLLERS: (1, 10.0)}
+#: For each of our Leases: its duration, the time between two renewals, and the time between two reads. The scheduler's
+#: Lease outlasts a failed renewal. Kubernetes' program must read the same Lease of the controllers twice before it
+#: takes it, and reads it at least every 4.4 s.
+_TIMES_S: Final = {SCHEDULER: (20, 10.0, 5.0), CONTROLLERS: (1, 60.0, 1.0)}
 _LOOK_S: Final = 1.0
 #: The clocks of two machines may differ by this time. If a Lease expired longer ago, the manager does not wait for it.
 _CLOCKS_DIFFER_S: Final = 60.0
@@ -71,7 +71,7 @@ class _Lease:
         self._client = client
         self._identity = identity
         self._clock = clock
-        self._duration_s, self._renew_s = _OFFERED.get(name, (_DURATION_S, _RENEW_S))
+        self._duration_s, self._renew_s, self._read_s = _TIMES_S[name]
         #: The version of the Lease that was read last, and the time when it was first seen.
         self._seen: tuple[str, float] = ("", 0.0)
 
@@ -103,16 +103,16 @@ class _Lease:
                 if self._foreign_holder(lease):
                     log.warning("event=lease_taken lease=%s", self._name)
                     return
-                if self._clock.monotonic() >= due_s:
+                if self._clock.monotonic() >= due_s - self._read_s / 2:  # timers are not exact
                     await self._renew(lease)
-                    due_s = self._clock.monotonic() + self._renew_s
+                    due_s = self._clock.monotonic() + until_tick_s(self._clock, self._renew_s)
             except (ConflictError, AlreadyExistsError):
                 continue  # another program has written the Lease: read it again
             except (FencedError, NotLeadingError):
                 await asyncio.Event().wait()  # another manager is appointed, which ends all work here
             except ApiError as error:
                 log.info("event=lease_not_renewed lease=%s reason=%s", self._name, error)
-            await self._clock.sleep(_LOOK_S if self._name in _OFFERED else self._renew_s)
+            await self._clock.sleep(until_tick_s(self._clock, self._read_s))
 
     async def _read(self) -> api_pb2.Unstructured | None:
         try:

@@ -888,6 +888,8 @@ class ReadyLoop:
             # If the event loop has run during this step, the next one begins at once, before any woken task runs.
             if not (has_waited and (self._kicked or core.has_work)):
                 await self._next_input()
+        if (flush := journal.take_dirty(is_last=True)) is not None:
+            await self._storage.wal.save(flush, self._sync_thread)
 
     async def _sync(self, flush: Flush, ready: Ready) -> bool:
         """Write and sync the log, and apply committed entries meanwhile. They are on a majority of disks, so they need

@@ -40,6 +40,9 @@ _journal_log = logging.getLogger("quarterdeck.journal")
 
 #: The engine's commit index when only the first entry is committed.
 _FIRST_COMMIT_INDEX = 1
+#: The commit index is saved with the next entry. Only after this many seconds without one does it get a sync of its
+#: own. An idle cluster renews Leases every 10 s, so it needs none.
+_COMMIT_HINT_S = 12
 #: The engine's no-op command.
 _NO_OP = b"\x01"
 
@@ -79,7 +82,7 @@ class RaftJournal:
         #: The hidden tail, last entry first, so that the next entry to restore can be popped.
         self._hidden: list[Entry] = []
         self._commit_index = wal.hard_state.commit_index
-        self._commit_hint_due = False
+        self._idle_s = 0
         first = recovered.first_index if recovered else 1
         if base is not None:
             self._begin_at(base, first)
@@ -227,9 +230,7 @@ class RaftJournal:
         return self._wal.hard_state.voted_for
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Request that an idle replica writes its commit index, so that after a restart it applies entries up to there
-        at once."""
-        self._commit_hint_due = True
+        self._idle_s += 1
 
     def _destroy(self) -> None:
         """Leave the log open. The replica closes it, after the last flush."""
@@ -268,18 +269,20 @@ class RaftJournal:
             self._account(_bytes_of(self.entries))
         self._commit_index = index
 
-    def take_dirty(self) -> Flush | None:
+    def take_dirty(self, *, is_last: bool = False) -> Flush | None:
         """Return the data that must be durable before any message or answer of this step is sent, or None if there is
-        none.
+        none. The commit index is included before a stop (``is_last``) and on an idle replica, so that after a restart
+        the replica applies entries up to there at once.
 
         Pass the result to :meth:`Wal.save`, or to :meth:`Wal.write_and_sync` outside the event loop.
         """
         if self._hidden:
             raise CorruptStateError("handler_ended() was not called: part of the log is still hidden")
         known = self._wal.hard_state
-        if known.commit_index < self._commit_index and (self._wal.pending or self._commit_hint_due):
-            self._wal.record_hard_state(HardState(known.term, known.voted_for, self._commit_index))
-        self._commit_hint_due = False
+        if is_last or self._wal.pending or self._idle_s >= _COMMIT_HINT_S:
+            self._idle_s = 0
+            if known.commit_index < self._commit_index:
+                self._wal.record_hard_state(HardState(known.term, known.voted_for, self._commit_index))
         return self._wal.take_dirty()
 
     @property

@@ -50,6 +50,8 @@ _PACK_BYTES: Final = 8 * MIB
 _PACK_S: Final = 300.0
 #: The part of the interval between two segments. The rest of the interval is left for publishing.
 _PERIOD: Final = 0.75
+#: A segment waits until its oldest entry has this age, so that the Lease renewals of an idle cluster share one file.
+_GATHER_S: Final = 0.25
 _RETRY_MIN_S: Final = 0.5
 _RETRY_MAX_S: Final = 30.0
 
@@ -127,6 +129,8 @@ class Archiver:
 
     async def _run(self) -> None:
         while True:
+            if self._position is not None and 0 < (lag_s := self.lag_s()) < min(_GATHER_S, self._period_s):
+                await self._clock.sleep(min(_GATHER_S, self._period_s) - lag_s)
             began_s = self._clock.monotonic()
             works = self._reader.leads or not self._is_shared
             if not works:

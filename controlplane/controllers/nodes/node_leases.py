@@ -12,6 +12,7 @@ from typing import Final
 
 from controlplane.api.nodes.node_leases import LEASES_PER_WRITE, NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
+from controlplane.base.clock import until_tick_s
 from controlplane.client.interface import ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, is_heard
@@ -55,14 +56,14 @@ class LeaseRenewal(Controller):
         except ApiError as error:
             # The back-off of the queue would also delay the reads.
             log.info("event=leases_not_renewed reason=%s", error)
-        return _READ_S
+        return until_tick_s(self.env.clock, _READ_S)
 
     async def _renew(self) -> None:
         now_s = self.env.clock.monotonic()
         nodes = [n for n in self._nodes.list() if is_heard(self._table.contact(n.metadata.name), now_s, self._config)]
         # Timers are not exact, so half an interval early counts as on time.
         if nodes and now_s >= self._due_s - _READ_S / 2:
-            self._due_s = now_s + _RENEW_S
+            self._due_s = now_s + until_tick_s(self.env.clock, _RENEW_S)
         else:
             nodes = [node for node in nodes if self._leases.of(node.metadata.name) is None]
         for start in range(0, len(nodes), LEASES_PER_WRITE):

@@ -160,6 +160,14 @@ async def test_a_checkpoint_bounds_what_a_leader_change_can_add(pair: Pair) -> N
     assert not pair.alive(1)
 
 
+async def test_a_lease_of_a_day_gets_a_checkpoint_only_after_five_minutes(pair: Pair) -> None:
+    await pair.grant(1, 86_400)
+    await pair.advance(290)
+    assert not getattr(pair.leader.store.leases.get(1), "remaining_ttl_s", None)
+    await pair.advance(80)
+    assert 86_030 <= getattr(pair.leader.store.leases.get(1), "remaining_ttl_s", 0) <= 86_100
+
+
 async def test_renewing_a_checkpointed_lease_restores_its_full_ttl_for_later_leaders_too(pair: Pair) -> None:
     await pair.grant(1, 600)
     await pair.advance(500)

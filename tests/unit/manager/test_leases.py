@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from datetime import UTC, datetime
 
 import pytest
@@ -74,8 +75,19 @@ async def test_the_lease_shows_who_works_and_is_renewed(site):
     assert site.works
     first = await site.holder()
     assert '"holderIdentity":"quarterdeck/r1/7"' in first.replace(" ", "")
-    await site.pass_time(6)
+    await site.pass_time(11)
     assert await site.holder() != first
+    task.cancel()
+
+
+@pytest.mark.parametrize("started_s", [0.5, 4, 9.5])
+async def test_renewals_fall_on_multiples_of_ten_seconds_whenever_the_manager_starts(site, started_s):
+    site.clock.advance(started_s)
+    task = await site.start()
+    await site.pass_time(21)
+    spec = json.loads(await site.holder())["spec"]
+    assert datetime.fromisoformat(spec["renewTime"]).timestamp() % 10 == 0
+    assert spec["leaseDurationSeconds"] == 20
     task.cancel()
 
 

@@ -205,10 +205,22 @@ def test_the_highest_commit_index_is_kept_when_the_engine_lowers_its_own() -> No
     assert r.journal.getRaftCommitIndex() == r.journal.commit_index == 4
 
 
+def test_the_commit_index_is_saved_before_a_stop() -> None:
+    r = replica(*ONE_TO_FIVE)
+    r.journal.setRaftCommitIndex(4)
+    flush = r.journal.take_dirty(is_last=True)
+    assert flush is not None
+    r.journal.wal.write_and_sync(flush)
+    assert r.restart().commit_index == 4
+
+
 def test_the_commit_index_is_saved_with_other_writes_or_by_the_timer() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setRaftCommitIndex(4)
     assert r.journal.take_dirty() is None
+    for _ in range(11):  # an idle cluster writes an entry every 10 s
+        r.journal.onOneSecondTimer()
+        assert r.journal.take_dirty() is None
     r.journal.onOneSecondTimer()
     r.flush()
     assert r.restart().commit_index == 4
@@ -304,7 +316,7 @@ def test_an_uncommitted_entry_that_the_snapshot_contradicts_is_dropped() -> None
 def test_a_committed_entry_that_the_snapshot_contradicts_is_refused() -> None:
     r = replica(*ONE_TO_FIVE)
     r.journal.setRaftCommitIndex(4)
-    r.journal.onOneSecondTimer()
+    r.journal.add(*entry(6))
     r.flush()
     with pytest.raises(CorruptStateError, match="committed entry 4 has term 1 in the log and 2 in the snapshot"):
         r.restart(LogBase(4, 2))

@@ -147,6 +147,19 @@ async def test_what_was_written_is_archived_within_the_interval(rig: Rig) -> Non
     rig.check_every_revision()
 
 
+@pytest.mark.parametrize("after_s", [step / 16 for step in range(12)])
+async def test_two_writes_that_come_together_share_a_segment_within_the_interval(rig: Rig, after_s: float) -> None:
+    async with rig.running():
+        await rig.passes(after_s, 1 / 16)
+        for key in (b"a", b"b"):
+            rig.life.now_ms = rig.clock.wall_ms()
+            rig.life.put(key)
+            await rig.passes(1 / 8, 1 / 16)
+        await rig.passes(0.5, 1 / 16)
+        assert rig.found().state_hash == rig.life.store.state_hash()
+    assert len(rig.life.repository.segments()) == 1
+
+
 async def test_a_follower_archives_nothing_and_goes_on_when_it_leads(rig: Rig) -> None:
     async with rig.running():
         rig.life.put(b"a")
