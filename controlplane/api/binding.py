@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.api.registry import Kind, kind_of_resource
-from controlplane.api.stored import storage
+from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import Committed, ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.cooperative import share_loop
 from controlplane.base.errors import Code
@@ -186,8 +186,9 @@ def _judge(
     pod.metadata.annotations.update(binding.annotations)
     pod.status.ClearField("nominatedNodeName")
     _set_scheduled(pod, now_s)
-    value, _ = storage.encode(_POD, pod)
-    return _Ready(index, storage.storage_key(_POD, binding.namespace, binding.name), revision, value)
+    key, (value, raw) = storage.storage_key(_POD, binding.namespace, binding.name), storage.encode(_POD, pod)
+    versions.announce(_POD, key, value, raw)
+    return _Ready(index, key, revision, value)
 
 
 def _set_scheduled(pod: Pod, now_s: int) -> None:

@@ -253,7 +253,7 @@ class ResourceService:
             await access.check(request, asked, local=True)
             by_roles = (await access.caller(request)).limited
             reduce = reads_peers(request.identity, message)
-            objects_left = 0
+            objects_left, allowing = 0, None
             if message.resource_version not in ("", "0"):  # the watch does not begin with the existing objects
                 request.answers_with(0)
                 request.leave_flow_control()
@@ -270,7 +270,7 @@ class ResourceService:
                 await stream.send_initial_metadata(())
                 async for events in batches:
                     if by_roles:  # end the watch when the caller loses the permission
-                        await access.check(request, asked, local=True)
+                        allowing = await access.check_again(request, asked, allowing)
                     sent.value += len(events)
                     batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
                     if not objects_left:

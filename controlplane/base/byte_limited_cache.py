@@ -23,9 +23,7 @@ _ENTRY_BYTES: Final = 400
 
 HITS: Final = LabeledCounter("quarterdeck_cache_hits_total", "Lookups that a cache has answered.", ("cache",))
 MISSES: Final = LabeledCounter("quarterdeck_cache_misses_total", "Lookups whose result was computed.", ("cache",))
-_BYTES: Final = LabeledGauge(
-    "quarterdeck_cache_bytes", f"Size of a cache. All caches share {CACHES_BYTES_MAX // MIB} MiB.", ("cache",)
-)
+_BYTES: Final = LabeledGauge("quarterdeck_cache_bytes", "Size of a cache. All caches share one limit.", ("cache",))
 
 
 class CacheBudget:
@@ -68,12 +66,11 @@ class ByteLimitedCache(Generic[_T]):
 
     def keep(self, key: Hashable, made: _T, size: int) -> _T:
         """Store ``made`` under a key, and return it. ``size`` is the size of both in bytes."""
-        if key in self._made:
-            self.pop(key)
-        size, budget = size + _ENTRY_BYTES, self._budget
+        size, budget, before = size + _ENTRY_BYTES, self._budget, self._made.pop(key, None)
         self._made[key] = made, size
-        self._bytes.value += size
-        budget.free_bytes -= size
+        added = size if before is None else size - before[1]
+        self._bytes.value += added
+        budget.free_bytes -= added
         while self._bytes.value > self._bytes_max or budget.free_bytes < 0:
             full = self
             if self._bytes.value <= self._bytes_max:

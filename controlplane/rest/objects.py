@@ -12,8 +12,8 @@ import dataclasses
 import json
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from aiohttp import web
@@ -103,25 +103,14 @@ class _HttpStream:
             await begin_response(self._request, self._response)
 
 
-@contextmanager
-def _api_errors(name: str, request: Request) -> Iterator[None]:
-    """Check that the identity in the client certificate may use the service. Convert every error to an ApiError."""
-    try:
-        if request.identity is not None:
-            authorize(request.identity, _SERVICE + name)
-        yield
-    except ApiError:
-        raise
-    except StatusError as error:
-        raise ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome) from error
-    except StoppedError as error:
-        raise ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another replica") from error
-    except ConnectionError:  # the client has disconnected
-        raise
-    except Exception as error:
-        _log.exception("event=request_failed id=%s operation=%r", request.id, request.description)
-        text = f"internal error; the replica's log has the details under the id {request.id}"
-        raise ApiError(Code.INTERNAL, text) from error
+def _api_error(error: Exception, request: Request) -> ApiError:
+    """Convert an error of the service."""
+    if isinstance(error, StatusError):
+        return ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome)
+    if isinstance(error, StoppedError):
+        return ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another replica")
+    _log.error("event=request_failed id=%s operation=%r", request.id, request.description, exc_info=error)
+    return ApiError(Code.INTERNAL, f"internal error; the replica's log has the details under the id {request.id}")
 
 
 class ObjectApi:
@@ -150,13 +139,16 @@ class ObjectApi:
         if target.name and (problem := check_path_segment(target.name)):
             raise bad_request(f"Name parameter invalid: {target.name[:300]!r}: {problem}")
         traced.warnings = options.request_warnings(request)
-        traced.warnings.warn(filter(None, [kind.deprecation]))
+        if kind.deprecation:
+            traced.warnings.warn([kind.deprecation])
         if target.subresource in _STREAMED:
             return await serve(self, request, target)
         request[FORM] = _form_for(request, attributes.verb, kind)
         timeout_s = None if attributes.verb == "watch" else parameters.timeout_s(request)
         try:
-            async with nullcontext() if timeout_s is None else asyncio.timeout(timeout_s):
+            if timeout_s is None:
+                return await serve(self, request, target)
+            async with asyncio.timeout(timeout_s):
                 return await serve(self, request, target)
         except TimeoutError as error:
             text = "Timeout: the request did not complete within the requested timeout"
@@ -164,32 +156,24 @@ class ObjectApi:
 
     # -- one call ---------------------------------------------------------------------------------------------------
 
-    async def _call(self, name: str, message: Any, request: web.Request) -> Any:
-        """Call the service and return its answer.
+    async def _call(self, name: str, message: Any, request: web.Request, stream: _HttpStream | None = None) -> Any:
+        """Call the service, if the identity in the client certificate may use it. Return the answer, or pass the
+        answers to ``stream``.
 
         Raises:
             ApiError: the call failed.
         """
         traced = request[REQUEST]
-        with _api_errors(name, traced):
-            return await self._service.answer(name, message, traced)
-
-    async def _call_stream(
-        self,
-        name: str,
-        message: Any,
-        request: web.Request,
-        write: Callable[[Any], Awaitable[None]],
-        response: web.StreamResponse | None = None,
-    ) -> None:
-        """Call the service and pass its answers to ``write``. For ``response``, see :class:`_HttpStream`.
-
-        Raises:
-            ApiError: the call failed.
-        """
-        traced = request[REQUEST]
-        with _api_errors(name, traced):
-            await self._service.stream(name, message, traced, _HttpStream(request, response, write))
+        try:
+            if traced.identity is not None:
+                authorize(traced.identity, _SERVICE + name)
+            if stream is None:
+                return await self._service.answer(name, message, traced)
+            return await self._service.stream(name, message, traced, stream)
+        except (ApiError, ConnectionError):  # the latter means that the client has disconnected
+            raise
+        except Exception as error:
+            raise _api_error(error, traced) from error
 
     async def _stored(self, request: web.Request, target: RequestTarget) -> Stored:
         """Read the object that the path refers to."""
@@ -326,7 +310,9 @@ class ObjectApi:
                 if isinstance(response, MessageStream):
                     response.on_close = lambda: limit.reschedule(0)
                 with self._flow.stream(request, response):
-                    await self._call_stream(method, asked, request, send, response)
+                    # With a task of its own, a message need not resume all coroutines of the HTTP server.
+                    call = self._call(method, asked, request, _HttpStream(request, response, send))
+                    await asyncio.create_task(call, name=f"stream-{method}")
         except TimeoutError:
             pass  # the time limit that the client requested has expired
         except ApiError as error:
@@ -359,7 +345,7 @@ class ObjectApi:
     async def _exec(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         async def call(inputs: Any, response: web.StreamResponse, write: Any) -> dict[str, Any]:
             try:
-                await self._call_stream("Exec", inputs, request, write, response)
+                await self._call("Exec", inputs, request, _HttpStream(request, response, write))
             except ApiError as error:
                 return status.failure(error)
             return {}
@@ -384,7 +370,7 @@ class ObjectApi:
         async def connect(inputs: Any, write: Callable[[Any], Awaitable[None]]) -> str:
             request[REQUEST].restart_deadline()
             try:
-                await self._call_stream("Forward", inputs, request, write)
+                await self._call("Forward", inputs, request, _HttpStream(request, None, write))
             except ApiError as error:
                 return error.message
             return ""

@@ -24,6 +24,7 @@ _MATCH: Final = "resourceVersionMatch"
 _EXACT: Final = "Exact"
 _NOT_OLDER: Final = "NotOlderThan"
 _OPTIONS_OF_WRITES: Final = {"POST": "CreateOptions", "PUT": "UpdateOptions", "PATCH": "PatchOptions"}
+_WRITE_PARAMETERS: Final = frozenset(("fieldManager", "dryRun", "force", "fieldValidation"))
 _MANAGER_BYTES_MAX: Final = 128
 
 
@@ -98,7 +99,10 @@ def request_warnings(request: web.Request) -> RequestWarnings:
 
 def write_options(request: web.Request) -> api_pb2.WriteOptions:
     """Read the options of a create, update or patch. Raises InvalidError."""
-    query, faults = request.query, FieldErrors()
+    query = request.query
+    if _WRITE_PARAMETERS.isdisjoint(query) and (request.method != "PATCH" or request.content_type != APPLY_PATCH):
+        return api_pb2.WriteOptions()
+    faults = FieldErrors()
     manager, dry_run = query.get("fieldManager", ""), query.getall("dryRun", [])
     if request.method == "PATCH" and request.content_type == APPLY_PATCH:
         if not manager:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final
 
 from aiohttp import web
@@ -181,8 +182,11 @@ def number(request: web.Request, name: str) -> int | None:
 def timeout_s(request: web.Request) -> float | None:
     """The time limit that the client has set with a duration such as ``timeout=1m30s``, or None."""
     text = request.query.get("timeout")
-    if not text:
-        return None
+    return _duration_s(text) if text else None
+
+
+@lru_cache(maxsize=64)  # clients repeat a few values; a text that is refused is not kept
+def _duration_s(text: str) -> float | None:
     if not _DURATION.fullmatch(text):
         raise bad_request(f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s")
     seconds = sum(float(amount) * _UNIT_S[unit] for amount, unit in _DURATION_PART.findall(text))

@@ -225,9 +225,12 @@ class KubernetesApi:
         review = reviews.find(api_version, parts)
         if review is not None and self._access is not None:
             return await self._review(request, self._access, review)
-        if top == "apis" and self.refresh is not None and not self._knows(api_version, parts):
+        target = target_of(self.kinds, api_version, parts)
+        is_known = target is not None if parts else discovery.serves(self.kinds, api_version)
+        if top == "apis" and self.refresh is not None and not is_known:
             await self._check_stranger(request)
             await self.refresh()
+            target = target_of(self.kinds, api_version, parts)
         if not discovery.serves(self.kinds, api_version) or (top == "api") != ("/" not in api_version):
             group = api_version.partition("/")[0]
             if top == "api" or any(kind.group == group for kind in BUILT_IN):
@@ -237,7 +240,6 @@ class KubernetesApi:
             if request.method != "GET":
                 raise status.no_such_method()
             return json_response(discovery.resources(self.kinds, api_version))
-        target = target_of(self.kinds, api_version, parts)
         target = target or target_of(special_writes.BINDINGS, api_version, parts)
         if target is None:
             raise status.no_such_resource()
@@ -311,11 +313,6 @@ class KubernetesApi:
         asked, _ = parameters.path_attributes(request)
         if caller.limited and not asked.url and not await self._access.why(caller.user, asked):
             raise forbidden(caller.user, asked)
-
-    def _knows(self, api_version: str, parts: Sequence[str]) -> bool:
-        if parts:
-            return target_of(self.kinds, api_version, parts) is not None
-        return discovery.serves(self.kinds, api_version)
 
 
 def _no_such_path() -> web.Response:

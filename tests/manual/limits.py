@@ -8,8 +8,8 @@ from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.flow import control
-from controlplane.api.stored import conversion
-from controlplane.base import http, limits, paced_port
+from controlplane.api.stored import conversion, shared_watches, versions
+from controlplane.base import byte_limited_cache, http, limits, paced_port
 from controlplane.cli import manifests
 from controlplane.console import server as console
 from controlplane.console import workload as console_lists
@@ -100,6 +100,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "the wait in a queue": f"{control.WAIT_S_MAX:g} s, or a quarter of the request's timeout",
         "memory of one flow's running requests": _size(control._FLOW_BYTES_MAX),
         "memory of all running requests": _size(control._BYTES_MAX),
+        "all caches; the largest one evicts its oldest entries first": _size(byte_limited_cache.CACHES_BYTES_MAX),
+        "the part of them for versions of objects that were replaced or deleted": _size(versions._RECENT_BYTES_MAX),
+        "unread events of a watch, before it reads them from the history": _size(shared_watches._UNREAD_BYTES_MAX),
         "bodies of one flow's running writes, before its next large write waits": _size(control._FLOW_BODY_BYTES_MAX),
         "the same for its running large writes, while the event loop lags": _size(control._LAGGING_BODY_BYTES_MAX),
         "history of the store, with a retention of at most five minutes": (

@@ -25,7 +25,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.patches.manifests import applied
 from controlplane.api.registry import Kind
 from controlplane.api.request import AuthenticatedCaller, Request
-from controlplane.api.rules.rbac import GROUP, Rule, parse_binding, parse_role
+from controlplane.api.rules.rbac import GROUP, RbacPolicy, Rule, parse_binding, parse_role
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -175,6 +175,20 @@ class Access:
                 what = attributes.url or attributes.path
                 note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {what}")
                 raise forbidden(caller.user, attributes)
+
+    async def check_again(
+        self, request: Request, asked: Sequence[Attributes], allowing: RbacPolicy | None
+    ) -> RbacPolicy | None:
+        """Check an open watch as :meth:`check` does. Returns the roles if they allow it. With that result as
+        ``allowing``, the next call is quick unless the roles or the caller have changed."""
+        await self._permissions.ensure_recent(local=True)
+        if allowing is self._permissions.policy:
+            user = request.caller.user
+            if _HEADERS.isdisjoint(dict(request.headers)) or (await self.caller(request)).user == user:
+                return allowing
+        await self.check(request, asked, local=True)
+        policy = self._permissions.policy
+        return policy if all(policy.why(request.caller.user, one) for one in asked) else None
 
     async def _is_public(self, attributes: Attributes) -> bool:
         """Return whether a role allows this to everybody. Strangers cannot cause more than one refresh a second."""

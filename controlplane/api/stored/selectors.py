@@ -154,10 +154,10 @@ def label_terms(obj: Any) -> list[Term]:
     return [(_LABEL + key, value) for key, value in obj.metadata.labels.items()]
 
 
-def terms_of(kind: Kind, obj: Any) -> list[Term]:
-    """Return all terms of an object that :func:`required_term` may name: labels, the keys of labels, and fields."""
-    fields = [(path, read(obj)) for path, read in field_readers(kind).items()]
-    return [*label_terms(obj), *((LABELS, key) for key in obj.metadata.labels), *fields]
+def terms_of(obj: Any, fields: Mapping[str, Callable[[Any], str]], *, with_labels: bool) -> list[Term]:
+    """Return terms of an object that :func:`required_term` may name: these fields, and labels and their keys."""
+    terms = [(path, read(obj)) for path, read in fields.items()]
+    return [*terms, *label_terms(obj), *((LABELS, key) for key in obj.metadata.labels)] if with_labels else terms
 
 
 def _field_test(

@@ -2,7 +2,7 @@
 
 Every kubelet watches its Node, its pods and their ConfigMaps with a selector that requires one *term*: a name, a label
 or a node. The shared watch passes each change only to the readers whose term the object has, before or after the
-change. Readers without a term get all changes from a second shared watch.
+change. Readers without a term get all changes.
 
 The shared watch has no history. A reader that starts at an earlier revision catches up with a watch of its own. It does
 the same if it is too slow or the shared watch ends, and so it gets the same errors as any other watch.
@@ -13,15 +13,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from controlplane.api.stored.changes import BATCH_BYTES, ObjectChange
 from controlplane.api.stored.places import ObjectKeys
-from controlplane.api.stored.selectors import Term, terms_of
+from controlplane.api.stored.selectors import Term, field_readers, terms_of
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, wake_in_turn
 from controlplane.base.errors import StatusError
@@ -39,9 +39,8 @@ _BOOKMARK_S: Final = 10.0
 #: The time that a reader needs to send an event, in microseconds. The first reader also encodes it.
 _FIRST_READER_US, _READER_US = 300, 30
 
-#: The id of the kind, the namespace, and whether the readers have terms. Each watch holds its kind, so that Python
-#: cannot reuse the id.
-_Key = tuple[int, str, bool]
+#: The id of the kind, and the namespace. Each watch holds its kind, so that Python cannot reuse the id.
+_Key = tuple[int, str]
 _Responses = AsyncIterator[etcd.WatchResponse | list[ObjectChange]]
 
 
@@ -76,17 +75,31 @@ class _Reader:
 class _SharedWatch:
     """One watch of the store, from now on, and its readers. When it ends, it drops them."""
 
-    def __init__(self, kv: KVStore, places: ObjectKeys, clock: Clock, *, has_terms: bool) -> None:
+    def __init__(self, kv: KVStore, places: ObjectKeys, clock: Clock) -> None:
         self._kv = kv
         self._places = places
         self._clock = clock
-        self._has_terms = has_terms
+        #: The fields that the terms of readers have named, and whether any has named a label.
+        self._fields: dict[str, Callable[[Any], str]] = {}
+        self._has_labels = False
         self._bookmark_at_s = clock.monotonic() + _BOOKMARK_S
         self.readers: dict[Term | None, dict[_Reader, None]] = {}
         #: The readers have got all events up to this revision.
         self.revision = kv.revision
+        #: The same for the events that are being passed on. A new reader may miss some of them.
+        self._passing = self.revision
         self.task = asyncio.get_running_loop().create_task(self._run(), name=f"shared-watch-{places.kind.resource}")
         self.task.add_done_callback(self._drop_readers)
+
+    def add(self, term: Term | None, *, wants_bookmarks: bool) -> _Reader:
+        """Add a reader of the changes that are not passed on yet."""
+        if term is not None and (read := field_readers(self._places.kind).get(term[0])):
+            self._fields[term[0]] = read
+        elif term is not None:
+            self._has_labels = True
+        reader = _Reader(self._passing, wants_bookmarks)
+        self.readers.setdefault(term, {})[reader] = None
+        return reader
 
     async def _run(self) -> None:
         try:
@@ -102,20 +115,22 @@ class _SharedWatch:
             log.debug("event=shared_watch_ended resource=%s reason=%s", self._places.kind.resource, error)
 
     async def _pass_on(self, events: Sequence[Event], revision: int) -> None:
-        kind, turns = self._places.kind, CooperativeLoop(self._clock)
+        self._passing = max(self.revision, revision)
+        turns = CooperativeLoop(self._clock)
         by_term: dict[Term | None, list[ObjectChange]] = {}
         for event in events:
-            if by_term:
+            if len(events) > 1:
                 await turns.give()
-            change = await call_cooperatively(len(event.kv.value), ObjectChange, kind, event)
-            for term in _terms_in(change) if self._has_terms else (None,):
-                by_term.setdefault(term, []).append(change)
-        # Nothing waits from here on, so that a new reader gets either all of these changes or none.
+            change = await call_cooperatively(len(event.kv.value), ObjectChange, self._places.kind, event)
+            terms: list[Term | None] = [None]
+            for state in (change.now, change.before) if self._fields or self._has_labels else ():
+                terms += terms_of(state.message(), self._fields, with_labels=self._has_labels) if state else ()
+            for term in dict.fromkeys(terms):
+                if term in self.readers:
+                    by_term.setdefault(term, []).append(change)
         for term, changes in by_term.items():
-            if term not in self.readers:
-                continue
             size_bytes, work_us = sum([change.size_bytes for change in changes]), _FIRST_READER_US
-            for reader in self.readers[term]:
+            for reader in self.readers.get(term, ()):
                 if reader.unread_bytes > _UNREAD_BYTES_MAX:
                     self._drop(reader)
                 elif not reader.is_dropped:
@@ -123,7 +138,7 @@ class _SharedWatch:
                     reader.unread_bytes += size_bytes
                     self._wake(reader, work_us * min(len(changes), 8))
                     work_us = _READER_US
-        self.revision = max(self.revision, revision)
+        self.revision = self._passing
 
     def _offer_bookmarks(self) -> None:
         self._bookmark_at_s = self._clock.monotonic() + _BOOKMARK_S
@@ -164,7 +179,7 @@ class SharedWatches:
     ) -> AsyncIterator[_Responses]:
         """Watch as ``KVStore.watch`` does, but yield lists of changes instead of most responses with events. Changes of
         objects without the term may be left out. No object may have an old key or need a conversion."""
-        key = id(places.kind), places.namespace, term is not None
+        key = id(places.kind), places.namespace
         if term is not None or key in self._unshared:
             async with aclosing(self._responses(key, term, places, request)) as shared:
                 yield shared
@@ -216,10 +231,8 @@ class SharedWatches:
     ) -> Iterator[tuple[_SharedWatch, _Reader]]:
         shared = self._watches.get(key)
         if shared is None or shared.task.done():
-            shared = _SharedWatch(self._kv, places, self._clock, has_terms=term is not None)
-            self._watches[key] = shared
-        reader = _Reader(shared.revision, wants_bookmarks)
-        shared.readers.setdefault(term, {})[reader] = None
+            shared = self._watches[key] = _SharedWatch(self._kv, places, self._clock)
+        reader = shared.add(term, wants_bookmarks=wants_bookmarks)
         try:
             yield shared, reader
         finally:
@@ -248,12 +261,6 @@ def _progress(response: etcd.WatchResponse) -> int:
 
 def _has_history(event: Event) -> bool:
     return event.HasField("prev_kv") or event.kv.create_revision == event.kv.mod_revision
-
-
-def _terms_in(change: ObjectChange) -> dict[Term, None]:
-    """The terms of the object before and after a change, as an ordered set."""
-    states = [state for state in (change.now, change.before) if state is not None]
-    return {term: None for state in states for term in terms_of(state.kind, state.message())}
 
 
 def _resolve(future: asyncio.Future[None]) -> None:

@@ -24,10 +24,11 @@ __all__ = ["Encoder", "Stored", "announce", "read", "retire", "written"]
 #: Converts the message of an object to a format. It may change the message.
 Encoder = Callable[[Kind, Any], bytes]
 
+_RECENT_BYTES_MAX: Final = 16 * MIB
 #: By the id of the kind, and the key. Each record holds its kind, so that Python cannot reuse the id.
 _NEWEST: Final = ByteLimitedCache["Stored"](CACHES_BYTES_MAX, "versions")
 #: By the id of the kind, the key, and the revision, which is 0 for a write that is not committed yet.
-_RECENT: Final = ByteLimitedCache["Stored"](16 * MIB, "recent_versions")
+_RECENT: Final = ByteLimitedCache["Stored"](_RECENT_BYTES_MAX, "recent_versions")
 #: Memory that a record needs in addition to its bytes.
 _RECORD_BYTES: Final = 600
 _NEWEST_HITS, _NEWEST_MISSES = HITS.labels("versions"), MISSES.labels("versions")

@@ -256,3 +256,26 @@ async def test_a_reader_that_is_dropped_within_a_large_transaction_gets_all_its_
         client.reading.set()
         await settle()
         assert client.names == names
+
+
+async def test_a_reader_that_joins_while_events_are_passed_on_misses_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with rig() as r:
+        since, names = r.cluster.kv.revision, ["a", "b", "c"]
+        r.shared("n1", since)
+        await settle()
+        late: list[Client] = []
+
+        async def give(_turns: object) -> None:
+            if reads and not late:
+                late.extend(r.pair("pods", "", "app=x", "", since, with_own=False))
+                await settle()
+
+        reads, read = [], versions.read
+        monkeypatch.setattr(versions, "read", lambda kind, kv: (reads.append(kv.key), read(kind, kv))[1])
+        monkeypatch.setattr(shared_watches.CooperativeLoop, "give", give)
+        pods = {storage.storage_key(PODS, "default", name): pod(name, labels={"app": "x"}) for name in names}
+        puts = [put_op(key, storage.encode(PODS, obj)[0]) for key, obj in pods.items()]
+        await r.cluster.kv.txn(etcd.TxnRequest(success=puts))
+        await settle()
+        await settle()
+        assert late[0].names == names

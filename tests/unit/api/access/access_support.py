@@ -65,7 +65,7 @@ class Gate:
         """Write a manifest as the given caller. By default the caller may do everything."""
         request = pb.CreateRequest if method == "Create" else pb.UpdateRequest
         wrapped = pb.Object(unstructured=decode(manifest, ServedKinds().of_manifest).message)
-        return await self.ask(who, method, request(object=wrapped))
+        return pb.Object.FromString((await self.ask(who, method, request(object=wrapped))).SerializeToString())
 
     async def write_directly(self, manifest: dict[str, Any]) -> None:
         """Write a manifest without authorization."""

@@ -236,7 +236,8 @@ async def test_a_signing_request_records_its_real_caller_and_ignores_a_forged_on
     assert (changed.fields, dict(changed.metadata.labels)) == (made.fields, {"a": "b"})
 
 
-async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate) -> None:
+@pytest.mark.parametrize("events_before", [1, 3])
+async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate, events_before: int) -> None:
     await gate.close()
     await gate.let(READ_PODS, "default")
     watch = pb.WatchRequest(resource="pods", namespace="default")
@@ -245,7 +246,9 @@ async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate) -> None:
 
     async def write(event: Any) -> None:
         seen.append(event)
-        if len(seen) == 1:  # this event is the bookmark after the initial objects
+        if len(seen) < events_before:  # the first event is the bookmark after the initial objects
+            await gate.cluster.create(pod(f"public-{len(seen)}"))
+        else:
             await gate.cluster.delete("rolebindings", "alice-r")
             gate.cluster.clock.advance(2)
             await gate.cluster.create(pod("secret"))
@@ -253,7 +256,7 @@ async def test_a_watch_ends_when_its_permission_is_revoked(gate: Gate) -> None:
     context = LocalContext((), write, auth={"x509_pem_cert": [gate.certificate(ALICE)]})
     with pytest.raises(grpc.aio.AbortError):
         await handler.unary_stream(watch, context)
-    assert (context.status, len(seen)) == (grpc.StatusCode.PERMISSION_DENIED, 1)
+    assert (context.status, len(seen)) == (grpc.StatusCode.PERMISSION_DENIED, events_before)
 
 
 class _Kv(rpc_pb2_grpc.KVServicer):

@@ -259,7 +259,7 @@ async def test_a_static_pod_gets_no_token_and_no_secret(tmp_path: Path) -> None:
     gate = Gate(tmp_path)
     cluster = await gate.cluster.start()
     created = await gate.ask(node("n1"), "Create", api_pb2.CreateRequest(object=api_pb2.Object(pod=_mirror())))
-    stored = api_pb2.Object.FromString(created).pod if isinstance(created, bytes) else created.pod
+    stored = created.message()
     assert (stored.spec.serviceAccountName, len(stored.spec.volumes)) == ("", 0)
     token = api_pb2.CreateTokenRequest(namespace="default", service_account="default", for_pod="web-n1")
     assert "a static pod gets no objects" in await why_not_for_agent(node("n1"), "POST token", token, cluster.api)

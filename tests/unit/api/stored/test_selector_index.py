@@ -14,6 +14,7 @@ from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED
 from controlplane.api.stored.postings import Postings
 from controlplane.api.stored.selectors import (
+    field_readers,
     label_terms,
     parse_selectors,
     required_term,
@@ -127,7 +128,9 @@ def test_the_postings_select_the_same_objects_as_the_selector(selector: str) -> 
     postings.discard(b"gone")
     assert postings.select(requirements_of(selector, "")) == {key for key, obj in objects.items() if matches(obj)}
     term = required_term(selector, "")
-    assert term is None or all(term in terms_of(PODS, obj) for obj in objects.values() if matches(obj))
+    assert term is None or all(
+        term in terms_of(obj, field_readers(PODS), with_labels=True) for obj in objects.values() if matches(obj)
+    )
 
 
 async def test_large_changes_of_other_kinds_are_replayed_in_small_steps() -> None:
