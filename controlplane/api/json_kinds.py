@@ -13,7 +13,14 @@ from typing import Any
 
 from controlplane.api.kind import Kind, no_rule
 from controlplane.kube.encoding.jsonpb import VALUES_MAX
-from controlplane.kube.encoding.originals import copy_of, fits, type_errors, with_empty_lists, without_metadata
+from controlplane.kube.encoding.originals import (
+    copy_of,
+    fits,
+    has_original,
+    type_errors,
+    with_empty_lists,
+    without_metadata,
+)
 from controlplane.kube.encoding.presence import keep_form, leave_out_empty
 from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.unstructured import by_schema, fields_of
@@ -91,8 +98,10 @@ def _default(row: Kind, obj: Any) -> None:
     if type(obj) is not row.message:  # the result of ``codec.decode``
         _default(row, made := row.from_wire(obj))
         obj.CopyFrom(row.to_wire(made))
+    elif row.default is no_rule and row.fill is None and not has_original(obj):
+        return
     elif fits(obj):
-        made = copy_of(obj)
+        made = copy_of(obj)  # an update drops unknown fields, as in Kubernetes
         if row.fill is not None:
             row.fill(made)
         row.default(made)

@@ -8,7 +8,6 @@ from controlplane.api.columns import NAME, Column, typed
 from controlplane.api.kind import Kind
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.unstructured import to_values
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["definitions", "row"]
 
@@ -20,7 +19,7 @@ def row(kind: Kind, obj: Any) -> list[Any]:
     cells, values = [], None
     for column in _columns(kind):
         if values is None and not column.reads_message:
-            values = to_values(obj) if isinstance(obj, Unstructured) else to_json(obj)
+            values = to_values(obj) if kind.is_json else to_json(obj)
         cells.append(column.read(obj if column.reads_message else values))
     return cells
 

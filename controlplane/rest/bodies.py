@@ -11,12 +11,13 @@ from google.protobuf.message import Message
 
 from controlplane.api.codec import load_json, message_class, read_inner
 from controlplane.api.registry import Kind, built_in, invalid
+from controlplane.api.request import Request
 from controlplane.api.request_warnings import RequestWarnings
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.base.identity import IdentityKind
 from controlplane.kube.encoding.documents import load_yaml_documents
-from controlplane.kube.encoding.envelope import unpacked
+from controlplane.kube.encoding.envelope import unpacked, unpacked_message
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import ApiError, DecodingError, bad_request
 from controlplane.kube.field_errors import FieldErrors
@@ -70,12 +71,19 @@ async def sent(request: web.Request, target: RequestTarget) -> api_pb2.Object:
     body = await read(request)
     if not body:
         raise bad_request(f"the body is empty: send a {kind.kind}")
-    said = await _value_of(body, content_type, warnings, keep_floats=has_message)
-    return await call_cooperatively(len(body), _object_of, {} if said is None else said, request, target)
+    obj = None
+    if content_type == PROTOBUF and kind.is_typed:
+        obj = await call_cooperatively(len(body), unpacked_message, body, kind.api_version, kind.message)
+    if obj is None:
+        said = await _value_of(body, content_type, warnings, keep_floats=has_message)
+        obj = await call_cooperatively(len(body), _object_of, {} if said is None else said, request, kind)
+    elif obj.metadata.name:
+        request[NAMED] = obj.metadata.name
+    return _for_call(obj, request[REQUEST], target)
 
 
-def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb2.Object:
-    kind, warnings = target.kind, request[REQUEST].warnings
+def _object_of(said: Any, request: web.Request, kind: Kind) -> Any:
+    warnings = request[REQUEST].warnings
     if not isinstance(said, dict):
         raise bad_request(f"the body is not a valid {kind.kind}: it must be an object")
     given_meta = said.get("metadata")
@@ -97,14 +105,17 @@ def _object_of(said: Any, request: web.Request, target: RequestTarget) -> api_pb
         text = f'{kind.kind} in version "{kind.version}" cannot be handled as a {kind.kind}: {problems}'
         raise bad_request(text) from error
     warnings.check(kind)
-    meta = obj.metadata
+    return obj
+
+
+def _for_call(obj: Any, traced: Request, target: RequestTarget) -> api_pb2.Object:
+    kind, meta = target.kind, obj.metadata
     if not kind.namespaced:
         meta.ClearField("namespace")
     else:
         check_namespace(meta, target)
     if target.name and meta.name != target.name:
         raise bad_request(f"the name of the object ({meta.name}) does not match the name on the URL ({target.name})")
-    traced = request[REQUEST]
     traced.sent = obj
     # Only the limits of agents depend on more than the metadata.
     if kind.is_json and (traced.identity is None or traced.identity.kind is not IdentityKind.NODE):

@@ -47,7 +47,11 @@ def merge_patch(target: Any, patch: Any) -> Any:
 def without_nulls(value: Any) -> Any:
     """A copy of a value without the fields that are null. Kubernetes removes them from the items of lists, too."""
     if isinstance(value, dict):
-        return {name: without_nulls(inner) for name, inner in value.items() if inner is not None}
+        return {
+            name: inner if type(inner) is str else without_nulls(inner)
+            for name, inner in value.items()
+            if inner is not None
+        }
     return [without_nulls(item) for item in value] if isinstance(value, list) else value
 
 

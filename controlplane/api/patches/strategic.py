@@ -104,7 +104,11 @@ def _has_directive(value: Any) -> bool:
 def _without_directives(value: Any) -> Any:
     """A new value without the mappings that have ``$patch``. They have nothing to replace or delete."""
     if isinstance(value, dict):
-        return {name: _without_directives(inner) for name, inner in value.items() if not _has_directive(inner)}
+        return {
+            name: inner if type(inner) is str else _without_directives(inner)
+            for name, inner in value.items()
+            if type(inner) is str or not _has_directive(inner)
+        }
     if isinstance(value, list):
         return [_without_directives(item) for item in value if not _has_directive(item)]
     return value

@@ -1,11 +1,10 @@
-"""Conversion of Kubernetes' protobuf format to JSON values.
+"""Read and write Kubernetes' protobuf format.
 
 ``kubectl create``, Helm and controllers written in Go send protobuf, and do not retry with JSON if it is refused.
 kube-apiserver also stores its objects in this format.
 
 The envelope contains apiVersion, kind and the Kubernetes message of that kind. The message is converted to equivalent
-JSON values, so that all later steps are the same for both formats. This also works for kinds that have no message in
-this API.
+JSON values, or to the message that these would give, so that all later steps are the same for both formats.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.base.encoding import varint
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.jsonpb import VALUES_MAX, to_json
+from controlplane.kube.encoding.jsonpb import VALUES_MAX, normalize, to_json
 from controlplane.kube.encoding.presence import leave_out_empty
 from controlplane.kube.encoding.utf8 import parse_utf8
 from controlplane.kube.errors import ApiError, bad_request
@@ -30,7 +29,7 @@ from controlplane.pb import k8s
 from controlplane.pb.k8s import apiextensions_v1_pb2, go_pb2, meta_v1_pb2
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 
-__all__ = ["ENVELOPE", "envelope_head", "message_of", "packed", "unpacked", "wire_message_of"]
+__all__ = ["ENVELOPE", "envelope_head", "message_of", "packed", "unpacked", "unpacked_message", "wire_message_of"]
 
 #: Every envelope starts with these bytes.
 ENVELOPE: Final = b"k8s\0"
@@ -80,6 +79,24 @@ def unpacked(data: bytes, *, drops_unknown: bool = False) -> dict[str, Any]:
     if leave_out_empty(message, VALUES_MAX) < 0:
         raise bad_request(f"the object has more than {VALUES_MAX} values")
     return {"apiVersion": said.apiVersion, "kind": said.kind, **to_json(message)}
+
+
+def unpacked_message(data: bytes, api_version: str, message: type[Any]) -> Any:
+    """Decode an object to the message that a reader would make of the result of :func:`unpacked`, without unknown
+    fields. Return None if the object is large, invalid or of another kind; :func:`unpacked` then reports the errors."""
+    is_small = len(data) < VALUES_MAX  # each value has at least one byte
+    envelope = parse_utf8(Unknown, data[len(ENVELOPE) :]) if is_small and data.startswith(ENVELOPE) else None
+    if envelope is None or (envelope.typeMeta.apiVersion, envelope.typeMeta.kind) != (api_version, message.__name__):
+        return None
+    if parse_utf8(message, raw := envelope.raw) is None:
+        return None
+    made = message.FromString(raw)
+    made.DiscardUnknownFields()
+    try:
+        normalize(made)
+    except ValueError:
+        return None
+    return made
 
 
 def wire_message_of(api_version: str, kind: str) -> Descriptor | None:

@@ -28,13 +28,13 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from controlplane.kube.encoding.documents import DEPTH_MAX, refuse_constant
-from controlplane.kube.encoding.presence import has_presence, is_inlined
+from controlplane.kube.encoding.presence import has_presence, is_inlined, is_kept_empty
 from controlplane.kube.errors import FieldCause, bad_request
 from controlplane.kube.quantity import QuantityError, canonical
 
 __all__ = [
     "EMBEDDED_KIND", "FAULTS_MAX", "VALUES_MAX", "MessageReader", "escaped_as_by_go", "fields_v1_values",
-    "scalar_to_json", "special_writer", "time_text", "to_json",
+    "normalize", "scalar_to_json", "special_writer", "time_text", "to_json",
 ]  # fmt: skip
 
 FAULTS_MAX: Final = 20
@@ -76,7 +76,7 @@ class _WrongValueError(Exception):
 # -- messages with a special JSON form ------------------------------------------------------------------------------
 
 
-def _time_from(value: Any, message: Any, *, micro: bool) -> None:
+def _time_from(micro: bool, value: Any, message: Any) -> None:
     seconds, nanos = _cached_time(value) if isinstance(value, str) else _parsed_time(value)
     if seconds == _ZERO_TIME_S:
         return
@@ -110,7 +110,7 @@ def time_text(seconds: int) -> str:
     return f"{(_EPOCH + timedelta(seconds=seconds)).isoformat()[:19]}Z"
 
 
-def _time_to(message: Any, *, micro: bool) -> str | None:
+def _time_to(micro: bool, message: Any) -> str | None:
     if not message.seconds and not message.nanos:
         return None
     try:
@@ -212,8 +212,8 @@ _SPECIAL: Final[dict[str, _Special]] = {
     **{f"{_SCHEMA}SchemaPropsOr{other}": _Special(None, _union_to) for other in ("Array", "Bool", "StringArray")},
     _QUANTITY: _Special(_quantity_from, lambda m: m.string or "0"),
     _INT_OR_STRING: _Special(_int_or_string_from, lambda m: m.strVal if m.type else m.intVal),
-    f"{_META}Time": _Special(lambda v, m: _time_from(v, m, micro=False), lambda m: _time_to(m, micro=False)),
-    f"{_META}MicroTime": _Special(lambda v, m: _time_from(v, m, micro=True), lambda m: _time_to(m, micro=True)),
+    f"{_META}Time": _Special(partial(_time_from, False), partial(_time_to, False)),
+    f"{_META}MicroTime": _Special(partial(_time_from, True), partial(_time_to, True)),
     **{f"k8s.io.api.{group}.v1.ExtraValue": _Special(_texts_from, lambda m: list(m.items))
        for group in ("authentication", "authorization", "certificates")},
     "k8s.io.api.authentication.v1.AttestationValue": _Special(_texts_from, lambda m: list(m.items)),
@@ -243,6 +243,7 @@ class _Field:
             messages.
         zero: the value of a null in a list or map of plain values.
         in_go: the texts that Go accepts and their description, if it accepts fewer texts than this module.
+        is_text: whether the field is a single string.
         omits_empty: whether :func:`to_json` leaves out the field if it is an empty string or the zero time.
     """
 
@@ -254,6 +255,7 @@ class _Field:
     special: _Special | None
     zero: Any
     in_go: tuple[re.Pattern[str], str] | None
+    is_text: bool
     omits_empty: bool
 
 
@@ -273,7 +275,7 @@ def _fields_of(descriptor: Descriptor) -> dict[str, _Field]:
             d.name, (), is_map, bool(d.is_repeated) and not is_map,
             _scalar(value) if value.message_type is None else None,
             _SPECIAL.get(value.message_type.full_name) if value.message_type is not None else None,
-            _zero(value), _in_go(value), _omits_empty(d),
+            _zero(value), _in_go(value), d.type == FieldDescriptor.TYPE_STRING and not d.is_repeated, _omits_empty(d),
         )  # fmt: skip
     return found
 
@@ -324,13 +326,13 @@ class MessageReader:
 
         Errors are added to ``self.faults``; this method does not raise them.
         """
-        if not _is_mapping(values):
+        if type(values) is not dict and not _is_mapping(values):
             self._fault(path, f"must be a mapping, not {_shown(values)}")
             return
         if depth > DEPTH_MAX:
             self._fault(path, f"nested deeper than {DEPTH_MAX} levels")
             return
-        fields = _fields_of(message.DESCRIPTOR)
+        fields, prefix = _fields_of(message.DESCRIPTOR), f"{path}." if path else ""
         for name, value in values.items():
             if len(self.faults) >= FAULTS_MAX:
                 return
@@ -338,9 +340,9 @@ class MessageReader:
             if known is None:
                 if name in ("apiVersion", "kind") and message.DESCRIPTOR.full_name in _WITH_TYPE:
                     if not isinstance(value, str | None):
-                        self._fault(_below(path, name), f"must be a string, not {_shown(value)}")
+                        self._fault(f"{prefix}{name}", f"must be a string, not {_shown(value)}")
                     continue
-                at = _below(path, name)
+                at = f"{prefix}{name}"
                 if self.unknown is None:
                     self._fault(at, _unknown(str(name), fields), "FieldValueUnknown")
                 elif len(self.unknown) < FAULTS_MAX:
@@ -348,7 +350,7 @@ class MessageReader:
                 continue
             self._values_left -= 1
             if self._values_left < 0:
-                self._fault(_below(path, name), f"the document has more than {VALUES_MAX} values")
+                self._fault(f"{prefix}{name}", f"the document has more than {VALUES_MAX} values")
                 return
             omits_empty = known.omits_empty and self.as_stored
             if value is None or (omits_empty and value == "" and known.special is None):
@@ -360,19 +362,21 @@ class MessageReader:
             try:
                 if known.in_go is not None and self.like_go:
                     _check_texts(value, *known.in_go)
-                if known.is_map:
-                    self._map(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+                if known.is_text and type(value) is str and value.isascii():  # most values need no other check
+                    setattr(holder, known.field, value)
+                elif known.is_map:
+                    self._map(known, value, getattr(holder, known.field), f"{prefix}{name}", depth + 1)
                 elif known.is_repeated:
-                    self._list(known, value, getattr(holder, known.field), _below(path, name), depth + 1)
+                    self._list(known, value, getattr(holder, known.field), f"{prefix}{name}", depth + 1)
                 elif known.scalar is not None:
                     setattr(holder, known.field, known.scalar(value))
                 else:
                     inner = getattr(holder, known.field)
-                    self._message(known, value, inner, _below(path, name), depth + 1)
+                    self._message(known, value, inner, f"{prefix}{name}", depth + 1)
                     if omits_empty and not inner.seconds and not inner.nanos:
                         holder.ClearField(known.field)
             except _WrongValueError as error:
-                self._fault(_below(path, name), str(error))
+                self._fault(f"{prefix}{name}", str(error))
 
     def _message(self, known: _Field, value: Any, message: Any, at: str, depth: int) -> None:
         message.SetInParent()
@@ -444,10 +448,6 @@ def _unknown(name: str, fields: Mapping[str, _Field]) -> str:
     if near:
         return f'unknown field; did you mean "{by_lower[near[0]]}"?'
     return f"unknown field; known here: {', '.join(sorted(fields)) or 'none'}"
-
-
-def _below(path: str, name: Any) -> str:
-    return f"{path}.{name}" if path else str(name)
 
 
 def _scalar(field: FieldDescriptor) -> Callable[[Any], Any]:
@@ -525,27 +525,23 @@ def _shown(value: Any) -> str:
 # -- writing --------------------------------------------------------------------------------------------------------
 
 
-def to_json(message: Message) -> dict[str, Any]:
+def to_json(message: Any) -> dict[str, Any]:
     """Return the message as plain values. Fields are in the order of their numbers."""
-    written: dict[str, Any] = {}
-    _write(message, written)
-    return written
-
-
-def _write(message: Any, into: dict[str, Any]) -> None:
+    into: dict[str, Any] = {}
     for descriptor, value in message.ListFields():
         how = _WRITERS.get(descriptor) or _WRITERS.setdefault(descriptor, _FieldWriter(descriptor))
         if how.is_scalar:
             if how.has_presence or value != "":
                 into[how.name] = scalar_to_json(value) if type(value) in _CONVERTED else value
         elif how.is_inlined:
-            _write(value, into)
+            into.update(to_json(value))
         elif how.is_map:
             into[how.name] = {key: how.plain(value[key]) for key in sorted(value)}
         elif how.is_repeated:
             into[how.name] = [how.plain(item) for item in value[:]]  # a slice is faster than an iterator
         elif (plain := how.plain(value)) is not None:
             into[how.name] = plain
+    return into
 
 
 class _FieldWriter:
@@ -561,21 +557,90 @@ class _FieldWriter:
         self.is_map = message is not None and bool(message.GetOptions().map_entry)
         if self.is_map and message is not None:
             message = message.fields_by_name["value"].message_type
-        self._has_messages = message is not None
-        self._special = None if message is None else _SPECIAL.get(message.full_name)
-
-    def plain(self, value: Any) -> Any:
-        """Convert the value of the field, or one of its items."""
-        if self._special is not None:
-            return self._special.write(value)
-        if not self._has_messages:
-            return scalar_to_json(value)
-        written: dict[str, Any] = {}
-        _write(value, written)
-        return written
+        special = None if message is None else _SPECIAL.get(message.full_name)
+        #: Converts the value of the field, or one of its items.
+        self.plain: Callable[[Any], Any] = scalar_to_json if message is None else special.write if special else to_json
 
 
 _WRITERS: Final[dict[Any, _FieldWriter]] = {}
+
+
+# -- messages from clients ------------------------------------------------------------------------------------------
+
+
+def normalize(message: Any) -> bool:
+    """Give a message in place the form that it would get from ``leave_out_empty``, :func:`to_json` and a reader. Return
+    whether it had any field that is not left out.
+
+    Raises:
+        ValueError: a value is invalid or unusual. A :class:`MessageReader` must judge it.
+    """
+    has_fields = False
+    for descriptor, value in message.ListFields():
+        how = _NORMALIZERS.get(descriptor) or _NORMALIZERS.setdefault(descriptor, _Normalizer(descriptor))
+        if value if how.convert is None else how.convert(value):
+            has_fields = True
+        elif how.is_kept:
+            has_fields = True
+            if how.is_time:  # JSON has no empty time
+                message.ClearField(descriptor.name)
+        else:
+            message.ClearField(descriptor.name)
+    return has_fields
+
+
+class _Normalizer:
+    """Normalizes one field. ``convert`` changes a message, or those of a list or map, and tells whether it is set."""
+
+    def __init__(self, descriptor: FieldDescriptor) -> None:
+        message = descriptor.message_type
+        is_map = message is not None and bool(message.GetOptions().map_entry)
+        if is_map and message is not None:
+            message = message.fields_by_name["value"].message_type
+        name = "" if message is None else message.full_name
+        self.is_kept = is_kept_empty(descriptor)
+        self.is_time = name in (f"{_META}Time", f"{_META}MicroTime") and not descriptor.is_repeated
+        convert: Callable[[Any], bool] | None = None
+        if self.is_time:
+            convert = partial(_normalize_time, name == f"{_META}MicroTime")
+        elif name and name != f"{_META}FieldsV1":  # the owners of fields are written anew
+            convert = partial(_normalize_special, _SPECIAL[name]) if name in _SPECIAL else normalize
+            if descriptor.is_repeated:
+                convert = partial(_normalize_items, convert, is_map)
+        self.convert: Callable[[Any], bool] | None = convert
+
+
+def _normalize_items(convert: Callable[[Any], bool], is_map: bool, items: Any) -> bool:
+    for item in items.values() if is_map else items[:]:
+        convert(item)
+    return True
+
+
+def _normalize_special(special: _Special, message: Any) -> bool:
+    has_fields, value = normalize(message), special.write(message)
+    if value is None or special.read is None:
+        raise ValueError("the value is null or a union")
+    message.Clear()
+    try:
+        special.read(value, message)
+    except _WrongValueError as error:
+        raise ValueError(str(error)) from error
+    return has_fields
+
+
+def _normalize_time(is_micro: bool, message: Any) -> bool:
+    seconds, nanos = message.seconds, message.nanos
+    if (seconds or nanos) and not (0 < seconds < _YEAR_10000_S and 0 <= nanos < 10**9):
+        raise ValueError("the time is not between 1970 and 9999")
+    if is_micro:
+        message.nanos = nanos // 1000 * 1000
+    else:
+        message.ClearField("nanos")
+    return bool(seconds)
+
+
+_YEAR_10000_S: Final = 253_402_300_800
+_NORMALIZERS: Final[dict[Any, _Normalizer]] = {}
 
 
 # -- bytes and numbers ----------------------------------------------------------------------------------------------

@@ -27,7 +27,8 @@ from controlplane.pb.k8s.meta_v1_pb2 import MicroTime, Time
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = [
-    "fill_implied", "has_presence", "implied", "is_inlined", "is_written_empty", "keep_form", "leave_out_empty", "same",
+    "fill_implied", "has_presence", "implied", "is_inlined", "is_kept_empty", "is_written_empty", "keep_form",
+    "leave_out_empty", "same",
 ]  # fmt: skip
 
 #: Pointers that Kubernetes' defaults always set. Programs written in Go use them without a check.
@@ -55,24 +56,23 @@ def keep_form(new: Any, old: Any) -> None:
         if _amount(new) == _amount(old):
             new.CopyFrom(old)
         return
-    for field in {field.number: field for field, _ in (*new.ListFields(), *old.ListFields())}.values():
-        name = field.name
-        ours, theirs = getattr(new, name), getattr(old, name)
-        if field.is_repeated:
-            if field.message_type is not None:
-                _keep_items(field.message_type, ours, theirs)
+    in_new, in_old = dict(new.ListFields()), dict(old.ListFields())
+    for field, ours in in_new.items():
+        if field not in in_old:
+            if not field.is_repeated and _says_nothing(field, ours):
+                new.ClearField(field.name)
+        elif field.message_type is None:
             continue
-        if new.HasField(name) and old.HasField(name):
-            if field.message_type is not None:
-                keep_form(ours, theirs)
-        elif _says_nothing(field, ours if new.HasField(name) else theirs):
-            if new.HasField(name):
-                new.ClearField(name)
-            elif field.message_type is not None:
-                ours.CopyFrom(theirs)
-                ours.SetInParent()
+        elif field.is_repeated:
+            _keep_items(field.message_type, ours, in_old[field])
+        else:
+            keep_form(ours, in_old[field])
+    for field, theirs in in_old.items():
+        if field not in in_new and not field.is_repeated and _says_nothing(field, theirs):
+            if field.message_type is None:
+                setattr(new, field.name, theirs)
             else:
-                setattr(new, name, theirs)
+                getattr(new, field.name).CopyFrom(theirs)
 
 
 def _says_nothing(field: FieldDescriptor, value: Any) -> bool:
@@ -104,11 +104,16 @@ def leave_out_empty(message: Any, values_max: int) -> int:
     return left
 
 
+def is_kept_empty(field: FieldDescriptor) -> bool:
+    """Return whether :func:`leave_out_empty` keeps the field although it is empty."""
+    is_text = field.cpp_type == FieldDescriptor.CPPTYPE_STRING
+    return field.is_repeated or has_presence(field) or (is_written_empty(field) and not is_text)
+
+
 @cache
 def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]:
     """Return a function that yields the messages in a field's value, and whether an empty field must be kept."""
-    is_text = field.cpp_type == FieldDescriptor.CPPTYPE_STRING
-    is_kept = field.is_repeated or has_presence(field) or (is_written_empty(field) and not is_text)
+    is_kept = is_kept_empty(field)
     if field.message_type is None:
         return (lambda _value: ()), is_kept
     if not field.message_type.GetOptions().map_entry:

@@ -46,12 +46,12 @@ def test_a_directive_at_the_top_also_concerns_fields_that_the_patch_does_not_nam
 
 
 def test_a_patch_of_the_status_does_not_read_the_spec(monkeypatch):
-    read, convert = [], patching.read_object
+    read, convert = [], patching.read_inner
 
     def noted(kind, values, *more, **options):
         read.extend(values)
         return convert(kind, values, *more, **options)
 
-    monkeypatch.setattr(patching, "read_object", noted)
+    monkeypatch.setattr(patching, "read_inner", noted)
     assert patched({"status": {"phase": "Running"}}).status.phase == "Running"
     assert read == ["apiVersion", "kind", "metadata", "status"]
