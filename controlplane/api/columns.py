@@ -113,14 +113,14 @@ def count(name: str, *path: str, type: str = "integer") -> Column:
     return Column(name, lambda values: len(at(values, *path) or ()), type)
 
 
-def text(name: str, read: Callable[[Values], Cell], priority: int = 0) -> Column:
+def text(name: str, read: Callable[[Values], Cell]) -> Column:
     """A column whose cells ``read`` computes."""
-    return Column(name, read, priority=priority)
+    return Column(name, read)
 
 
 def wide(name: str, read: Callable[[Values], Cell]) -> Column:
     """A column that only ``-o wide`` shows."""
-    return text(name, read, priority=1)
+    return Column(name, read, priority=1)
 
 
 def time(name: str, *path: str, absent: str = "<none>") -> Column:

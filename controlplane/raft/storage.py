@@ -40,8 +40,8 @@ _journal_log = logging.getLogger("quarterdeck.journal")
 
 #: The engine's commit index when only the first entry is committed.
 _FIRST_COMMIT_INDEX = 1
-#: The commit index is saved with the next entry. Only after this many seconds without one does it get a sync of its
-#: own. An idle cluster renews Leases every 10 s, so it needs none.
+#: The commit index is saved with the next entry. It gets a separate sync only after this many seconds without an entry.
+#: An idle cluster renews Leases every 10 s, so it needs no such sync.
 _COMMIT_HINT_S = 12
 #: The engine's no-op command.
 _NO_OP = b"\x01"

@@ -14,7 +14,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from controlplane.api.access import bootstrap_tokens
-from controlplane.api.access.authorizers import Authorizers, Question
+from controlplane.api.access.authorizers import AccessQuery, Authorizers
 from controlplane.api.access.node_authorizer import NodeAuthorizer, node_of
 from controlplane.api.access.node_restriction import why_restricted
 from controlplane.api.access.permissions import AGE_S_MAX, Permissions
@@ -143,8 +143,8 @@ class Access:
         """If the certificate is an agent's, check its call, even if the headers name another user. ``method`` is a key
         of ``VERBS``. Raises StatusError: PermissionDenied."""
         if (identity := request.identity) is not None and identity.kind is IdentityKind.NODE:
-            question = Question(self._certified(identity).user, request.operation, False, (identity, method, message))
-            if not (decision := await self._authorizers.decide(question)).is_allowed:
+            query = AccessQuery(self._certified(identity).user, request.operation, False, (identity, method, message))
+            if not (decision := await self._authorizers.decide(query)).is_allowed:
                 deny(identity, method, decision.reason)
 
     async def check(self, request: Request, asked: Iterable[Attributes], *, local: bool = False) -> None:
@@ -171,7 +171,7 @@ class Access:
             request.caller = AuthenticatedCaller(caller.user, False, caller.record)
             return
         for attributes in asked:
-            if not (await self._authorizers.decide(Question(caller.user, attributes, local))).is_allowed:
+            if not (await self._authorizers.decide(AccessQuery(caller.user, attributes, local))).is_allowed:
                 what = attributes.url or attributes.path
                 note_denied("user", str(caller), attributes.verb, f"cannot {attributes.verb} {what}")
                 raise forbidden(caller.user, attributes)
@@ -323,7 +323,7 @@ class Access:
         Raises:
             ApiError: the permissions cannot be read.
         """
-        decision = await self._authorizers.decide(Question(user, attributes, local))
+        decision = await self._authorizers.decide(AccessQuery(user, attributes, local))
         return decision.reason if decision.is_allowed else ""
 
     def reason(self, user: UserInfo, attributes: Attributes) -> str:

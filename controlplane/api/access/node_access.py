@@ -34,7 +34,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import deny
 
 __all__ = [
-    "check_node_session", "names_in", "why_never_for_agent", "why_no_mirror", "why_no_token", "why_not_for_agent",
+    "check_node_session", "names_in", "why_never_for_agent", "why_no_mirror", "why_not_for_agent", "why_not_for_pod",
 ]  # fmt: skip
 
 _CERTIFICATE_REQUESTS: Final = "podcertificaterequests"
@@ -119,7 +119,7 @@ async def _why_not_needed(node: str, request: Any, calls: ResourceCalls) -> str:
     for serializable in (True, False):
         why = "there is no such pod" if request.for_pod else "no pod of this node names it"
         async for pod in _pods_meant(node, request, calls, serializable=serializable):
-            refusal = _why_not(node, pod, request)
+            refusal = why_not_for_pod(node, pod, request)
             if not refusal and resource == "persistentvolumes":
                 refusal = await _why_not_volume(pod, request.name, calls, serializable=serializable)
             if not refusal:
@@ -154,7 +154,7 @@ async def _pods_meant(node: str, request: Any, calls: ResourceCalls, *, serializ
         of_node.continue_token = page.continue_token
 
 
-def _why_not(node: str, pod: Pod, request: Any) -> str:
+def why_not_for_pod(node: str, pod: Pod, request: Any) -> str:
     """Return why a node may not get the requested object on behalf of a pod, or an empty string if it may."""
     if pod.spec.nodeName != node:
         return "the pod is not bound to this node"
@@ -178,11 +178,6 @@ def _why_not(node: str, pod: Pod, request: Any) -> str:
         return "" if is_its else "the pod has another service account"
     is_named = request.name in names_in(pod, request.resource)
     return "" if is_named else f"the pod does not name that {request.resource.removesuffix('s')}"
-
-
-def why_no_token(node: str, pod: Pod, request: api_pb2.CreateTokenRequest) -> str:
-    """Return why a node may not get a token for a pod, or an empty string if it may."""
-    return _why_not(node, pod, request)
 
 
 def names_in(pod: Pod, resource: str) -> Iterable[str]:

@@ -9,21 +9,20 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Final
 
-from controlplane.api.access.node_access import names_in, why_no_token
+from controlplane.api.access.node_access import names_in, why_not_for_pod
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.base.identity import MEMBERS, NODE_PREFIX, NODES
+from controlplane.base.identity import NODE_PREFIX, NODES
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["NodeAuthorizer", "is_replica_at_kubelet", "node_of"]
+__all__ = ["NodeAuthorizer", "node_of"]
 
 _LEASE_NAMESPACE: Final = "kube-node-lease"
-_KUBELET_API: Final = ("nodes/log", "nodes/metrics", "nodes/proxy", "nodes/stats")
 _READ: Final = ("get", "list", "watch")
 _CHANGE: Final = ("update", "patch")
 
@@ -73,11 +72,6 @@ def node_of(user: UserInfo) -> str:
     return user.name.removeprefix(NODE_PREFIX) if user.name.startswith(NODE_PREFIX) and NODES in user.groups else ""
 
 
-def is_replica_at_kubelet(user: UserInfo, asked: Attributes) -> bool:
-    """Return whether an access review is about a replica that calls a kubelet for logs, commands or metrics."""
-    return MEMBERS in user.groups and not asked.group and asked.path in _KUBELET_API
-
-
 class NodeAuthorizer:
     """Decides the requests of kubelets. The methods raise ApiError if the store cannot be read."""
 
@@ -107,7 +101,7 @@ class NodeAuthorizer:
         if not (request.for_pod and request.pod_uid):
             return "a node gets only tokens that are bound to the name and uid of a pod"
         stored = await self._store.require(self._pods, request.namespace, request.for_pod)
-        return why_no_token(node, stored.message(), request)
+        return why_not_for_pod(node, stored.message(), request)
 
     async def _is_own_pod(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
         stored = await self._store.get(self._pods, asked.namespace, asked.name, serializable=serializable)

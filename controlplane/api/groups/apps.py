@@ -4,20 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from controlplane.api.columns import (
-    AGE,
-    NAME,
-    TEMPLATE,
-    Values,
-    containers,
-    field,
-    labels,
-    selector,
-    selector_text,
-    text,
-    typed,
-    wide,
-)
+from controlplane.api import columns
+from controlplane.api.columns import AGE, NAME, TEMPLATE, Values, containers, field, labels, selector, text, typed, wide
 from controlplane.api.kind import Kind, ScalePaths
 from controlplane.api.rules import apps as rules
 from controlplane.api.rules.template_requests import carry_over_requests
@@ -44,7 +32,8 @@ def _ready(values: Values) -> str:
 
 def _selector(obj: Any) -> str:
     found = obj.spec.selector
-    return selector_text(found.matchLabels, [(one.key, one.operator, one.values) for one in found.matchExpressions])
+    expressions = [(one.key, one.operator, one.values) for one in found.matchExpressions]
+    return columns.selector_text(found.matchLabels, expressions)
 
 
 #: The scale paths of kinds whose selector is a LabelSelector, which has ``matchLabels``.

@@ -6,22 +6,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.api.columns import (
-    AGE,
-    CREATED,
-    NAME,
-    Column,
-    Values,
-    ago,
-    count,
-    field,
-    node_status,
-    selector_text,
-    some_of,
-    text,
-    typed,
-    wide,
-)
+from controlplane.api import columns
+from controlplane.api.columns import AGE, CREATED, NAME, Column, Values, ago, count, field, some_of, text, typed, wide
 from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
 from controlplane.api.rules.core import (
     claim,
@@ -167,7 +153,7 @@ KINDS: Final = (
         subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
         columns=(
             NAME,
-            typed("Status", node_status),
+            typed("Status", columns.node_status),
             typed("Roles", _roles),
             AGE,
             typed("Version", lambda o: o.status.nodeInfo.kubeletVersion),
@@ -203,7 +189,7 @@ KINDS: Final = (
             typed("External-IP", _external),
             typed("Port(s)", _ports),
             AGE,
-            typed("Selector", lambda o: selector_text(o.spec.selector), wide=True),
+            typed("Selector", lambda o: columns.selector_text(o.spec.selector), wide=True),
         ),
     ),
     Kind(
