@@ -138,6 +138,7 @@ soak: setup ## Inject random faults until a check fails; takes SEED too
 
 bench: setup-dev ## Compare speed with etcd and Kubernetes; about 45 minutes (needs Go)
 ## BENCH=--help            options, such as --quick
+## BENCH="--release REF"   compare with an earlier release instead
 ifneq ($(QD_NATIVE),off)
 	@$(BIN)/python tools/native.py --if-possible
 endif

@@ -7,7 +7,7 @@ Start with ``__main__`` for the first, and with ``scale`` for the second.
 - Measurements: ``faults`` and ``gap``, ``address``, ``sizes``, ``checkperf``, ``api``, ``large``, ``non_voting``,
   ``idle``, ``disk_writes``, ``envtest``, ``volumes`` and ``growth``. ``load`` generates load for the etcd API.
 - The systems under test: ``peers`` (three members of either store), ``apiserver`` and ``stock``. ``go_programs`` builds
-  etcd and KWOK.
+  etcd and KWOK, and ``release`` prepares an earlier release.
 - Simulated nodes: ``kubelets``, ``agents`` and ``kwok``. ``observer``, ``prober``, ``usage`` and ``looplag`` watch a
   cluster, and ``scale_verdict`` judges it.
 - Programs for profiling: ``cost``, ``fronts`` and ``steps``, with ``definitions``.

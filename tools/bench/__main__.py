@@ -4,6 +4,9 @@ Without options, this measures all sections of the benchmark page in about 45 mi
 clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
 sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
 
+With --release, an earlier release of Quarterdeck is the competitor. Both sides run compiled modules, or both run
+interpreted ones. That comparison is only printed.
+
 etcd and KWOK are built with Go at the first run. Ctrl-C keeps the finished cases, and stops all clusters.
 
 Exit code: 0 measured, 1 a case has failed, 2 the run could not start, 130 interrupted.
@@ -34,12 +37,14 @@ from tools.bench import report
 from tools.bench.address import find_keepalived
 from tools.bench.apiserver import find_program
 from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, expected
-from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITHOUT_ETCD
+from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITH_RELEASE, WITHOUT_ETCD
 from tools.bench.context import BenchContext
 from tools.bench.figures import table
 from tools.bench.go_programs import current_etcd, current_kwok, put_on_path, version_of
 from tools.bench.kwok import find_kwok
 from tools.bench.page import SECTIONS
+from tools.bench.peers import OURS, PEER, RELEASE
+from tools.bench.release import prepare_release
 
 #: Earlier names of cases.
 _ALIASES: Final = {"check-perf-tls": "check-perf"}
@@ -53,6 +58,7 @@ _QUICK: Final = BenchSettings(
     pods=200,
     pod_nodes=20,
     node_steps=(10, 20),
+    kubelets=50,
     growth=0.05,
     database_gb=(0.05,),
 )
@@ -86,6 +92,9 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
               help="That program, in one folder with the other stock programs, as in conda-forge's package "
                    "kubernetes-server. Default: the one on PATH.")  # fmt: skip
 @click.option("--kwok", metavar="PATH", help="KWOK, with stage-fast.yaml in its folder. Default: on PATH, or built.")
+@click.option("--release", metavar="REF|FOLDER",
+              help="Compare with this release instead: a git ref, or a source folder that is set up.")  # fmt: skip
+@click.option("--all-sides", is_flag=True, help="With --release: also run etcd or Kubernetes, in the same rounds.")
 @click.option("--goals", is_flag=True, hidden=True, expose_value=False, help="The default since release 0.5.0.")
 @click.option("--quick", is_flag=True, help="One run at small sizes, to test the benchmark. Does not update the page.")
 def main(
@@ -103,15 +112,18 @@ def main(
     etcd: str | None,
     kube_apiserver: str | None,
     kwok: str | None,
+    release: str | None,
+    all_sides: bool,
     quick: bool,
 ) -> None:
     base = _QUICK if quick else _FULL
+    sides = base.sides if release is None else (OURS, RELEASE, PEER) if all_sides else (OURS, RELEASE)
     settings = replace(
         base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
         sizes=keys or base.sizes, database_gb=database_gb or base.database_gb,
-        file_systems=file_system or base.file_systems,
+        file_systems=file_system or base.file_systems, sides=sides,
     )  # fmt: skip
-    out = None if quick else out
+    out = None if quick or PEER not in sides else out
     try:
         names = _choose(only, without, settings, budget)
         if out is not None:
@@ -119,16 +131,17 @@ def main(
         if "check-perf" in names and shutil.which("etcdctl") is None:
             raise ConfigError("etcdctl is not on PATH: install Debian's etcd-client, or add --without check-perf")
         kube_apiserver = find_program(kube_apiserver)
-        etcd = None if WITHOUT_ETCD.issuperset(names) else current_etcd(etcd, _say)
+        etcd = None if PEER not in sides or WITHOUT_ETCD.issuperset(names) else current_etcd(etcd, _say)
         kwok = _kwok(kwok) if WITH_KWOK.intersection(names) else None
+        earlier = None if release is None else prepare_release(release, _say, compiled=compiled())
         minutes = sum(sum(expected(name, settings)) for name in names) / 60
         _say(f"{', '.join(names)}: about {minutes:.0f} minutes on a quiet machine")
-        _say(f"our replicas run {'compiled' if compiled() else 'interpreted'} modules")
+        _say(f"our replicas {f'and those of {release} ' if release else ''}run {_modules()} modules")
         progress = BenchProgress(names, settings, time.monotonic, None if budget is None else budget * 60)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-bench-", ignore_cleanup_errors=True) as folder:
             if etcd is not None:
                 put_on_path(etcd, Path(folder) / "bin")
-            context = BenchContext(Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok)
+            context = BenchContext(Path(folder), settings, progress, _say, port_base, kube_apiserver, kwok, earlier)
             failures = uvloop.run(_measure(names, context, lambda name, done: _publish(name, done, etcd, out)))
     except ConfigError as error:
         click.echo(f"error: {error}", err=True)
@@ -143,6 +156,10 @@ def main(
 
 def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings, budget: float | None) -> list[str]:
     wanted = {_ALIASES.get(name, name) for name in only or SECTIONS} - {_ALIASES.get(name, name) for name in without}
+    if PEER not in settings.sides:
+        if only and (others := sorted(wanted - WITH_RELEASE)):
+            raise ConfigError(f"--release cannot run {', '.join(others)}; it runs {', '.join(sorted(WITH_RELEASE))}")
+        wanted &= WITH_RELEASE
     names = [name for name in NAMES if name in wanted]
     if not names:
         raise ConfigError("--without leaves no case to run")
@@ -204,9 +221,16 @@ def _busy_share() -> float:
 
 def _publish(name: str, context: BenchContext, etcd: str | None, out: Path | None) -> None:
     """Print the figures of a case. If it is complete, also replace its section of the page ``out``."""
-    if results := context.figures.results():
+    comparisons = []
+    if PEER in context.settings.sides:
         columns = SECTIONS[name].columns if name in SECTIONS else ("Quarterdeck", "competitor")
-        click.echo("\n".join([table(results, columns), *context.cautions, ""]))
+        comparisons.append((context.figures, columns))
+    if context.release is not None:
+        columns = (f"Quarterdeck ({_modules()})", f"{context.release.name} ({_modules()})")
+        comparisons.append((context.release_figures, columns))
+    for figures, columns in comparisons:
+        if results := figures.results():
+            click.echo("\n".join([table(results, columns), *context.cautions, ""]))
     if context.skipped:
         _say(f"{name} is incomplete, so the page keeps its earlier results: {context.skipped}")
     elif out is not None and name in SECTIONS:
@@ -219,6 +243,10 @@ def _publish(name: str, context: BenchContext, etcd: str | None, out: Path | Non
         competitors = [f"{title} {version_of(path)}" for title, path in programs.items() if path]
         report.write({**report.load(out), name: report.record_of(context, competitors)}, out)
         _say(f"updated {name} in {out}")
+
+
+def _modules() -> str:
+    return "compiled" if compiled() else "interpreted"
 
 
 def _say(text: str) -> None:

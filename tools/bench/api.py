@@ -11,7 +11,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from itertools import count
 from typing import Final
@@ -24,6 +24,7 @@ from tools.bench.apiserver import ApiFront, kube_apiserver, of_replicas, serving
 from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
 from tools.bench.load import Sample
+from tools.bench.peers import PEER
 
 __all__ = [
     "Request",
@@ -116,14 +117,18 @@ async def api(context: BenchContext) -> None:
 @asynccontextmanager
 async def _fronts(context: BenchContext) -> AsyncIterator[list[ApiFront]]:
     """Start the API servers to measure."""
-    async with context.both_stores(tls=True) as (ours, peer):
-        await working(front := of_replicas(ours))
-        if context.kube_apiserver is None:
-            context.skipped = "kube-apiserver is not on PATH; conda-forge's package kubernetes-server contains it"
-            yield [front]
-            return
-        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as other:
-            yield [front, other]
+    async with context.stores(tls=True) as stores, AsyncExitStack() as stack:
+        fronts = []
+        for store in stores:
+            if store.kind != PEER:
+                fronts.append(of_replicas(store))
+                await working(fronts[-1])
+            elif context.kube_apiserver is None:
+                context.skipped = "kube-apiserver is not on PATH; conda-forge's package kubernetes-server contains it"
+            else:
+                server = kube_apiserver(context.kube_apiserver, store, context.port_base + _PORT)
+                fronts.append(await stack.enter_async_context(server))
+        yield fronts
 
 
 async def _as_user(front: ApiFront) -> ApiFront:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from tools.bench.peers import OURS, PEER
 
 __all__ = ["NAMES", "BenchProgress", "BenchSettings", "affordable", "expected"]
 
@@ -25,12 +26,14 @@ class BenchSettings:
     """The amount of measurements.
 
     Attributes:
-        rounds: number of rounds for each load; in a round, both systems are measured once.
+        sides: the kinds of clusters that take turns.
+        rounds: number of rounds for each load; in a round, each side is measured once.
         trials: faults of each kind on each system.
         seconds: duration of one load.
         sizes: numbers of keys for restarts and memory.
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
+        kubelets: the size of the case ``kubelets``.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.
     """
@@ -42,32 +45,44 @@ class BenchSettings:
     pods: int = 3_000
     pod_nodes: int = 500
     node_steps: tuple[int, ...] = (500, 1_000, 2_000, 3_500, 5_000)
+    kubelets: int = 1_000
     growth: float = 1.0
     database_gb: tuple[float, ...] = (1, 10)
     file_systems: tuple[str, ...] = ("ext4", "xfs", "btrfs")
+    sides: tuple[str, ...] = (OURS, PEER)
+
+    @property
+    def own_sides(self) -> list[str]:
+        """The sides that run Quarterdeck."""
+        return [kind for kind in self.sides if kind != PEER]
+
+    @property
+    def turns(self) -> int:
+        """The number of runs of one load, on all sides together."""
+        return self.rounds * len(self.sides)
 
 
 def _loads(kinds: int, extra_s: float) -> Callable[[BenchSettings], list[float]]:
-    return lambda s: [s.seconds + extra_s] * (kinds * s.rounds * 2)
+    return lambda s: [s.seconds + extra_s] * (kinds * s.turns)
 
 
 def _sizes(s: BenchSettings) -> list[float]:
-    """Both clusters are filled, and then restarted in each round."""
-    return [cost for keys in s.sizes for cost in (*[4 + keys * 65e-6] * 2, *[2 + keys * 12e-6] * (2 * s.rounds))]
+    """All clusters are filled, and then restarted in each round."""
+    return [cost for keys in s.sizes for cost in [4 + keys * 65e-6] * len(s.sides) + [2 + keys * 12e-6] * s.turns]
 
 
 #: Expected seconds of every step of each case. The cases run in this order.
 _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
-    "gaps": lambda s: [5.0] * (4 * s.trials),
+    "gaps": lambda s: [5.0] * (2 * len(s.sides) * s.trials),
     "address": lambda s: [18.0, *[22.0] * s.rounds],
     "writes": _loads(2, 1.0),
     "reads": _loads(1, 2.0),
-    "check-perf": lambda s: [67.0] * (2 * s.rounds),
+    "check-perf": lambda s: [67.0] * s.turns,
     "sizes": _sizes,
-    "api": lambda s: [12.0, 16.0, *_loads(5, 0.7)(s)],
-    "pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * (2 * s.rounds),
+    "api": lambda s: [14.0] * len(s.sides) + _loads(5, 0.7)(s),
+    "pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * s.turns,
     "non-voting": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
-    "idle": lambda s: [35.0] * (2 * s.rounds),
+    "idle": lambda s: [35.0] * s.turns,
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,
     "database-pause": lambda s: [30 + gb * (12 + 8 * s.rounds) for gb in s.database_gb for _ in s.file_systems],
@@ -77,7 +92,8 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "leases": _loads(1, 2.0),
     "stalls": lambda s: [s.seconds + 8.0],
     "cut-links": lambda s: [4.5, 4.5] * s.trials,
-    "nodes": lambda s: [8.0 + 18 * len(s.node_steps)] * 2,
+    "nodes": lambda s: [8.0 + 18 * len(s.node_steps)] * len(s.sides),
+    "kubelets": lambda s: [32 + s.kubelets / 100] * (s.rounds * len(s.own_sides)),
     "growth": lambda s: [15 + 20 * s.growth] * 5,
 }
 NAMES: Final = tuple(_STEPS)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 from controlplane.local import etcdctl
@@ -17,38 +17,38 @@ from tools.bench.envtest import envtest
 from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
 from tools.bench.growth import growth
-from tools.bench.idle import idle
+from tools.bench.idle import idle, idle_kubelets
 from tools.bench.non_voting import non_voting
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
 
-__all__ = ["CASES", "WITHOUT_ETCD", "WITH_KUBERNETES", "WITH_KWOK"]
+__all__ = ["CASES", "WITHOUT_ETCD", "WITH_KUBERNETES", "WITH_KWOK", "WITH_RELEASE"]
 
 _KEYS: Final = 10_000
 _VALUE_BYTES: Final = 256
 _WATCHERS: Final = 1_000
 _WATCHED_RATE: Final = 20
 
-_Pair = tuple[BenchCluster, BenchCluster]
+_Stores = Sequence[BenchCluster]
 _Case = Callable[[BenchContext], Awaitable[None]]
 
 
-async def writes(context: BenchContext, pair: _Pair) -> None:
+async def writes(context: BenchContext, stores: _Stores) -> None:
     """Measure writes of 256-byte values in closed loops of 1 and 500 clients."""
     for clients in (1, 500):
         what = f"writes, {clients} client{'s' * (clients > 1)}"
-        for peer in context.turns(pair):
+        for peer in context.turns(stores):
             context.step(f"{what}: {peer.kind}")
             await _closed(context, peer, what, clients, load.put_of(_KEYS, _VALUE_BYTES, seed=clients))
 
 
-async def steady_writes(context: BenchContext, pair: _Pair) -> None:
+async def steady_writes(context: BenchContext, stores: _Stores) -> None:
     """Measure writes at fixed rates that both systems can serve. This gives the latency that a client sees when the
     system is not overloaded."""
     for clients, rate in ((1, 200), (64, 1_000), (500, 1_000)):
         what = f"open loop, {rate:,} writes/s by {clients} client{'s' * (clients > 1)}"
-        for peer in context.turns(pair):
+        for peer in context.turns(stores):
             context.step(f"{what}: {peer.kind}")
             before = peer.cpu_s()
             call = load.put_of(_KEYS, _VALUE_BYTES, seed=rate)
@@ -56,20 +56,20 @@ async def steady_writes(context: BenchContext, pair: _Pair) -> None:
             context.note_sample(peer, what, sample, peer.cpu_s() - before)
 
 
-async def reads(context: BenchContext, pair: _Pair) -> None:
+async def reads(context: BenchContext, stores: _Stores) -> None:
     """Measure 64 clients that read random keys with values of 256 bytes."""
     what = "linearizable reads, 64 clients"
-    for peer in pair:
+    for peer in stores:
         await load.fill(peer.clients, _KEYS, _VALUE_BYTES, prefix=b"bench/")
-    for peer in context.turns(pair):
+    for peer in context.turns(stores):
         context.step(f"{what}: {peer.kind}")
         await _closed(context, peer, what, 64, load.range_of(_KEYS, serializable=False, seed=1))
 
 
-async def mixed(context: BenchContext, pair: _Pair) -> None:
+async def mixed(context: BenchContext, stores: _Stores) -> None:
     """Measure 64 clients with 80 % linearizable reads and 20 % writes."""
     what = "80 % reads and 20 % writes, 64 clients"
-    for peer in context.turns(pair):
+    for peer in context.turns(stores):
         context.step(f"{what}: {peer.kind}")
         await _closed(context, peer, what, 64, load.mixed(0.8, _KEYS, _VALUE_BYTES, seed=2))
 
@@ -83,20 +83,20 @@ async def _closed(context: BenchContext, peer: BenchCluster, what: str, clients:
 async def check_perf(context: BenchContext) -> None:
     """Run `etcdctl check perf --load=l`, etcd's own load generator with 500 clients, for one minute. Each run has a new
     cluster with TLS on all links. Ours also writes backups, as with `make cluster`."""
-    for kind in context.turns((OURS, PEER)):
+    for kind in context.turns(context.settings.sides):
         context.step(f"etcdctl check perf --load=l: {kind}")
-        async with started(kind, context.folder, context.port_base, tls=True, archive=True) as peer:
-            if kind == OURS:
+        async with context.store(kind, tls=True) as peer:
+            if kind != PEER:
                 await working(of_replicas(peer))
             found = await checkperf.check_perf([], "l", *etcdctl.flags(*peer.clients, tls=peer.cluster.pki.admin))
         context.note(peer, "writes", found.writes_per_s, "/s", more_is_better=True)
         context.note(peer, "slowest write", found.slowest_s * 1000, "ms")
 
 
-async def fan_out(context: BenchContext, pair: _Pair) -> None:
+async def fan_out(context: BenchContext, stores: _Stores) -> None:
     """Measure one writer at 20 writes per second with 1,000 watchers of its key."""
     what = "1 writer at 20/s, 1,000 watchers"
-    for peer in context.turns(pair):
+    for peer in context.turns(stores):
         context.step(f"{what}: {peer.kind}")
         number = max(10, int(context.settings.seconds * _WATCHED_RATE))
         sample = await load.watchers(peer.clients, _WATCHERS, number, _WATCHED_RATE)
@@ -106,10 +106,10 @@ async def fan_out(context: BenchContext, pair: _Pair) -> None:
         context.check_generator(peer, what, sample)
 
 
-async def keep_alives(context: BenchContext, pair: _Pair) -> None:
+async def keep_alives(context: BenchContext, stores: _Stores) -> None:
     """Measure 200 leases that are each renewed as soon as the last renewal was answered."""
     what = "lease keep-alives, 200 leases"
-    for peer in context.turns(pair):
+    for peer in context.turns(stores):
         context.step(f"{what}: {peer.kind}")
         sample = await load.keep_alives(peer.clients, 200, context.settings.seconds)
         context.note(peer, f"{what}: throughput", sample.per_second, "/s", more_is_better=True)
@@ -142,24 +142,24 @@ async def stalls(context: BenchContext) -> None:
         context.note(ours, f"{what}: longest stall of a replica's loop", lag.longest_since(before[name]) * 1000, "ms")
 
 
-def _on_both_stores(measure: Callable[[BenchContext, _Pair], Awaitable[None]]) -> _Case:
+def _on_stores(measure: Callable[[BenchContext, _Stores], Awaitable[None]]) -> _Case:
     async def case(context: BenchContext) -> None:
-        async with context.both_stores() as pair:
-            await measure(context, pair)
+        async with context.stores() as stores:
+            await measure(context, stores)
 
     return case
 
 
 CASES: Final[Mapping[str, _Case]] = {
-    "gaps": _on_both_stores(gaps),
+    "gaps": _on_stores(gaps),
     "address": address,
-    "writes": _on_both_stores(writes),
-    "steady": _on_both_stores(steady_writes),
-    "reads": _on_both_stores(reads),
-    "mixed": _on_both_stores(mixed),
+    "writes": _on_stores(writes),
+    "steady": _on_stores(steady_writes),
+    "reads": _on_stores(reads),
+    "mixed": _on_stores(mixed),
     "check-perf": check_perf,
-    "watch": _on_both_stores(fan_out),
-    "leases": _on_both_stores(keep_alives),
+    "watch": _on_stores(fan_out),
+    "leases": _on_stores(keep_alives),
     "api": api,
     "stalls": stalls,
     "cut-links": cut_links,
@@ -170,9 +170,14 @@ CASES: Final[Mapping[str, _Case]] = {
     "database-pause": database_pause,
     "pods": large.pods,
     "nodes": large.nodes,
+    "kubelets": idle_kubelets,
     "growth": growth,
     "sizes": sizes,
 }
-WITHOUT_ETCD: Final = frozenset({"address", "non-voting", "volumes", "database-pause", "stalls", "growth"})
+WITHOUT_ETCD: Final = frozenset({"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets"})
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "nodes"})
+#: The cases that can compare with an earlier release.
+WITH_RELEASE: Final = frozenset(CASES) - {
+    "address", "cut-links", "database-pause", "envtest", "growth", "non-voting", "stalls", "volumes",
+}  # fmt: skip

@@ -4,7 +4,7 @@ progress."""
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
@@ -12,7 +12,8 @@ from typing import Final, TypeVar
 from tools.bench.budget import BenchProgress, BenchSettings
 from tools.bench.figures import Figures, percentile
 from tools.bench.load import Sample
-from tools.bench.peers import OURS, PEER, BenchCluster, started
+from tools.bench.peers import OURS, PEER, RELEASE, BenchCluster, started
+from tools.bench.release import Release
 
 __all__ = ["PORTS_APART", "BenchContext"]
 
@@ -20,6 +21,7 @@ T = TypeVar("T")
 
 #: Distance between the first ports of two clusters that run at the same time.
 PORTS_APART: Final = 500
+_PORT_OFFSETS: Final = {OURS: 0, RELEASE: PORTS_APART // 2, PEER: PORTS_APART}
 #: From this share of a core on, the load generator itself may limit a load.
 _GENERATOR_BUSY: Final = 0.85
 #: If calls of an open loop start later than this, the actual load differs from the requested one.
@@ -35,6 +37,8 @@ class BenchContext:
         folder: the folder for the clusters of the case.
         port_base: first port of the clusters.
         kube_apiserver, kwok: the paths of these programs, or None if they are missing.
+        release: the earlier release, if it is one of the sides.
+        figures, release_figures: our figures with those of the usual competitor, and with those of the release.
         cautions: sentences with reasons to doubt a figure.
         skipped: the reason why all or a part of the case was left out, such as a missing program.
     """
@@ -46,18 +50,22 @@ class BenchContext:
     port_base: int
     kube_apiserver: str | None = None
     kwok: str | None = None
+    release: Release | None = None
     figures: Figures = field(default_factory=Figures, init=False)
+    release_figures: Figures = field(default_factory=Figures, init=False)
     cautions: dict[str, None] = field(default_factory=dict, init=False)
     skipped: str = field(default="", init=False)
 
+    def store(self, kind: str, *, tls: bool = False) -> AbstractAsyncContextManager[BenchCluster]:
+        """Start a new cluster of one side. With ``tls`` Quarterdeck also writes backups, as by default."""
+        port_base, archive = self.port_base + _PORT_OFFSETS[kind], tls and kind != PEER
+        return started(kind, self.folder, port_base, tls=tls, archive=archive, release=self.release)
+
     @asynccontextmanager
-    async def both_stores(self, *, tls: bool = False) -> AsyncIterator[tuple[BenchCluster, BenchCluster]]:
-        """Start a new cluster of our store and one of etcd. With ``tls`` ours also writes backups, as by default."""
-        async with (
-            started(OURS, self.folder, self.port_base, tls=tls, archive=tls) as ours,
-            started(PEER, self.folder, self.port_base + PORTS_APART, tls=tls) as peer,
-        ):
-            yield ours, peer
+    async def stores(self, *, tls: bool = False) -> AsyncIterator[list[BenchCluster]]:
+        """Start a new cluster of each side."""
+        async with AsyncExitStack() as stack:
+            yield [await stack.enter_async_context(self.store(kind, tls=tls)) for kind in self.settings.sides]
 
     def turns(self, systems: Sequence[T], rounds: int | None = None) -> list[T]:
         """Return the systems once for each round. Every other round has the reverse order."""
@@ -72,7 +80,14 @@ class BenchContext:
         self.say(f"[{self.progress.number}/{self.progress.steps}, about {about} left] {text}")
 
     def note(self, peer: BenchCluster, name: str, value: float, unit: str, *, more_is_better: bool = False) -> None:
-        self.figures.note(peer.kind == OURS, name, value, unit, higher_is_better=more_is_better)
+        self.note_side(peer.kind, name, value, unit, more_is_better=more_is_better)
+
+    def note_side(self, kind: str, name: str, value: float, unit: str, *, more_is_better: bool = False) -> None:
+        """Record a value of one side. Our values belong to both comparisons."""
+        if kind != RELEASE:
+            self.figures.note(kind == OURS, name, value, unit, higher_is_better=more_is_better)
+        if kind != PEER and self.release is not None:
+            self.release_figures.note(kind == OURS, name, value, unit, higher_is_better=more_is_better)
 
     def note_sample(self, peer: BenchCluster, what: str, sample: Sample, members_cpu_s: float) -> None:
         """Record throughput, latencies and processor time of a load.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -21,11 +21,11 @@ _REST_S: Final = 0.5
 _NETWORKS: Final = (30, 31)
 
 
-async def gaps(context: BenchContext, pair: tuple[BenchCluster, BenchCluster]) -> None:
+async def gaps(context: BenchContext, stores: Sequence[BenchCluster]) -> None:
     """Measure the longest time without an acknowledged write during a fault of the leader. There are three writers, one
     for each member."""
     for fault in _SIGNALS:
-        for peer in context.turns(pair, context.settings.trials):
+        for peer in context.turns(stores, context.settings.trials):
             context.step(f"write gap, {fault}: {peer.kind}")
             _note(context, peer, fault, await _gap(peer, fault))
 

@@ -1,5 +1,5 @@
 """Measures the processor use of an idle cluster: that of `make cluster` with its nodes and example pods, and the stock
-control plane without any nodes."""
+control plane without any nodes. Another case measures our replicas with many idle kubelets."""
 
 from __future__ import annotations
 
@@ -12,24 +12,31 @@ from typing import Final
 
 from controlplane.cli.examples import examples_folder
 from controlplane.local.cluster import FOLDER, LocalCluster
+from tools.bench import kwok
+from tools.bench.agents import PROCESS
 from tools.bench.context import BenchContext
-from tools.bench.peers import OURS
+from tools.bench.kubelets import start_kubelets
+from tools.bench.observer import observed
+from tools.bench.peers import OURS, PEER
 from tools.bench.stock import control_plane, control_planes
 from tools.bench.usage import usage_of
 
-__all__ = ["idle"]
+__all__ = ["idle", "idle_kubelets"]
 
 #: Time for the work that follows the start of a cluster.
 _SETTLE_S: Final = 10.0
 _OBSERVED_S: Final = 15.0
+#: The same after kubelets have joined. Each kubelet renews its Lease twice in the observed time.
+_KUBELETS_SETTLE_S, _KUBELETS_OBSERVED_S = 5.0, 20.0
+_JOIN_S: Final = 120.0
 
 
 async def idle(context: BenchContext) -> None:
     """Measure all processes of each cluster, while no client uses it."""
     for kind in context.turns(control_planes(context)):
         context.step(f"idle cluster: {kind}")
-        if kind == OURS:
-            async with _as_make_cluster(context) as cluster:
+        if kind != PEER:
+            async with _as_make_cluster(context, kind) as cluster:
                 await _observe(context, kind, cluster)
         else:
             async with control_plane(context, kind) as front:
@@ -48,17 +55,47 @@ async def _observe(context: BenchContext, kind: str, cluster: LocalCluster) -> N
         ("memory", after.memory_bytes / 1e6, "MB"),
     ]
     for name, value, unit in figures:
-        context.figures.note(kind == OURS, name, value, unit, higher_is_better=False)
+        context.note_side(kind, name, value, unit)
+
+
+async def idle_kubelets(context: BenchContext) -> None:
+    """Measure the processor use of replicas and managers, while simulated kubelets only renew their Leases.
+
+    Raises:
+        RuntimeError: nodes are not ready, or their renewals are late. A side that does less work would look better.
+    """
+    nodes = context.settings.kubelets
+    what = f"{nodes:,} idle kubelets"
+    for kind in context.turns(context.settings.own_sides):
+        context.step(f"{what}: {kind}")
+        async with control_plane(context, kind) as front, observed(front, PROCESS, *front.peer.endpoints) as observer:
+            start_kubelets(front.peer, nodes)
+            await observer.until(lambda: len(observer.ready_nodes) == nodes, _JOIN_S)
+            await observer.hold(_KUBELETS_SETTLE_S)
+            before = usage_of(front.peer.cluster)
+            await observer.hold(_KUBELETS_OBSERVED_S)
+            cores = usage_of(front.peer.cluster, without=[PROCESS]).cores_since(before)
+            if (ready := len(observer.ready_nodes - observer.lost_nodes)) < nodes:
+                raise RuntimeError(f"{kind}: only {ready:,} of {nodes:,} nodes were ready all the time")
+            if (age_s := await kwok.oldest_heartbeat_s(observer.client)) > kwok.LATE_S:
+                raise RuntimeError(f"{kind}: a node has not renewed its Lease for {age_s:.0f} s")
+            replicas = sum(cores.pop(name) for name in front.peer.endpoints)
+        context.note_side(kind, f"{what}: processor use of the replicas", 100 * replicas, "% of a core")
+        context.note_side(kind, f"{what}: processor use of the managers", 100 * sum(cores.values()), "% of a core")
 
 
 @asynccontextmanager
-async def _as_make_cluster(context: BenchContext) -> AsyncIterator[LocalCluster]:
+async def _as_make_cluster(context: BenchContext, kind: str) -> AsyncIterator[LocalCluster]:
     """Run the command of `make cluster` in the benchmark's folder, and delete the cluster at the end."""
     root = context.folder / "idle" / FOLDER
+    environment = {**os.environ, "QD_FOLDER": str(root), "QD_ENDPOINTS": ""}
+    release = None if kind == OURS else context.release
+    if release is not None:
+        environment |= {"PYTHONPATH": "", "QD_NATIVE": "on" if release.is_compiled else "off"}
     command = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", "from controlplane.cli.main import main; main()",
+        release.python if release else sys.executable, "-c", "from controlplane.cli.main import main; main()",
         "local", "up", "--port-base", str(context.port_base), "--apply", str(examples_folder() / "web.yaml"),
-        env={**os.environ, "QD_FOLDER": str(root), "QD_ENDPOINTS": ""},
+        env=environment, cwd=release.root if release else None,
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:

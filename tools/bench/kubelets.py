@@ -1,4 +1,4 @@
-"""Thousands of simulated kubelets in one process, for `make scale`.
+"""Thousands of simulated kubelets in one process, for `make scale` and `make bench`.
 
 They behave like the nodes of KWOK: each registers its Node and renews a Lease, and one watch for all of them reports
 every scheduled pod as ready at once.
@@ -41,7 +41,7 @@ _FIRST_ADDRESS: Final = IPv4Address("10.0.0.1")
 def start_kubelets(ours: BenchCluster, nodes: int) -> None:
     """Start the process that simulates this number of nodes."""
     cluster = ours.cluster
-    argv = [cluster.python, "-m", __name__, str(cluster.root.resolve()), str(nodes)]
+    argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(nodes)]
     cluster.processes.start(PROCESS, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
 
 

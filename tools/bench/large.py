@@ -14,7 +14,7 @@ from tools.bench.apiserver import ApiFront
 from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
 from tools.bench.observer import ClusterObserver, observed
-from tools.bench.peers import OURS
+from tools.bench.peers import OURS, PEER
 from tools.bench.stock import control_plane, control_planes
 from tools.bench.usage import ClusterUsage, usage_of
 
@@ -177,7 +177,7 @@ def _note_usage(context: BenchContext, front: ApiFront, what: str, before: Clust
 
 
 def _name(kind: str) -> str:
-    return kind if kind == OURS else "stock"
+    return "stock" if kind == PEER else kind
 
 
 def _kinds(context: BenchContext) -> list[str]:

@@ -34,11 +34,14 @@ from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from tools.bench.looplag import LoopLag
+from tools.bench.release import Release
 
-__all__ = ["OURS", "PEER", "PUT", "RANGE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
+__all__ = ["OURS", "PEER", "PUT", "RANGE", "RELEASE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
 
 OURS: Final = "quarterdeck"
 PEER: Final = "etcd"
+#: An earlier release of Quarterdeck.
+RELEASE: Final = "release"
 PUT: Final = "/etcdserverpb.KV/Put"
 RANGE: Final = "/etcdserverpb.KV/Range"
 STATUS: Final = "/etcdserverpb.Maintenance/Status"
@@ -49,9 +52,10 @@ _SERVING_S: Final = 300.0
 
 
 class BenchCluster:
-    """One cluster of three members. ``kind`` is :data:`OURS` or :data:`PEER`. With ``hosts``, each member runs in its
-    own network namespace. ``tls`` enables TLS on all links. ``archive`` enables the backups of our store.
-    `make cluster` enables both. With ``on_etcd``, our replicas keep their state in three more processes of etcd."""
+    """One cluster of three members. ``kind`` is :data:`OURS`, :data:`PEER`, or :data:`RELEASE`, whose replicas run
+    ``release``. With ``hosts``, each member runs in its own network namespace. ``tls`` enables TLS on all links.
+    ``archive`` enables the backups of our store. `make cluster` enables both. With ``on_etcd``, our replicas keep
+    their state in three more processes of etcd."""
 
     def __init__(
         self,
@@ -64,18 +68,23 @@ class BenchCluster:
         tls: bool = False,
         archive: bool = False,
         on_etcd: bool = False,
+        release: Release | None = None,
     ) -> None:
         self.kind = kind
-        replicas = 3 if kind == OURS else 1  # a plan needs at least one replica; for etcd it is never started
-        store = "embedded" if kind == OURS and not on_etcd else "etcd"
+        replicas = 3 if kind != PEER else 1  # a plan needs at least one replica; for etcd it is never started
+        store = "embedded" if kind != PEER and not on_etcd else "etcd"
         spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls, archive=ARCHIVE * archive)
         spec = dataclasses.replace(spec, extra_replica_args=replica_args)
         if hosts is not None:
             spec = _on_hosts(spec, hosts)
         self.cluster = LocalCluster.create(folder / kind / FOLDER, spec)
+        if kind == RELEASE:
+            assert release is not None
+            self.cluster.python = release.python
+            self.cluster.sources = {replica.name: release.sources for replica in spec.replicas}
         if hosts is not None:
             self.cluster.enter = hosts.enter
-        members = spec.replicas if kind == OURS else spec.store
+        members = spec.replicas if kind != PEER else spec.store
         #: Name of a member -> its client endpoint.
         self.endpoints: dict[str, str] = {member.name: member.client for member in members}
         self._client_tls = tls_for_grpc(self.cluster)
@@ -194,7 +203,7 @@ class BenchCluster:
     def _start_now(self, name: str) -> None:
         """Start one member. etcd runs with its own defaults here, without the tuned settings that a local cluster uses
         for its etcd store."""
-        if self.kind == OURS:
+        if self.kind != PEER:
             self.cluster.start(name)
             return
         argv = self.cluster.argv(name)
@@ -220,7 +229,7 @@ class BenchCluster:
     async def restore_snapshot(self, file: Path) -> None:
         """Create the data directories of all members from the file. All members must be stopped and must have lost
         their directories."""
-        if self.kind == OURS:
+        if self.kind != PEER:
             await asyncio.to_thread(restore_replicas, self.cluster, file)
             return
         spec = self.cluster.spec
@@ -258,7 +267,7 @@ class BenchCluster:
 
     def wipe(self, name: str) -> None:
         """Delete the data directory of a stopped member."""
-        directory = self.cluster.replica_dir(name) if self.kind == OURS else self.cluster.store_dir(name)
+        directory = self.cluster.replica_dir(name) if self.kind != PEER else self.cluster.store_dir(name)
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -273,13 +282,16 @@ async def started(
     tls: bool = False,
     archive: bool = False,
     on_etcd: bool = False,
+    release: Release | None = None,
 ) -> AsyncIterator[BenchCluster]:
     """Start a new cluster, wait until every member serves, and delete the cluster at the end.
 
     Raises:
         ConfigError: another program uses one of its ports.
     """
-    peer = BenchCluster(kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive, on_etcd=on_etcd)
+    peer = BenchCluster(
+        kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive, on_etcd=on_etcd, release=release
+    )
     try:
         if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
             other = hints.options(port_base="N")

@@ -26,11 +26,11 @@ async def sizes(context: BenchContext) -> None:
     """
     for keys in context.settings.sizes:
         what = f"{keys:,} keys of 1 KB"
-        async with context.both_stores() as pair:
-            for peer in pair:
+        async with context.stores() as stores:
+            for peer in stores:
                 context.step(f"writing {what}: {peer.kind}")
                 await _fill(context, peer, keys, what)
-            for peer in context.turns(pair):
+            for peer in context.turns(stores):
                 context.step(f"restart with {what}: {peer.kind}")
                 await asyncio.sleep(_SETTLE_S)
                 context.note(peer, f"{what}: restart of a member", await _restart_follower(peer, keys), "s")

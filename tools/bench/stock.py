@@ -15,7 +15,7 @@ from typing import Final
 from controlplane.local import etcd
 from tools.bench.apiserver import ACCOUNTS_KEY, PROGRAM, ApiFront, kube_apiserver, of_replicas, working
 from tools.bench.context import BenchContext
-from tools.bench.peers import OURS, PEER, started
+from tools.bench.peers import PEER
 
 __all__ = ["control_plane", "control_planes"]
 
@@ -29,20 +29,20 @@ _PORT: Final = 900
 def control_planes(context: BenchContext) -> list[str]:
     """Return the kinds of control planes that this machine can run. The context records a missing program."""
     missing = [name for name in (PROGRAM, _MANAGER, _SCHEDULER) if _program(context, name) is None]
-    if not missing:
-        return [OURS, PEER]
+    if not missing or PEER not in context.settings.sides:
+        return list(context.settings.sides)
     context.skipped = (
         f"the stock control plane needs {', '.join(missing)} (conda-forge's package kubernetes-server) on PATH, or "
         "in the folder of --kube-apiserver"
     )
-    return [OURS]
+    return context.settings.own_sides
 
 
 @asynccontextmanager
 async def control_plane(context: BenchContext, kind: str) -> AsyncIterator[ApiFront]:
     """Start a new control plane, wait until its controllers work, and delete it at the end."""
-    async with started(kind, context.folder / "plane", context.port_base, tls=True, archive=True) as peer:
-        if kind == OURS:
+    async with context.store(kind, tls=True) as peer:
+        if kind != PEER:
             await working(front := of_replicas(peer))
             yield front
             return

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from tools.bench import __main__ as bench
 from tools.bench import go_programs, report
+from tools.bench.peers import OURS, PEER, RELEASE
 
 
 @pytest.fixture
@@ -87,3 +88,45 @@ def test_an_old_etcd_without_go_is_refused_with_the_remedy(run, tmp_path, monkey
     assert "install Go, or name a release 3.7 of github.com/etcd-io/etcd with --etcd PATH" in done.stderr
     assert run("--etcd", "etcd", reads=measures(150)).exit_code == 0
     assert "etcd 3.4.23" in (tmp_path / "page.md").read_text()
+
+
+@pytest.fixture
+def release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A folder that looks like a release that is set up, but not compiled."""
+    for folder in ("controlplane", ".venv"):
+        (tmp_path / "old" / folder).mkdir(parents=True)
+    (tmp_path / "old" / ".venv" / ".runtime").touch()
+    monkeypatch.setattr(bench, "compiled", lambda: False)
+    return tmp_path / "old"
+
+
+async def on_each_side(context) -> None:
+    for kind in context.turns(context.settings.sides):
+        context.note_side(kind, "load: throughput", {OURS: 150, RELEASE: 50, PEER: 100}[kind], "/s")
+
+
+def test_a_comparison_with_a_release_is_printed_but_not_stored(run, release: Path, tmp_path: Path) -> None:
+    done = run("--release", str(release), reads=on_each_side)
+    assert f"| Quarterdeck (interpreted) | {release} (interpreted) |" in done.stdout
+    assert [line for line in done.stdout.splitlines() if "load" in line] == [
+        "| load: throughput | 150 /s | 50.0 /s | 3.00 |"
+    ]
+    assert not (tmp_path / "page.md").exists()
+
+
+def test_with_all_sides_only_the_usual_competitor_reaches_the_page(run, release: Path, tmp_path: Path) -> None:
+    done = run("--release", str(release), "--all-sides", reads=on_each_side)
+    assert "| load: throughput | 150 /s | 50.0 /s | 3.00 |" in done.stdout
+    page = (tmp_path / "page.md").read_text()
+    assert [line for line in page.splitlines() if "| load" in line] == ["| load: throughput | 150 /s | 100 /s | 1.50 |"]
+
+
+def test_an_interpreted_release_is_refused_beside_compiled_replicas(run, release: Path, monkeypatch) -> None:
+    monkeypatch.setattr(bench, "compiled", lambda: True)
+    done = run("--release", str(release), reads=on_each_side)
+    assert (done.exit_code, f"run `make -C {release} native`" in done.stderr) == (2, True)
+
+
+def test_an_unknown_release_and_a_case_that_cannot_run_one_are_refused(run, release: Path) -> None:
+    assert "neither a source folder nor a git ref" in run("--release", "no-such-ref", reads=fails).stderr
+    assert "--release cannot run volumes" in run("--release", str(release), volumes=fails).stderr
