@@ -51,7 +51,9 @@ class Http2Client:
         stream = 2 * len(self._answers) + 1
         self._answers[stream] = Answer()
         head = {":method": method, ":scheme": "https", ":path": path, ":authority": "localhost", **headers}
-        frames = _frame(_HEADERS, _END_HEADERS | (0 if body else _END_STREAM), stream, self._encoder.encode(head))
+        frames = _frame(
+            _HEADERS, _END_HEADERS | (0 if body else _END_STREAM), stream, self._encoder.encode(head.items())
+        )
         self._writer.write(frames + (_frame(_DATA, _END_STREAM, stream, body) if body else b""))
         return self._answers[stream]
 

@@ -198,7 +198,8 @@ class Machine:
     because modules keep references to these functions."""
 
     def __init__(self, folder: Path) -> None:
-        self._processes: list[Process] = []
+        #: The processes, in the order of their turns.
+        self.processes: list[Process] = []
         # OpenSSL checks certificates by the real clock, so the date must be about right.
         origin_ns = (time.time_ns() // _DAY_NS - 1) * _DAY_NS
         _Socket.folder = folder
@@ -213,8 +214,8 @@ class Machine:
 
     def spawn(self, name: str, main: Callable[[], Coroutine[Any, Any, None]]) -> Process:
         """Start a process. It gets its first turn in :meth:`run`."""
-        self._processes.append(Process(name, main))
-        return self._processes[-1]
+        self.processes.append(Process(name, main))
+        return self.processes[-1]
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
         """Run ``main`` in this process, taking turns with the others. Then kill them."""
@@ -223,18 +224,18 @@ class Machine:
         try:
             _Loop(selector).run_until_complete(main)
         finally:
-            for process in self._processes:
+            for process in self.processes:
                 process.kill()
 
     def _run_others(self, own: _Selector, due_ns: int) -> None:
         """Give turns to the other processes until this one has work."""
-        everyone: list[Any] = [own, *self._processes]
+        everyone: list[Any] = [own, *self.processes]
         while _Time.now_ns < due_ns and own not in (ready := select.select(everyone, (), (), 0)[0]):
-            awake = [one for one in self._processes if one in ready or one.due_ns <= _Time.now_ns]
+            awake = [one for one in self.processes if one in ready or one.due_ns <= _Time.now_ns]
             for process in awake:
                 process.take_turn()
             if not awake:
-                _Time.now_ns = min(due_ns, *(one.due_ns for one in self._processes))
+                _Time.now_ns = min(due_ns, *(one.due_ns for one in self.processes))
 
 
 def _now_s() -> float:

@@ -14,6 +14,7 @@ import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, Final
@@ -21,7 +22,7 @@ from typing import Any, Final
 __all__ = ["METER", "UNITS", "Counts"]
 
 #: Counts by unit and by function, as ``module.py:function``. The function is empty if no module causes the work alone.
-Counts = dict[str, dict[str, float]]
+Counts = dict[str, dict[str, int]]
 
 UNITS: Final = (
     "calls", "JSON encodings", "JSON decodings", "protobuf encodings", "protobuf decodings", "syncs", "messages",
@@ -63,9 +64,8 @@ class _Meter:
             if _is_ours(entry.code) and _name(entry.code).rpartition(".")[2] not in _INLINED:
                 self._counts["calls"][_name(entry.code)] += entry.callcount
             for callee in entry.calls or ():
-                for unit, method in _PROTOBUF.items():
-                    if isinstance(callee.code, str) and method.search(callee.code):
-                        self._counts[unit][_name(entry.code) if _is_ours(entry.code) else ""] += callee.callcount
+                if isinstance(callee.code, str) and (unit := _unit_of(callee.code)):
+                    self._counts[unit][_name(entry.code) if _is_ours(entry.code) else ""] += callee.callcount
         return {unit: dict(counts) for unit, counts in self._counts.items()}
 
     def _counting(self, unit: str, make: Callable[..., Any]) -> Callable[..., Any]:
@@ -79,6 +79,11 @@ class _Meter:
             return counted
 
         return make_counted
+
+
+@cache
+def _unit_of(builtin: str) -> str | None:
+    return next((unit for unit, method in _PROTOBUF.items() if method.search(builtin)), None)
 
 
 def _is_ours(code: CodeType | str) -> bool:

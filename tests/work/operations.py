@@ -1,7 +1,7 @@
 """The operations whose work is counted, as clients send them to a cluster of three replicas with TLS.
 
 The replicas run their controllers and the scheduler themselves, as they do in ``quarterdeck.testing``. Requests go to a
-follower, because most do. They come alone, one in 20 ms, so each count includes 20 ms of an idle cluster's work.
+follower, because most do. They come alone, one in 21 ms, so each count includes 21 ms of an idle cluster's work.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import asyncio
 import importlib
 import json
 import struct
-import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, redirect_stderr
@@ -29,7 +28,7 @@ from controlplane.transport.tls import TlsFiles, client_context
 from tests.fakes.pki import TestPki
 from tests.work.http2 import Http2Client
 from tests.work.machine import HOST, PEER_PORTS, Machine, Process
-from tests.work.meter import Counts
+from tests.work.meter import UNITS, Counts
 
 __all__ = ["count_operations"]
 
@@ -37,10 +36,11 @@ _CLIENT_PORT, _METRICS_PORT = 7400, 7600
 #: The time for the election, and for the controllers to create their first objects.
 _START_S: Final = 3.0
 #: The idle minute is computed from this time, because a whole minute would take too long.
-_IDLE_S: Final = 10.0
-#: The first repetitions fill caches, and do not count.
-_WARM_UPS, _REPETITIONS = 5, 25
-_PERIOD_S: Final = 0.02
+_IDLE_S: Final = 10
+#: The median of the repetitions counts, because the first ones fill caches, and rare timers fire in others.
+_REPETITIONS: Final = 11
+#: No timer of a replica has this period, so none coincides with every repetition.
+_PERIOD_S: Final = 0.021
 _NODE: Final = "node-1"
 _PODS: Final = "/api/v1/namespaces/default/pods"
 _LEASES: Final = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
@@ -64,7 +64,7 @@ def count_operations(machine: Machine, folder: Path) -> dict[str, Counts]:
     )
     configs = [ReplicaConfig(one.name, folder / one.name, members, tls=pki.files(member(one.name))) for one in members]
     replicas = [machine.spawn(config.name, partial(_replica, config, folder / "log")) for config in configs]
-    scenario = _Scenario(pki, replicas)
+    scenario = _Scenario(machine, pki, replicas)
     machine.run(scenario.run())
     return scenario.counts
 
@@ -78,17 +78,19 @@ async def _replica(config: ReplicaConfig, log: Path) -> None:
 
 
 class _Scenario:
-    def __init__(self, pki: TestPki, replicas: Sequence[Process]) -> None:
+    def __init__(self, machine: Machine, pki: TestPki, replicas: Sequence[Process]) -> None:
         self.counts: dict[str, Counts] = {}
         self._admin, self._kubelet = pki.admin(), pki.files(node(_NODE))
+        self._machine = machine
         self._replicas = replicas
         self._connections = AsyncExitStack()
 
     async def run(self) -> None:
         await asyncio.sleep(_START_S)
-        self.counts["idle-minute"] = await _measure(self._replicas, asyncio.sleep(_IDLE_S), _IDLE_S / 60)
+        self.counts["idle-minute"] = await _measure(self._replicas, partial(asyncio.sleep, _IDLE_S), 60 // _IDLE_S)
         async with self._connections:
-            _, follower, other = await self._leader_first()
+            leader, follower, other = await self._leader_first()
+            self._machine.processes = [leader, follower, other]  # so that it does not matter which replica leads
             admin, kubelet = await self._connect(follower, self._admin), await self._connect(follower, self._kubelet)
             await self._count("put", lambda n: _put(admin, n))
             await _write(kubelet, "POST", "/api/v1/nodes", _node())
@@ -113,10 +115,11 @@ class _Scenario:
         return sorted(follows, key=follows.__getitem__)
 
     async def _count(self, operation: str, send: _Send, replicas: Collection[Process] = ()) -> None:
-        await asyncio.sleep(1 - time.monotonic() % 1)  # so that a faster operation does not move the later ones
-        await _repeat(send, range(_WARM_UPS))
-        counted = _repeat(send, range(_WARM_UPS, _WARM_UPS + _REPETITIONS))
-        self.counts[operation] = await _measure(replicas or self._replicas, counted, _REPETITIONS)
+        repetitions = [
+            await _measure(replicas or self._replicas, partial(_one_period, send, number))
+            for number in range(_REPETITIONS)
+        ]
+        self.counts[operation] = {unit: _median([one.get(unit, {}) for one in repetitions]) for unit in UNITS}
 
     async def _count_renewals(self, kubelet: Http2Client) -> None:
         """Renew as a kubelet does, which sends the last answer back in protobuf with a new time. Then use a patch."""
@@ -148,25 +151,28 @@ class _Scenario:
         revision = json.loads(await client.request("GET", f"{_PODS}?limit=1", {}))["metadata"]["resourceVersion"]
         answers = [client.send("GET", f"{_PODS}?watch=1&resourceVersion={revision}", {}) for _ in range(watches)]
         await self._count(operation, lambda n: _report(kubelet, n, restarts=watches), [replica])
-        await asyncio.sleep(0.2)
-        assert {answer.body.count(b'"MODIFIED"') for answer in answers} == {_WARM_UPS + _REPETITIONS}
+        await asyncio.sleep(_PERIOD_S)
+        assert {answer.body.count(b'"MODIFIED"') for answer in answers} == {_REPETITIONS}
         await client.close()
 
 
-async def _repeat(send: _Send, numbers: range) -> None:
-    for number in numbers:
-        await asyncio.gather(send(number), asyncio.sleep(_PERIOD_S))
+async def _one_period(send: _Send, number: int) -> None:
+    await asyncio.gather(send(number), asyncio.sleep(_PERIOD_S))
 
 
-async def _measure(replicas: Collection[Process], work: Awaitable[None], repetitions: float) -> Counts:
+async def _measure(replicas: Collection[Process], work: Callable[[], Awaitable[None]], factor: int = 1) -> Counts:
     for replica in replicas:
         replica.start_counting()
-    await work
+    await work()
     total: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for replica in replicas:
         for unit, counts in replica.stop_counting().items():
             total[unit].update(counts)
-    return {unit: {name: count / repetitions for name, count in counts.items()} for unit, counts in total.items()}
+    return {unit: {name: count * factor for name, count in counts.items()} for unit, counts in total.items()}
+
+
+def _median(repetitions: Sequence[dict[str, int]]) -> dict[str, int]:
+    return sorted(repetitions, key=lambda counts: sum(counts.values()))[len(repetitions) // 2]
 
 
 def _headers(content_type: str) -> dict[str, str]:

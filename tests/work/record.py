@@ -10,13 +10,11 @@ from typing import Final
 
 from tests.work.meter import UNITS, Counts
 
-__all__ = ["RECORDED", "by_module", "details", "differences", "load", "save", "table"]
+__all__ = ["RECORDED", "Operations", "by_module", "details", "differences", "load", "save", "table"]
 
 RECORDED: Final = Path(__file__).with_name("recorded.json")
 #: How far a count may rise, and how far it may fall before the record is too high to detect a rise.
 _RISE_MAX, _FALL_MAX = 0.05, 0.10
-#: A smaller change is a rare timer that fired during the repetitions of an operation.
-_CHANGE_MIN: Final = 0.25
 _MODULES_SHOWN: Final = 5
 
 Operations = Mapping[str, Counts]
@@ -33,11 +31,11 @@ def save(operations: Operations, file: Path = RECORDED) -> None:
     file.write_text(json.dumps(modules, indent=1, sort_keys=True) + "\n")
 
 
-def by_module(functions: Mapping[str, float]) -> dict[str, float]:
-    modules: defaultdict[str, float] = defaultdict(float)
+def by_module(functions: Mapping[str, int]) -> dict[str, int]:
+    modules: defaultdict[str, int] = defaultdict(int)
     for function, count in functions.items():
         modules[function.partition(":")[0]] += count
-    return {module: round(count, 2) for module, count in modules.items()}
+    return dict(modules)
 
 
 def differences(recorded: Operations, counted: Operations) -> list[str]:
@@ -47,13 +45,13 @@ def differences(recorded: Operations, counted: Operations) -> list[str]:
         for unit in UNITS:
             old, new = (by_module(one.get(operation, {}).get(unit, {})) for one in (recorded, counted))
             before, after = sum(old.values()), sum(new.values())
-            if abs(after - before) < _CHANGE_MIN or before * (1 - _FALL_MAX) <= after <= before * (1 + _RISE_MAX):
+            if before * (1 - _FALL_MAX) <= after <= before * (1 + _RISE_MAX):
                 continue
             sign, verb = (1, "rose") if after > before else (-1, "fell")
             changes = sorted((sign * (old.get(name, 0) - new.get(name, 0)), name) for name in {*old, *new} if name)
-            modules = [f"{name} {-sign * change:+,.1f}" for change, name in changes[:_MODULES_SHOWN] if change < 0]
+            modules = [f"{name} {-sign * change:+,}" for change, name in changes[:_MODULES_SHOWN] if change < 0]
             where = f" ({', '.join(modules)})" if modules else ""
-            found.append(f"{operation}: {unit} {verb} from {before:,.1f} to {after:,.1f}{where}")
+            found.append(f"{operation}: {unit} {verb} from {before:,} to {after:,}{where}")
     return found
 
 
@@ -65,7 +63,7 @@ def table(counted: Operations, recorded: Operations) -> str:
         for unit in UNITS:
             before, after = (sum(one.get(unit, {}).values()) for one in (recorded.get(operation, {}), counts))
             change = f" ({after / before - 1:+.0%})" if before and abs(after / before - 1) >= 0.01 else ""
-            rows[-1].append(f"{after:,.{0 if after >= 1000 else 1}f}{change}")
+            rows[-1].append(f"{after:,}{change}")
     first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
     return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]) for name, *cells in rows)
 
@@ -75,9 +73,9 @@ def details(counts: Counts) -> str:
     lines = []
     for unit in UNITS:
         functions = sorted(counts.get(unit, {}).items(), key=lambda item: (-item[1], item[0]))
-        lines.append(f"{sum(count for _, count in functions):10,.2f} {unit}")
+        lines.append(f"{sum(count for _, count in functions):10,} {unit}")
         for module, total in sorted(by_module(dict(functions)).items(), key=lambda item: -item[1]):
             if module:
-                lines.append(f"{total:14,.2f} {module}")
-                lines += [f"{n:18,.2f} {name.partition(':')[2]}" for name, n in functions if name.startswith(module)]
+                lines.append(f"{total:14,} {module}")
+                lines += [f"{n:18,} {name.partition(':')[2]}" for name, n in functions if name.startswith(module)]
     return "\n".join(lines)
