@@ -59,6 +59,7 @@ _QUICK: Final = BenchSettings(
     pod_nodes=20,
     node_steps=(10, 20),
     kubelets=50,
+    disk_observed_s=10.0,
     growth=0.05,
     database_gb=(0.05,),
 )

@@ -34,6 +34,7 @@ class BenchSettings:
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
         kubelets: the size of the case ``kubelets``.
+        disk_observed_s: the duration of the case ``disk-writes``.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.
     """
@@ -46,6 +47,7 @@ class BenchSettings:
     pod_nodes: int = 500
     node_steps: tuple[int, ...] = (500, 1_000, 2_000, 3_500, 5_000)
     kubelets: int = 1_000
+    disk_observed_s: float = 360.0
     growth: float = 1.0
     database_gb: tuple[float, ...] = (1, 10)
     file_systems: tuple[str, ...] = ("ext4", "xfs", "btrfs")
@@ -94,6 +96,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "cut-links": lambda s: [4.5, 4.5] * s.trials,
     "nodes": lambda s: [8.0 + 18 * len(s.node_steps)] * len(s.sides),
     "kubelets": lambda s: [32 + s.kubelets / 100] * (s.rounds * len(s.own_sides)),
+    "disk-writes": lambda s: [60 + s.disk_observed_s],
     "growth": lambda s: [15 + 20 * s.growth] * 5,
 }
 NAMES: Final = tuple(_STEPS)

@@ -17,7 +17,7 @@ from tools.bench.envtest import envtest
 from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
 from tools.bench.growth import growth
-from tools.bench.idle import idle, idle_kubelets
+from tools.bench.idle import idle, idle_disk_writes, idle_kubelets
 from tools.bench.non_voting import non_voting
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.sizes import sizes
@@ -171,10 +171,13 @@ CASES: Final[Mapping[str, _Case]] = {
     "pods": large.pods,
     "nodes": large.nodes,
     "kubelets": idle_kubelets,
+    "disk-writes": idle_disk_writes,
     "growth": growth,
     "sizes": sizes,
 }
-WITHOUT_ETCD: Final = frozenset({"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets"})
+WITHOUT_ETCD: Final = frozenset(
+    {"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets", "disk-writes"}
+)
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "nodes"})
 #: The cases that can compare with an earlier release.

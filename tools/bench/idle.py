@@ -1,27 +1,32 @@
 """Measures the processor use of an idle cluster: that of `make cluster` with its nodes and example pods, and the stock
-control plane without any nodes. Another case measures our replicas with many idle kubelets."""
+control plane without any nodes. Other cases measure many idle kubelets, and the writes of idle machines."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Final
 
 from controlplane.cli.examples import examples_folder
+from controlplane.local import native, programs
 from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.local.hosts import missing
 from tools.bench import kwok
 from tools.bench.agents import PROCESS
 from tools.bench.context import BenchContext
+from tools.bench.disk_writes import bytes_a_day
 from tools.bench.kubelets import start_kubelets
 from tools.bench.observer import observed
-from tools.bench.peers import OURS, PEER
+from tools.bench.peers import OURS, PEER, RELEASE
 from tools.bench.stock import control_plane, control_planes
 from tools.bench.usage import usage_of
 
-__all__ = ["idle", "idle_kubelets"]
+__all__ = ["idle", "idle_disk_writes", "idle_kubelets"]
 
 #: Time for the work that follows the start of a cluster.
 _SETTLE_S: Final = 10.0
@@ -29,6 +34,8 @@ _OBSERVED_S: Final = 15.0
 #: The same after kubelets have joined. Each kubelet renews its Lease twice in the observed time.
 _KUBELETS_SETTLE_S, _KUBELETS_OBSERVED_S = 5.0, 20.0
 _JOIN_S: Final = 120.0
+_REPOSITORY: Final = Path(__file__).parents[2]
+_FIRST_NETWORK: Final = 32
 
 
 async def idle(context: BenchContext) -> None:
@@ -84,6 +91,39 @@ async def idle_kubelets(context: BenchContext) -> None:
         context.note_side(kind, f"{what}: processor use of the managers", 100 * sum(cores.values()), "% of a core")
 
 
+async def idle_disk_writes(context: BenchContext) -> None:
+    """Measure the bytes that an idle machine writes to its device. They hardly depend on the load of the processors, so
+    all sides run at the same time, and only once. This needs root."""
+    if (why := missing()) is not None:
+        raise RuntimeError(f"machines cannot be simulated here: {why}")
+    sources = {OURS: native.COPY if programs.compiled() else _REPOSITORY}
+    if context.release is not None:
+        sources[RELEASE] = context.release.sources
+    context.step(f"writes of idle machines: {' and '.join(sources)}")
+    async with asyncio.TaskGroup() as tasks:
+        for network, (kind, source) in enumerate(sources.items(), _FIRST_NETWORK):
+            tasks.create_task(_note_disk_writes(context, kind, source, network))
+
+
+async def _note_disk_writes(context: BenchContext, kind: str, source: Path, network: int) -> None:
+    """Measure in another process, which can be interrupted at once, and then removes its machines."""
+    (folder := context.folder / f"disks-{kind}").mkdir()
+    arguments = map(str, (folder, source, network, context.settings.disk_observed_s))
+    child = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", __name__, *arguments, cwd=_REPOSITORY, stdout=asyncio.subprocess.PIPE,
+        start_new_session=True,
+    )  # fmt: skip
+    try:
+        said, _ = await child.communicate()
+    finally:
+        if child.returncode is None:
+            child.send_signal(signal.SIGINT)
+            await child.wait()
+    if child.returncode:
+        raise RuntimeError(f"{kind}: the measurement ended with exit code {child.returncode}; its error is above")
+    context.note_side(kind, "writes of an idle machine to its device", float(said.split()[-1]) / 1e9, "GB a day")
+
+
 @asynccontextmanager
 async def _as_make_cluster(context: BenchContext, kind: str) -> AsyncIterator[LocalCluster]:
     """Run the command of `make cluster` in the benchmark's folder, and delete the cluster at the end."""
@@ -111,3 +151,7 @@ async def _as_make_cluster(context: BenchContext, kind: str) -> AsyncIterator[Lo
             cluster = LocalCluster.open(root)
             await asyncio.to_thread(cluster.down)
             cluster.destroy()
+
+
+if __name__ == "__main__":
+    print(bytes_a_day(Path(sys.argv[1]), Path(sys.argv[2]), network=int(sys.argv[3]), observed_s=float(sys.argv[4])))
