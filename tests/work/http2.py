@@ -23,7 +23,7 @@ _HEADER: Final = struct.Struct(">3sBBI")
 
 @dataclass
 class Answer:
-    """What has arrived of an answer. ``headers`` includes the trailers."""
+    """The received part of an answer. ``headers`` includes the trailers."""
 
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
@@ -31,7 +31,7 @@ class Answer:
 
 
 class Http2Client:
-    """One connection. Create it with :meth:`connect`."""
+    """A connection to a server. Create it with :meth:`connect`."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
