@@ -19,6 +19,8 @@ _REQUEST_S: Final = 60.0
 _RETRY_S: Final = 0.01
 _PAGE: Final = 500
 _CREATORS: Final = 8
+#: The most connections to each server.
+_CONNECTIONS_MAX: Final = 100
 #: The answers to a repeated request which show that an earlier attempt has succeeded.
 _ALREADY_DONE: Final = {"POST": 409, "DELETE": 404}
 _TOO_MANY_REQUESTS: Final = 429
@@ -120,7 +122,8 @@ class KubeClient:
 async def kube_client(urls: Iterable[str], tls: ssl.SSLContext | None) -> AsyncIterator[KubeClient]:
     """Connect to these servers."""
     async with aiohttp.ClientSession(
-        connector=aiohttp.TCPConnector(ssl=tls or False),
+        # Under a common limit, an attempt at a dead server waits for as long as the other servers are busy.
+        connector=aiohttp.TCPConnector(ssl=tls or False, limit=0, limit_per_host=_CONNECTIONS_MAX),
         skip_auto_headers=["Accept-Encoding"],
         timeout=aiohttp.ClientTimeout(),
     ) as session:
