@@ -17,6 +17,7 @@ from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import documents, structural
 from controlplane.machine.movable import frames as address_frames
+from controlplane.raft import core, replication, spacing
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
@@ -52,6 +53,15 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "one write, by default (`--max-request-bytes`)": _size(limits.REQUEST_BYTES_MAX),
         "the state with its history, by default (`--quota-backend-bytes`)": _size(limits.QUOTA_BYTES_DEFAULT),
         "writes that wait on a replica": limits.PROPOSALS_PENDING_MAX,
+        "the wait of an Event or a node's Lease renewal for other writes": (
+            f"{1000 * core._WAIT_S:g} ms, or until {core._WAITING_MAX} writes wait"
+        ),
+        "the wait of concurrent writes for the next log entry of a busy leader": (
+            f"{1000 * spacing._PAUSE_S_MAX:g} ms, or until {core._SPACED_MAX} writes wait"
+        ),
+        "log entries that a leader collects for a follower outside the majority": (
+            f"{replication._HELD_ENTRIES_MAX}, for about {1000 * replication._COLLECT_S:g} ms"
+        ),
         "operations on one level of a transaction": limits.TXN_OPS_MAX,
         "operations on all levels and in both branches of a transaction": txn._TXN_OPS_ALL_MAX,
         "keys in the ranges and compares of a writing transaction": kv._TXN_KEYS_READ_MAX,
