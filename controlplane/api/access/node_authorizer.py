@@ -14,7 +14,6 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.identity import NODE_PREFIX, NODES
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -114,8 +113,10 @@ class NodeAuthorizer:
         resource, namespace, name = asked.resource, asked.namespace, asked.name
         if resource == "persistentvolumes":
             volume = await self._store.get(self._volumes, "", name, serializable=serializable)
-            claim = ((fields_of(volume.message()).get("spec") or {}).get("claimRef") or {}) if volume else {}
-            resource, namespace, name = "persistentvolumeclaims", claim.get("namespace", ""), claim.get("name", "")
+            if volume is None:
+                return False
+            claim = volume.message().spec.claimRef
+            resource, namespace, name = "persistentvolumeclaims", claim.namespace, claim.name
         if not (namespace and name):
             return False
         return any([name in names_in(pod, resource) async for pod in self._pods_of(node, namespace, serializable)])

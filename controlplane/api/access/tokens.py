@@ -20,7 +20,6 @@ from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, new_uuid
-from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.errors import ApiError, ConflictError, ErrorSubject, bad_request
 from controlplane.kube.names import check_path_segment
 from controlplane.kube.users import UserInfo, user_name, user_named
@@ -167,8 +166,7 @@ class ServiceAccountTokens:
     async def _holds(self, namespace: str, name: str, token: str) -> bool:
         """Return whether a Secret contains this token."""
         secret = await self._store.get(self._secrets, namespace, name)
-        data = {} if secret is None else fields_of(secret.message()).get("data") or {}
-        return hmac.compare_digest(str(data.get("token")).encode(), base64.b64encode(token.encode()))
+        return secret is not None and hmac.compare_digest(secret.message().data.get("token", b""), token.encode())
 
 
 def _packed(values: Mapping[str, Any]) -> str:

@@ -58,7 +58,7 @@ def check_patch(kind: Kind, request: PatchRequest) -> None:
 
 
 def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnings) -> Any:
-    """Apply a patch to ``old``. The result has no defaults yet, and no ``managedFields`` unless the patch names them.
+    """Apply a patch to ``old``. The result has no defaults yet, and may lack the ``managedFields``.
 
     Raises:
         ApiError: the patch is malformed, or changes the object's name or namespace.
@@ -70,7 +70,10 @@ def patched(kind: Kind, old: Any, request: PatchRequest, warnings: RequestWarnin
     # Most patches change only metadata or the status. The other fields need no conversion to JSON and back.
     names = _patched_fields(request, patch) if kind.is_typed and not (kind.is_json and has_original(old)) else None
     part, rest = _parted(old, names)
-    if not _may_use_entries(request, patch):
+    if names is not None and (in_metadata := _patched_fields(request, patch.get("metadata", {}))) is not None:
+        for whole, meta in zip((part, rest), _parted(old.metadata, {"name", *in_metadata}), strict=True):
+            whole.metadata.CopyFrom(meta)
+    elif not _may_use_entries(request, patch):
         part.metadata.ClearField(_ENTRIES)
     before = as_answered(part)
     if names is not None:
@@ -139,8 +142,8 @@ def check_identity(kind: Kind, new: Any, old: Any) -> None:
         raise invalid(kind, stored.name, faults)
 
 
-def _patched_fields(request: PatchRequest, patch: Any) -> Container[str] | None:
-    """The top-level fields that are needed to apply a patch. None: the patch may concern any field."""
+def _patched_fields(request: PatchRequest, patch: Any) -> set[str] | None:
+    """The fields that are needed to apply a patch or its metadata. None: the patch may concern any field."""
     if request.type == PatchRequest.JSON or not isinstance(patch, dict):
         return None
     has_directive = any(name.startswith("$") for name in patch)

@@ -5,20 +5,26 @@ Clients get most kinds as ``Unstructured``, and read them as messages, which hav
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+import json
+from functools import lru_cache
+from typing import Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.jsonpb import VALUES_MAX, MessageReader, to_json
 from controlplane.kube.encoding.originals import copy_of, type_errors
 from controlplane.kube.encoding.presence import leave_out_empty
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
+from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import FieldCause
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["as_message", "as_unstructured", "read_message"]
 
 MessageT = TypeVar("MessageT", bound=Message)
+
+#: Longer JSON texts are not cached, so that the cache stays small.
+_CACHED_BYTES_MAX: Final = 32 * 1024
 
 
 def as_message(obj: Any, message: type[MessageT]) -> MessageT:
@@ -39,11 +45,26 @@ def read_message(obj: Any, message: type[MessageT]) -> tuple[MessageT, tuple[Fie
     is such a message already is copied."""
     if isinstance(obj, message):
         return copy_of(obj), tuple(type_errors(obj))
-    made: Any = message()
-    reader = MessageReader(unknown=[])
-    reader.read(fields_of(obj), made)
+    fields, status = obj.fields.text, (obj.status.text or b"{}") if obj.HasField("status") else b""
+    read = _encoded_once if len(fields) + len(status) <= _CACHED_BYTES_MAX else _encoded
+    raw, causes = read(cast(Any, message), fields, status)
+    made: Any = message.FromString(raw)
     made.metadata.CopyFrom(obj.metadata)
-    return made, tuple(reader.faults)
+    return made, causes
+
+
+def _encoded(message: Any, fields: bytes, status: bytes) -> tuple[bytes, tuple[FieldCause, ...]]:
+    let_others_run()
+    values = json.loads(fields or b"{}")
+    if status:
+        values["status"] = json.loads(status)
+    made, reader = message(), MessageReader(unknown=[])
+    reader.read(values, made)
+    return made.SerializeToString(), tuple(reader.faults)
+
+
+#: A controller reads the same object in each pass.
+_encoded_once: Final = lru_cache(64)(_encoded)
 
 
 def as_unstructured(obj: Any, api_version: str) -> Unstructured:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, reduce
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor
@@ -25,6 +25,7 @@ from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, t
 from controlplane.kube.encoding.originals import message_fields, message_from
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import check, with_defaults
+from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s import go_pb2
@@ -72,10 +73,8 @@ def text_at(*path: str, absent: str = "") -> Callable[[Any], str]:
     """Return a function that reads the value at a path of fields as text, for the field selectors of a kind."""
 
     def read(obj: Any) -> str:
-        value: Any = fields_of(obj)
-        for name in path:
-            value = value.get(name) if isinstance(value, dict) else None
-        return str(value or absent)
+        is_plain = isinstance(obj, api_pb2.Unstructured)
+        return str((at(fields_of(obj), *path) if is_plain else reduce(getattr, path, obj)) or absent)
 
     return read
 

@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-__all__ = ["at", "fill_in", "items_at"]
-
-
-def fill_in(values: Any, defaults: Mapping[str, Any]) -> None:
-    """Set the fields of a mapping that are absent or empty. Other values are left alone."""
-    if isinstance(values, dict):
-        values.update({name: value for name, value in defaults.items() if values.get(name) in (None, "")})
+__all__ = ["at", "items_at"]
 
 
 def items_at(values: Any, *path: str) -> Iterator[Any]:
