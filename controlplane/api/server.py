@@ -64,13 +64,14 @@ _R = TypeVar("_R")
 
 
 def _returning_object(
-    write: Callable[[ApiServer, _R, Request | None], Coroutine[Any, Any, Stored]],
+    name: str, write: Callable[[ApiServer, _R, Request | None], Coroutine[Any, Any, Stored]]
 ) -> Callable[..., Coroutine[Any, Any, api_pb2.Object]]:
     """Make the variant of a write for callers in this process, which get a message of their own."""
 
     async def method(api: ApiServer, request: _R, origin: Request | None = None) -> api_pb2.Object:
         return _object(await write(api, request, origin))
 
+    method.__name__ = name  # flow control takes it as the verb
     return method
 
 
@@ -515,12 +516,12 @@ class ApiServer:
                 conflict = error
         raise conflict
 
-    create = _returning_object(created)
-    update = _returning_object(updated)
-    update_status = _returning_object(status_updated)
-    patch = _returning_object(patched)
-    delete = _returning_object(deleted)
-    evict = _returning_object(evicted)
+    create = _returning_object("create", created)
+    update = _returning_object("update", updated)
+    update_status = _returning_object("update_status", status_updated)
+    patch = _returning_object("patch", patched)
+    delete = _returning_object("delete", deleted)
+    evict = _returning_object("evict", evicted)
 
     async def create_token(self, request: api_pb2.CreateTokenRequest) -> api_pb2.CreateTokenResponse:
         """Issue a token of a service account. The token is bound to a pod."""

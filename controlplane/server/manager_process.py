@@ -247,14 +247,14 @@ def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
-        "Create": _write(api.flow, pb.CreateRequest, api.created),
-        "Update": _write(api.flow, pb.UpdateRequest, api.updated),
-        "UpdateStatus": _write(api.flow, pb.UpdateRequest, api.status_updated),
-        "Patch": _write(api.flow, pb.PatchRequest, api.patched),
-        "Apply": _write(api.flow, pb.ApplyRequest, api.apply),
-        "Delete": _write(api.flow, pb.DeleteRequest, api.deleted),
-        "Bind": _write(api.flow, pb.BindRequest, api.bind),
-        "Evict": _write(api.flow, pb.EvictRequest, api.evicted),
+        "Create": _write(api.flow, "create", pb.CreateRequest, api.created),
+        "Update": _write(api.flow, "update", pb.UpdateRequest, api.updated),
+        "UpdateStatus": _write(api.flow, "update_status", pb.UpdateRequest, api.status_updated),
+        "Patch": _write(api.flow, "patch", pb.PatchRequest, api.patched),
+        "Apply": _write(api.flow, "apply", pb.ApplyRequest, api.apply),
+        "Delete": _write(api.flow, "delete", pb.DeleteRequest, api.deleted),
+        "Bind": _write(api.flow, "bind", pb.BindRequest, api.bind),
+        "Evict": _write(api.flow, "evict", pb.EvictRequest, api.evicted),
         "Usage": _method(pb.UsageRequest, api.running.usage),
     }
 
@@ -272,10 +272,10 @@ def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> Unar
     return method
 
 
-def _write(flow: FlowControl, request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
+def _write(flow: FlowControl, verb: str, request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
     """A method that takes turns with the requests of clients, because a manager sends hundreds of them at once."""
     method = _method(request, answer)
-    operation = Attributes(answer.__name__, resource="objects")
+    operation = Attributes(verb, resource="objects")
 
     async def write(payload: bytes) -> bytes:
         await flow.pace(flow.classify(CONTROL_PLANE.user, operation))
