@@ -380,7 +380,7 @@ BUILDS = {
     "vote counted twice": Build(
         _inside(votes_are_counted_as_they_come),
         "duplicate crash leader",
-        first_seed=25,
+        first_seed=58,
         options={"size": 5, "duplicate_share": 0.5, "slow_share": 0.1, "down_max_s": 0.2, "lease_clients": 0},
     ),
     "lease expired early": Build(_inside(leases_expire_at_half_time), says="lease", first_seed=8, options=_LEASES),
@@ -408,7 +408,7 @@ BUILDS = {
         _inside(renewals_are_not_confirmed),
         "pause",
         says="lease",
-        first_seed=68,
+        first_seed=154,
         options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 1.0, "faults_s": 9.0},
     ),
     "lets a new leader expire every lease": Build(
