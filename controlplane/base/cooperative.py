@@ -88,9 +88,12 @@ class _BackgroundQueue:
         now_s = clock.monotonic()
         return now_s - self._begun_s.setdefault((clock.monotonic, is_long), now_s)
 
-    def next_long_turn(self) -> asyncio.Future[float]:
-        """Queue long work. The result of the future is the time for which the work may run."""
-        self._gap.begin(self.schedule())
+    def next_long_turn(self, *, has_worked: bool) -> asyncio.Future[float]:
+        """Queue long work. The result of the future is the time for which the work may run. A gap follows only a caller
+        that has run before, so that small lists pass quickly and do not depend on the machine's speed."""
+        ended_s = self.schedule()
+        if has_worked:
+            self._gap.begin(ended_s)
         self._is_long_taken = True
         self._long.append(asyncio.get_running_loop().create_future())
         return self._long[-1]
@@ -206,7 +209,7 @@ class CooperativeLoop:
     async def pause(self) -> None:
         """Let other tasks run now. Call this before a part that takes a whole slice: such parts run one at a time,
         however many tasks have one."""
-        self._run_for(await self._queue.next_long_turn())
+        self._run_for(await self._queue.next_long_turn(has_worked=self._iteration >= 0))
 
     def _run_for(self, seconds: float) -> None:
         self._iteration, self._end_s = self._queue.iteration, self._clock.monotonic() + seconds

@@ -69,6 +69,7 @@ async def test_a_returned_agent_keeps_its_pods_until_its_taint_is_removed() -> N
 
 async def test_the_taints_follow_the_conditions_that_a_kubelet_posts() -> None:
     async with leader("k1", "k2") as c:
+        await c.live(5)  # the controllers start and read the Leases
         await c.post("k1", "False")
         await c.live(10)
         assert await c.state("k1") == ("False", "Mine", ["not-ready:NoExecute", "not-ready:NoSchedule"])
