@@ -604,7 +604,10 @@ class _Normalizer:
         if self.is_time:
             convert = partial(_normalize_time, name == f"{_META}MicroTime")
         elif name and name != f"{_META}FieldsV1":  # the owners of fields are written anew
-            convert = partial(_normalize_special, _SPECIAL[name]) if name in _SPECIAL else normalize
+            is_template = message is not None and "metadata" in message.fields_by_name
+            convert = _normalize_template if is_template else normalize
+            if name in _SPECIAL:
+                convert = partial(_normalize_special, _SPECIAL[name])
             if descriptor.is_repeated:
                 convert = partial(_normalize_items, convert, is_map)
         self.convert: Callable[[Any], bool] | None = convert
@@ -614,6 +617,12 @@ def _normalize_items(convert: Callable[[Any], bool], is_map: bool, items: Any) -
     for item in items.values() if is_map else items[:]:
         convert(item)
     return True
+
+
+def _normalize_template(message: Any) -> bool:
+    if getattr(message.metadata, "managedFields", None):
+        raise ValueError("the managed fields of a template are stored as sent, so their JSON must be checked")
+    return normalize(message)
 
 
 def _normalize_special(special: _Special, message: Any) -> bool:

@@ -89,6 +89,8 @@ def message_fields(obj: Any) -> dict[str, Any]:
 def _values(part: Any) -> dict[str, Any]:
     values = to_json(part)
     for field in _unknown_fields(part):
+        if field.field_number not in (_ORIGINAL, _MISTYPED):  # a newer release has stored it
+            continue
         original: dict[str, Any] = json.loads(field.data)
         MessageReader(unknown=[], as_stored=True).read(original, before := type(part)())
         if field.field_number == _MISTYPED or to_json(before) == values:

@@ -16,7 +16,9 @@ from controlplane.kube.encoding.unstructured import fields_of, from_values, set_
 from controlplane.kube.errors import InvalidError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.coordination_v1_pb2 import Lease
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.api_diff.sampling import written
 from tests.unit.api.support import Cluster
@@ -80,6 +82,20 @@ def test_an_unusual_protobuf_body_is_left_to_the_reader_that_reports_errors():
     far = Lease(spec={"renewTime": {"seconds": 1 << 60}}).SerializeToString()
     for kind, raw in (("Lease", far), ("Lease", b"\xff"), ("Pod", b"")):
         assert unpacked_message(packed("coordination.k8s.io/v1", kind, raw), "coordination.k8s.io/v1", Lease) is None
+
+
+def test_invalid_managed_fields_in_a_template_are_left_to_the_reader():
+    """Regression: they were stored as sent, and Go clients could not convert the object to JSON."""
+    sent = Deployment(spec={"template": {"metadata": {"managedFields": [{"fieldsV1": {"Raw": b"\xff"}}]}}})
+    body = packed("apps/v1", "Deployment", sent.SerializeToString())
+    assert unpacked_message(body, "apps/v1", Deployment) is None
+    assert unpacked(body)["spec"]["template"]["metadata"]["managedFields"] == [{"fieldsV1": {}}]
+
+
+def test_a_protobuf_field_of_a_newer_release_is_not_taken_for_original_json():
+    """Regression: ``fields_of`` raised TypeError."""
+    pod = Pod.FromString(Pod(spec={"nodeName": "n1"}).SerializeToString() + b"\x78\x01")
+    assert fields_of(pod) == {"spec": {"nodeName": "n1"}}
 
 
 async def with_budget(fields: dict[str, Any]) -> Cluster:
