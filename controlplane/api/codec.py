@@ -37,7 +37,6 @@ __all__ = [
     "as_answered_message",
     "decode",
     "dump_yaml",
-    "fields_from_dict",
     "filled",
     "from_dict",
     "load_json",
@@ -90,7 +89,7 @@ def as_answered(obj: Any) -> dict[str, Any]:
     if not isinstance(obj := _inner(obj), Unstructured):
         kind = kind_of(obj)
         if kind.is_json and not fits(obj):  # the client sees the stored values, so that it can repair them
-            return {**to_values(kind.to_wire(obj)), "metadata": answer_json(obj.metadata)}
+            return {**to_values(obj), "metadata": answer_json(obj.metadata)}
         values = {"apiVersion": kind.api_version, "kind": kind.kind, **answer_json(filled(kind, obj))}
         if isinstance(obj, Pod):
             values["spec"].setdefault("enableServiceLinks", True)  # earlier releases did not store it
@@ -172,13 +171,6 @@ def decode(
         raise DocumentError("a manifest must be a mapping with apiVersion, kind and metadata")
     kind = of_manifest(manifest.get("apiVersion"), manifest.get("kind"))
     return DecodedManifest(kind, read_object(kind, manifest, unknown))
-
-
-def fields_from_dict(
-    kind: Kind, manifest: Mapping[str, Any], unknown: list[str] | None = None
-) -> tuple[Any, tuple[str, ...]]:
-    """Return the result of :func:`read_object`, and no warnings."""
-    return read_object(kind, manifest, unknown), ()
 
 
 def read_object(

@@ -7,11 +7,11 @@ objects.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 from controlplane.kube.encoding.jsonpb import MessageReader, to_json
 from controlplane.kube.encoding.originals import without_metadata
-from controlplane.kube.encoding.unstructured import text_at
 from controlplane.pb.k8s import core_v1_pb2, events_v1_pb2
 
 __all__ = ["CORE_FIELDS", "SELECTABLE", "from_core", "to_core"]
@@ -48,11 +48,9 @@ def _renamed(event: Any, message: type[Any], names: Mapping[str, str]) -> Any:
     return made
 
 
+_REGARDING: Final = ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
 #: The fields for field selectors.
 SELECTABLE: Final[dict[str, Callable[[Any], str]]] = {
-    **{name: text_at(name) for name in ("reason", "reportingController", "type")},
-    **{
-        f"regarding.{name}": text_at("regarding", name)
-        for name in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
-    },
+    path: attrgetter(path)
+    for path in ("reason", "reportingController", "type", *(f"regarding.{name}" for name in _REGARDING))
 }

@@ -11,7 +11,10 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from google.protobuf.message_factory import GetMessageClass
+
 from controlplane.api.kind import Kind, no_rule
+from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import VALUES_MAX
 from controlplane.kube.encoding.originals import (
     copy_of,
@@ -23,7 +26,7 @@ from controlplane.kube.encoding.originals import (
 )
 from controlplane.kube.encoding.presence import keep_form, leave_out_empty
 from controlplane.kube.encoding.schema import published
-from controlplane.kube.encoding.unstructured import by_schema, fields_of
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 
@@ -31,15 +34,10 @@ __all__ = ["stored_as_json"]
 
 
 def stored_as_json(row: Kind) -> Kind:
-    """Complete the declaration of a kind whose objects are stored as JSON.
-
-    The objects of a kind with a ``model`` are that message, and its rules alone judge them. The objects of other kinds
-    are ``Unstructured``, and the published schema sets defaults and finds errors before the rules do.
-    """
-    schema = partial(published, row.api_version, row.kind)
-    row = dataclasses.replace(row, schema=schema, message=row.model or row.message)
-    if row.model is None:
-        return _with_schema_rules(row)
+    """Complete the declaration of a kind that is stored as JSON. Its objects are Kubernetes' message of its name."""
+    found = message_of(row.api_version, row.kind)
+    assert found is not None, f"proto/k8s has no message for {row.kind} of {row.api_version}"
+    row = dataclasses.replace(row, schema=partial(published, row.api_version, row.kind), message=GetMessageClass(found))
     judges = ("validate_create", "validate_update", "validate_status_update", "ask_rules")
     rules: dict[str, Any] = {
         name: partial(wrapper, row, getattr(row, name))
@@ -63,28 +61,12 @@ def stored_as_json(row: Kind) -> Kind:
     )
 
 
-def _with_schema_rules(row: Kind) -> Kind:
-    assert row.schema is not None
-    complete, check = by_schema(row.schema)
-
-    def default(obj: Any) -> None:
-        complete(obj)
-        row.default(obj)
-
-    def validate(obj: Any, faults: FieldErrors) -> None:
-        check(obj, faults)
-        if not faults.causes:
-            row.validate(obj, faults)
-
-    return dataclasses.replace(row, default=default, validate=validate, validate_status=validate)
-
-
 def _arguments(row: Kind, new: Any, *more: Any, with_defaults: bool = True) -> list[Any] | None:
     """Copy the arguments of a rule: the new object, perhaps the stored one, and other values. None if an object does
     not fit its message."""
     found: list[Any] = []
     for one in (new, *more):
-        if type(one) is row.model:
+        if type(one) is row.message:
             if not fits(one):
                 return None
             one = copy_of(one)
@@ -95,12 +77,9 @@ def _arguments(row: Kind, new: Any, *more: Any, with_defaults: bool = True) -> l
 
 
 def _default(row: Kind, obj: Any) -> None:
-    if type(obj) is not row.message:  # the result of ``codec.decode``
-        _default(row, made := row.from_wire(obj))
-        obj.CopyFrom(row.to_wire(made))
-    elif row.default is no_rule and row.fill is None and not has_original(obj):
+    if row.default is no_rule and row.fill is None and not has_original(obj):
         return
-    elif fits(obj):
+    if fits(obj):
         made = copy_of(obj)  # an update drops unknown fields, as in Kubernetes
         if row.fill is not None:
             row.fill(made)

@@ -189,7 +189,7 @@ class Kind:
         schema: returns the schema of its fields; None: any fields are accepted.
         model: Kubernetes' message of the kind. ``json_kinds.stored_as_json`` makes it the kind's ``message``.
         empty_lists: the paths of lists that stay in a request although they are empty, for a kind stored as JSON.
-        fill: fills in defaults in an object, in place; for a kind without a ``model``, in its plain values. Answers get
+        fill: fills in defaults in an object, in place; for an ``Unstructured`` one, in its plain values. Answers get
             these defaults too, because earlier releases stored objects without them.
     """
 
@@ -200,7 +200,7 @@ class Kind:
     namespaced: bool = True
     message: type[Any] = api_pb2.Unstructured
     field: str = "unstructured"
-    default: Callable[[Any], None] = no_rule
+    default: Callable[[Any], object] = no_rule
     carry_over: Callable[[Any, Any], None] = no_rule
     validate: Callable[[Any, FieldErrors], None] = no_rule
     validate_update: Callable[[Any, Any, FieldErrors], None] = no_rule
@@ -363,7 +363,7 @@ class Kind:
 
     def check(self, obj: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
         """Raise InvalidError if a new object breaks a rule. ``warn`` gets the warnings."""
-        obj, faults = self.from_wire(obj), FieldErrors()
+        faults = FieldErrors()
         validate_name(obj.metadata, self.check_name, faults)
         faults.at_least("metadata.generation", obj.metadata.generation, 0)
         self.validate_metadata(obj, faults)
@@ -378,8 +378,6 @@ class Kind:
 
     def check_update(self, new: Any, old: Any, warn: Warn = no_rule, *, by_control_plane: bool = False) -> None:
         """Raise InvalidError if the new object, or the change, breaks a rule. ``warn`` gets the warnings."""
-        if type(new) is not self.message:
-            new, old = self.from_wire(new), self.from_wire(old)
         faults, own = self._metadata_errors(new, old), FieldErrors(by_control_plane=by_control_plane)
         # Many updates change only finalizers or owners. The rest was validated when it was written.
         if self._content(new) != self._content(old):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import zlib
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from controlplane.api.columns import AGE, Column, custom_cell
@@ -17,12 +18,7 @@ from controlplane.api.extensions.webhook_client import review_version, url_of
 from controlplane.api.kind import EVERYTHING, UNCONVERTED, Conversion, Kind, ScalePaths
 from controlplane.kube.encoding.json_path import JsonPathError, Step, field_step, find, parse_path
 from controlplane.kube.encoding.schema import custom
-from controlplane.kube.encoding.unstructured import (
-    by_schema,
-    completed_when_read,
-    fields_of,
-    to_values,
-)
+from controlplane.kube.encoding.unstructured import complete, fields_of, to_values
 from controlplane.kube.encoding.values import at
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -89,7 +85,7 @@ def _kind(
     node = (version.get("schema") or {}).get("openAPIV3Schema") or {"x-kubernetes-preserve-unknown-fields": True}
     schema = custom(node)
     schema.digest = zlib.crc32(text, zlib.crc32(version["name"].encode()))  # much faster than encoding the schema
-    default, _ = by_schema(lambda: schema)
+    default = partial(complete, schema)
     scale, has_status = _scale(parts.get("scale")), parts.get("status") is not None
     rules = None
     if b'"x-kubernetes-validations"' in text:
@@ -115,7 +111,7 @@ def _kind(
         any_finalizers=True,
         stored_version=f"{group}/{stored}",
         versioned_updates=True,
-        from_stored=completed_when_read(default),
+        from_stored=default,  # the schema may have changed since the write
         with_status=has_status,
         scale=scale,
         columns=tuple(map(_column, version.get("additionalPrinterColumns") or ())) or (AGE,),

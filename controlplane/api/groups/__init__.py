@@ -5,10 +5,9 @@ To add a kind:
 1. Add its names to ``kube.kinds``, and a ``Kind`` to ``KINDS`` in the module of its group. If the group has no module,
    create one. ``registry`` reads all modules of this package, so a new module needs no other entry.
 2. Write the rules of the kind, such as defaults and validation, in ``api.rules``, and name these functions in the
-   declaration. Rules do not need to check the types of fields, because Kubernetes' published schema does.
-3. If clients send protobuf, or if rules or controllers need typed objects, add the message to ``proto/k8s`` with
-   Kubernetes' field numbers and the options of ``go.proto``, and run ``make gen``. Name the message as ``model``.
-   The objects then are that message inside the API server.
+   declaration. Rules do not need to check the types of fields, because they get the kind's message.
+3. Add the message to ``proto/k8s`` with Kubernetes' field numbers and the options of ``go.proto``, and run
+   ``make gen``. The objects are that message inside the API server.
 4. Add a sample with every field to ``tests/api_diff/samples``.
 
 The HTTP API, discovery, storage, tables, default roles, snapshots and clients use the declaration. Most objects are

@@ -31,21 +31,11 @@ def go_values(obj: Any) -> dict[str, Any]:
 
 def empty_values(kind: Kind) -> dict[str, Any]:
     """The object with which a new object is compared."""
-    if not kind.has_go_type:
-        return {"metadata": {}}
     message = message_class(kind)
-    if message is None:
-        return {"metadata": {}, **_required_structs(schema_of(kind))}
-    return _without_pod_security(answer_json(message()))
+    return {"metadata": {}} if message is None else _without_pod_security(answer_json(message()))
 
 
 def _without_pod_security(values: dict[str, Any]) -> dict[str, Any]:
     """Every answer has the ``securityContext`` of a pod, but in Go that is a default, which the creator owns."""
     kept = {name: value for name, value in values.items() if name != "securityContext"}
     return {name: _without_pod_security(value) if isinstance(value, dict) else value for name, value in kept.items()}
-
-
-def _required_structs(schema: Schema | None) -> dict[str, Any]:
-    """For a kind without a message, only the schema tells which structs are no pointers."""
-    fields = {name: schema.field(name) for name in schema.node.get("required", ())} if schema is not None else {}
-    return {name: _required_structs(field) for name, field in fields.items() if field and field.type == "object"}

@@ -9,11 +9,10 @@ The work is limited, including the evaluation of patterns that users wrote (``ba
 
 from __future__ import annotations
 
-import base64
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -30,7 +29,6 @@ from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.errors import FieldCause
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 
 __all__ = [
@@ -62,8 +60,8 @@ _COMPARED_CHARS: Final = 50
 #: Limits for the text of errors: characters of a value or pattern, and values of an enumeration.
 _SHOWN_CHARS_MAX: Final = 200
 _SHOWN_VALUES_MAX: Final = 50
-#: What null means in a map or list of a built-in kind, by type: the zero value of Go.
-_ZERO: Final[dict[str, Any]] = {"array": [], "boolean": False, "integer": 0, "number": 0, "object": {}, "string": ""}
+#: What null means in a map or list of metadata, by type: the zero value of Go.
+_ZERO: Final[dict[str, Any]] = {"object": {}, "string": ""}
 _INTEGER_BITS: Final = {"int32": 32, "int64": 64}
 _FLOAT_MAX: Final = 3.4028235e38
 
@@ -225,8 +223,6 @@ def _completed(
             _completed(items, item, f"{path}[{at}]", unknown, steps, depth + 1, defaults=defaults)
             for at, item in enumerate(filled)
         ]
-    if isinstance(value, str) and schema.lenient and schema.node.get("format") == "byte":
-        value = "".join(value.split())  # clients written in Go cannot decode base64 that contains spaces
     return _copied(value, steps, depth)
 
 
@@ -244,9 +240,7 @@ def _for_null(holder: Schema, schema: Schema, name: str | None = None) -> Any:
     """
     if schema.nullable or name in holder.node.get("properties", ()):
         return None
-    if not holder.lenient:
-        return schema.node.get("default")
-    return "0" if schema.node.get("format") == "quantity" else _ZERO.get(schema.type)
+    return _ZERO.get(schema.type) if holder.lenient else schema.node.get("default")
 
 
 def _copied(value: Any, steps: Steps, depth: int) -> Any:
@@ -374,7 +368,7 @@ class _Judge:
             self._wrong(path, value, f"should match '{_short(node['pattern'])}'")
         if form := node.get("format"):
             self._steps.spend(len(value) // _COMPARED_CHARS)
-            if not (_go_reads if schema.lenient else has_format)(value, form):
+            if (form == "date-time" or not schema.lenient) and not has_format(value, form):
                 self._wrong(path, value, f"must be of type {form}: {_shown(value)}", "FieldValueTypeInvalid")
 
     def _ask(self, schema: Schema, word: str, wanted: Any, value: Any, path: str) -> None:
@@ -383,7 +377,9 @@ class _Judge:
             self._steps.spend(len(wanted) // 4)
         match word, value:
             case "required", dict():
-                self._require(schema, wanted, value, path)
+                for name in wanted:
+                    if name not in value:
+                        self.faults.required(_below(path, name))
             case "enum", _ if wanted and (value is None or not any(_same(value, one) for one in wanted)):
                 shown = [
                     one if isinstance(one, str) else json.dumps(one) for one in (value, *wanted[:_SHOWN_VALUES_MAX])
@@ -403,16 +399,6 @@ class _Judge:
                 self._choose(word, wanted, value, path)
             case "not", _ if not self._tried(wanted, value, path):
                 self._somewhere(f'"{path}" must not validate the schema (not)')
-
-    def _require(self, schema: Schema, names: list[str], value: Mapping[str, Any], path: str) -> None:
-        for name in names:
-            if name in value or (schema.lenient and name == "message"):  # a condition's message may be empty
-                continue
-            field, at = schema.field(name), _below(path, name)
-            if not schema.lenient or field is None or field.type == "string":
-                self.faults.required(at)
-            elif field.type == "object":
-                self.judge(field, {}, at)
 
     def _compare(self, schema: Schema, word: str, wanted: float, value: float, path: str) -> None:
         # Kubernetes compares an integer with the whole part of a limit.
@@ -516,15 +502,3 @@ def _short(text: str) -> str:
 def _shown(value: Any) -> str:
     """Format a value as Kubernetes does in errors. None becomes an empty string."""
     return json.dumps(_short(value) if isinstance(value, str) else "" if value is None else value, ensure_ascii=False)
-
-
-def _go_reads(text: str, form: str) -> bool:
-    """Return whether a text can be read into the Go type that a format of a built-in kind stands for."""
-    try:
-        if form == "byte":
-            base64.b64decode(text, validate=True)
-        elif form == "quantity":
-            to_nano(text)
-    except ValueError:
-        return False
-    return form != "date-time" or has_format(text, form)

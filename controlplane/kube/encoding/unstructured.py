@@ -24,18 +24,16 @@ from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, to_json
 from controlplane.kube.encoding.originals import message_fields, message_from
 from controlplane.kube.encoding.schema import Schema, published
-from controlplane.kube.encoding.structural import check, with_defaults
+from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError, bad_request
-from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s import go_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
     "COMPARED_AS_BYTES",
-    "by_schema",
     "check_text",
-    "completed_when_read",
+    "complete",
     "fields_of",
     "fill",
     "from_stored",
@@ -125,46 +123,12 @@ def fill(obj: api_pb2.Unstructured, values: Mapping[str, Any], reader: MessageRe
     set_fields(obj, values)
 
 
-def by_schema(
-    schema: Callable[[], Schema | None],
-) -> tuple[Callable[[api_pb2.Unstructured], None], Callable[[api_pb2.Unstructured, FieldErrors], None]]:
-    """Return the functions ``default`` and ``validate`` for the registry entry of a kind.
-
-    They use the kind's schema.
-    """
-
-    def default(obj: api_pb2.Unstructured) -> None:
-        found = schema()
-        if found is not None:
-            set_fields(obj, with_defaults(found, _judged(obj)))
-
-    def validate(obj: api_pb2.Unstructured, faults: FieldErrors) -> None:
-        found = schema()
-        if found is not None:
-            faults.causes += check(found, _judged(obj)).faults.causes
-
-    return default, validate
-
-
-def completed_when_read(
-    default: Callable[[api_pb2.Unstructured], None],
-) -> Callable[[api_pb2.Unstructured], api_pb2.Unstructured]:
-    """Return the function ``from_stored`` for the registry entry of a kind.
-
-    It adds defaults that are newer than the object, and removes fields that the schema no longer has.
-    """
-
-    def read(obj: api_pb2.Unstructured) -> api_pb2.Unstructured:
-        default(obj)
-        return obj
-
-    return read
-
-
-def _judged(obj: api_pb2.Unstructured) -> dict[str, Any]:
-    """Return the part of an object that its schema validates, as plain values."""
+def complete(schema: Schema, obj: api_pb2.Unstructured) -> api_pb2.Unstructured:
+    """Add the defaults of its schema to a custom object, and remove the fields that the schema does not have. Return
+    the same object."""
     head = {"apiVersion": obj.api_version, "kind": obj.kind, "metadata": {"name": obj.metadata.name}}
-    return {**head, **fields_of(obj)}
+    set_fields(obj, with_defaults(schema, {**head, **fields_of(obj)}))
+    return obj
 
 
 def to_stored(obj: Any, api_version: str) -> bytes:

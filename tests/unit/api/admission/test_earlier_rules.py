@@ -2,7 +2,7 @@
 
 import pytest
 
-from controlplane.api.codec import decode
+from controlplane.api.codec import read_inner
 from controlplane.api.registry import built_in
 from controlplane.api.request import AuthenticatedCaller
 from controlplane.api.stored import storage
@@ -28,11 +28,10 @@ async def store_directly(cluster, kind_name, pod_fields, **spec):
         "metadata": {"name": "web", "namespace": "default", "uid": "web-uid"},
         "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": template, **spec},
     }
-    decoded = decode(manifest, built_in)
-    decoded.kind.default(decoded.message)
-    value, _ = storage.encode(decoded.kind, decoded.message)
-    await cluster.put_raw(storage.storage_key(decoded.kind, "default", "web"), value)
-    return decoded.message
+    kind = built_in("apps/v1", kind_name)
+    kind.default(obj := read_inner(kind, manifest))
+    await cluster.put_raw(storage.storage_key(kind, "default", "web"), storage.encode(kind, obj)[0])
+    return obj
 
 
 def own(obj, owner, kind):

@@ -48,11 +48,11 @@ def test_the_default_levels_have_the_seats_of_a_kube_apiserver():
 def test_the_defaults_are_valid_and_complete(default):
     kind = built_in("flowcontrol.apiserver.k8s.io/v1", default.DESCRIPTOR.name)
     copy = type(default).FromString(default.SerializeToString())
-    obj = as_unstructured(copy, kind.api_version)
-    written = obj.fields.text
+    written = as_unstructured(copy, kind.api_version)
+    obj = kind.from_wire(written)
     kind.default(obj)
     kind.check(obj)
-    assert obj.fields.text == written
+    assert kind.to_wire(obj).fields == written.fields
 
 
 def test_a_users_schema_matches_only_its_subject_and_not_its_lease_renewals():

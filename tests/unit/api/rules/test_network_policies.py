@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.codec import read_object
+from controlplane.api.codec import read_inner
 from controlplane.api.kinds import ServedKinds
 from controlplane.kube.errors import InvalidError
 
@@ -16,7 +16,7 @@ POLICIES = ServedKinds().of_resource("networkpolicies")
 
 def policy(**spec: Any) -> Any:
     values = {"metadata": {"name": "a", "namespace": "default"}, "spec": spec}
-    return read_object(POLICIES, {"apiVersion": POLICIES.api_version, "kind": POLICIES.kind, **values})
+    return read_inner(POLICIES, {"apiVersion": POLICIES.api_version, "kind": POLICIES.kind, **values})
 
 
 def selecting(operator: str) -> dict[str, Any]:

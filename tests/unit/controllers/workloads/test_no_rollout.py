@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.codec import as_answered, dump_yaml, fields_from_dict
+from controlplane.api.codec import as_answered, dump_yaml, read_object
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
@@ -38,7 +38,7 @@ async def send_back(f: Fleet, kind: str) -> None:
     """Change a label of an object as clients do: read the whole object and write it back."""
     answer: dict[str, Any] = as_answered(await f.cluster.get(f"{kind.lower()}s", "web"))
     answer["metadata"].setdefault("labels", {})["seen"] = "yes"
-    await f.cluster.update(fields_from_dict(ServedKinds().of_manifest("apps/v1", kind), answer)[0])
+    await f.cluster.update(read_object(ServedKinds().of_manifest("apps/v1", kind), answer))
 
 
 @pytest.mark.parametrize("kind", ["Deployment", "StatefulSet", "DaemonSet"])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.codec import read_object
+from controlplane.api.codec import read_inner
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kinds import ServedKinds
 from controlplane.kube.encoding.schema import Schema
@@ -119,7 +119,7 @@ def test_a_stricter_rule_of_a_built_in_kind_lets_stored_objects_be_changed() -> 
 
     def policy(**spec: Any) -> Any:
         values = {"metadata": {"name": "a", "namespace": "default"}, "spec": {"podSelector": {}, **spec}}
-        return read_object(policies, {"apiVersion": policies.api_version, "kind": policies.kind, **values})
+        return read_inner(policies, {"apiVersion": policies.api_version, "kind": policies.kind, **values})
 
     wrong = {"ingress": [{"ports": [{"port": 70000}]}]}
     with pytest.raises(InvalidError):

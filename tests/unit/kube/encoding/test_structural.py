@@ -195,18 +195,12 @@ def test_an_embedded_object_has_a_head_too() -> None:
     assert checked.values["template"]["metadata"] == {"name": "a"}
 
 
-def test_kubernetes_own_kinds_take_what_go_takes() -> None:
-    """A missing list equals an empty one: clients written in Go send ``"rules": null``."""
-    role = published("rbac.authorization.k8s.io/v1", "Role")
-    policy = published("networking.k8s.io/v1", "NetworkPolicy")
-    binding = published("rbac.authorization.k8s.io/v1", "RoleBinding")
-    assert role is not None
-    assert policy is not None
-    assert binding is not None
-    assert said(role, {"rules": None, "metadata": {"creationTimestamp": None}}) == []
-    assert said(policy, {"spec": {}}) == []
-    assert said(binding, {}) == [f"roleRef.{name}: Required value" for name in ("kind", "name")]
-    assert check(policy, {"spec": {"ingres": []}}).unknown == ("spec.ingres",)
+def test_embedded_metadata_is_judged_by_the_schema_of_kubernetes() -> None:
+    schema = spec(inner={"type": "object", "x-kubernetes-embedded-resource": True})
+    owner = {"apiVersion": "v1", "kind": "Pod", "name": "a"}
+    meta = {"creationTimestamp": "today", "labels": {"a": None}, "ownerReferences": [owner]}
+    fields = [fault.partition(":")[0] for fault in said(schema, {"inner": {"metadata": meta}})]
+    assert fields == ["inner.metadata.creationTimestamp", "inner.metadata.ownerReferences[0].uid"]
 
 
 def test_faults_are_counted_and_values_in_them_short() -> None:
