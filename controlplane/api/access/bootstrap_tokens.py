@@ -15,6 +15,7 @@ from typing import Any, Final, Self
 
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.users import AUTHENTICATED, UserInfo
+from controlplane.pb.k8s.core_v1_pb2 import Secret
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["NAMESPACE", "SECRET_TYPE", "BootstrapToken", "is_bootstrap_token", "secret_name"]
@@ -55,7 +56,7 @@ class BootstrapToken:
     signs: bool = True
 
     @classmethod
-    def read(cls, secret: Unstructured) -> Self | None:
+    def read(cls, secret: Secret | Unstructured) -> Self | None:
         """Parse a Secret. Return None if it contains no well-formed token, or is being deleted."""
         values = fields_of(secret)
         if values.get("type") != SECRET_TYPE or secret.metadata.HasField("deletionTimestamp"):

@@ -11,14 +11,14 @@ from typing import Final
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import invalid
 from controlplane.api.stored.objects import ObjectStore
-from controlplane.kube.encoding.unstructured import text_at
+from controlplane.kube.encoding.unstructured import fields_of
+from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["DEFINITIONS", "check_kind_is_free"]
 
 DEFINITIONS: Final = ServedKinds().of_resource("customresourcedefinitions")
-_KIND: Final = text_at("spec", "names", "kind")
 
 
 async def check_kind_is_free(definition: Unstructured, served: ServedKinds, store: ObjectStore) -> None:
@@ -27,7 +27,7 @@ async def check_kind_is_free(definition: Unstructured, served: ServedKinds, stor
     name = definition.metadata.name
     group = name.partition(".")[2]
     others = {row.qualified: row.kind for row in served if row.group == group and row.qualified != name}
-    wanted = _KIND(definition) if others else ""
+    wanted = at(fields_of(definition), "spec", "names", "kind") if others else ""
     for other, kind in others.items():
         # The other definition may have been deleted a moment ago.
         if kind == wanted and (await store.find(DEFINITIONS, "", other))[0] is not None:

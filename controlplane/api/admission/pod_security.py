@@ -119,7 +119,7 @@ class PodSecurity:
         if _PREFIX.encode() not in home.raw:
             return
         policies, warnings = policies_of(home.message().metadata.labels, FieldErrors()), request.warnings
-        pod = obj if kind is _PODS else _template(kind, obj)
+        pod = obj if kind is _PODS else reduce(getattr, kind.template, obj)
         found = {policy: _text(policy.violations(pod.metadata.annotations, pod.spec)) for policy in set(policies)}
         if found[policies.audit]:
             said = f'would violate PodSecurity "{policies.audit}": {found[policies.audit]}'
@@ -181,11 +181,6 @@ def _images(spec: Any) -> list[tuple[str, str]]:
     """
     ephemeral = (one.ephemeralContainerCommon for one in spec.ephemeralContainers)
     return [(one.name, one.image) for one in (*spec.initContainers, *spec.containers, *ephemeral)]
-
-
-def _template(kind: Kind, obj: Any) -> Any:
-    """Return the pod template of a workload."""
-    return reduce(getattr, kind.template, obj)
 
 
 def _first_of(names: list[str]) -> str:

@@ -18,10 +18,8 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakValueDictionary
-
-from google.protobuf.message import Message
 
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_update
@@ -38,13 +36,11 @@ from controlplane.kube.errors import ApiError
 from controlplane.kube.pod_amounts import Amounts, amounts, written
 from controlplane.kube.quota_usage import add_used, counted_form, counted_resource, in_scope, usage_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.k8s.core_v1_pb2 import LimitRange, PersistentVolumeClaim, Pod, ResourceQuota
+from controlplane.pb.k8s.core_v1_pb2 import Pod, ResourceQuota
 
 __all__ = ["NamespaceLimits", "QuotaCharge"]
 
 log = logging.getLogger("quarterdeck.quotas")
-
-MessageT = TypeVar("MessageT", bound=Message)
 
 _UNPUBLISHED: Final = b"/quarterdeck/quota-charges/"
 #: If a quota limits one of these resources, each container must have a request or limit for it.
@@ -79,27 +75,25 @@ class NamespaceLimits:
 
     async def complete(self, pod: Any) -> None:
         """Set the defaults of the namespace's LimitRanges in a new pod."""
-        if ranges := await self._all(self._ranges, LimitRange, pod.metadata.namespace):
-            complete_pod(pod, [one for one, _ in ranges])
+        if ranges := await self._all(self._ranges, pod.metadata.namespace):
+            complete_pod(pod, ranges)
 
     async def check(self, kind: Kind, obj: Any) -> None:
         """Check a new or resized object against the LimitRanges. Raises ApiError: Forbidden."""
         if kind.qualified not in ("pods", "persistentvolumeclaims"):
             return
-        ranges = await self._all(self._ranges, LimitRange, obj.metadata.namespace)
+        ranges = await self._all(self._ranges, obj.metadata.namespace)
         if not ranges:
             return
-        wanted = obj
-        if kind.qualified != "pods":
-            wanted = amounts(as_message(obj, PersistentVolumeClaim).spec.resources.requests)
-        said = problems(kind.kind, wanted, [one for one, _ in ranges])
+        wanted = obj if kind.qualified == "pods" else amounts(obj.spec.resources.requests)
+        said = problems(kind.kind, wanted, ranges)
         if said:
             raise _forbidden(kind, obj, said[0] if len(said) == 1 else f"[{', '.join(said)}]")
 
     @asynccontextmanager
     async def turn(self, kind: Kind, namespace: str) -> AsyncIterator[None]:
         """Hold the lock of a namespace with quotas from :meth:`charge` until its charges are published."""
-        if not kind.namespaced or not await self._all(self._quotas, ResourceQuota, namespace):
+        if not kind.namespaced or not await self._all(self._quotas, namespace):
             yield
             return
         lock = self._turns.get(namespace)
@@ -119,14 +113,15 @@ class NamespaceLimits:
         if not kind.namespaced:
             return _NOTHING
         namespace, resource = new.metadata.namespace, kind.qualified
-        quotas = await self._all(self._quotas, ResourceQuota, namespace)
+        quotas = await self._all(self._quotas, namespace)
         if not quotas or _is_same_pod(new, old):
             return _NOTHING
         if await self._publish(namespace):
-            quotas = await self._all(self._quotas, ResourceQuota, namespace)
+            quotas = await self._all(self._quotas, namespace)
         wanted, stored = counted_form(resource, new), None if old is None else counted_form(resource, old)
         charge, charged = QuotaCharge(), []
-        for quota, revision in quotas:
+        for quota in quotas:
+            revision = int(quota.metadata.resourceVersion)
             names = [name for name in quota.status.hard if counted_resource(name) == resource]
             if quota.spec.hard.keys() - quota.status.hard.keys():
                 charge.compare[self._key(quota)] = revision  # the controller may be counting without this object
@@ -166,9 +161,9 @@ class NamespaceLimits:
             uid, taken = charges.popitem()
             compare = {key: stored[0].mod_revision}
             ops = [put_op(key, json.dumps(charges).encode()) if charges else delete_op(key)]
-            for quota, revision in await self._all(self._quotas, ResourceQuota, namespace):
+            for quota in await self._all(self._quotas, namespace):
                 if quota.metadata.uid == uid:
-                    compare[self._key(quota)] = revision
+                    compare[self._key(quota)] = int(quota.metadata.resourceVersion)
                     ops.append(self._with_used(quota, taken))
             await self._store.commit(compare, ops)  # after a conflict, the next round reads the newer values
 
@@ -183,18 +178,15 @@ class NamespaceLimits:
     def _key(self, quota: ResourceQuota) -> bytes:
         return storage.storage_key(self._quotas, quota.metadata.namespace, quota.metadata.name)
 
-    async def _all(self, kind: Kind, message: type[MessageT], namespace: str) -> list[tuple[MessageT, int]]:
-        """Return the objects of a kind in a namespace and their revisions.
-
-        The read needs no quorum, because the transaction compares the revisions.
-        """
+    async def _all(self, kind: Kind, namespace: str) -> list[Any]:
+        """Return the objects of a kind in a namespace. This needs no quorum: the transaction compares revisions."""
         if not namespace or not self.may_have(kind.resource):
             return []
         page = await list_page(self._store.kv, kind, namespace, serializable=True)
         found = []
         for one in page.objects():
             try:
-                found.append((as_message(one, message), int(one.metadata.resourceVersion)))
+                found.append(as_message(one, kind.message))
             except ValueError as error:  # the object was written to the store directly and is invalid; ignore it
                 key = f"{namespace}/{one.metadata.name}"
                 log.warning("event=unusable_object kind=%s key=%s reason=%s", kind.kind, key, error)
