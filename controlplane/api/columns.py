@@ -11,15 +11,19 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import reduce
 from typing import Any, Final
 
+from controlplane.kube.encoding.jsonpb import to_json
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.pb.k8s import core_v1_pb2 as core
+from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
-    "AGE", "CREATED", "NAME", "TEMPLATE", "AgeCell", "Cell", "Column", "Values", "age", "ago", "containers", "count",
-    "custom_cell", "field", "labels", "listed", "node_status", "pod_ready", "pod_restarts", "pod_status", "selector",
-    "selector_text", "since", "some_of", "text", "time", "typed", "wide",
+    "AGE", "CREATED", "NAME", "TEMPLATE", "AgeCell", "Cell", "Column", "age", "ago", "containers", "count",
+    "custom_cell", "field", "node_status", "pod_ready", "pod_restarts", "pod_status", "selector", "selector_text",
+    "some_of", "wide",
 ]  # fmt: skip
 
 
@@ -34,7 +38,6 @@ class AgeCell(tuple[str | float, ...]):
 
 
 Cell = str | int | AgeCell
-Values = Mapping[str, Any]
 #: The path to the pods of a workload.
 TEMPLATE: Final = ("spec", "template", "spec")
 
@@ -44,10 +47,9 @@ class Column:
     """One column in the table of a kind.
 
     Attributes:
-        read: computes the cell from the object's plain values.
+        read: computes the cell from the object.
         priority: above 0, only ``-o wide`` shows the column.
-        reads_message: whether ``read`` gets the object's message instead. That saves the conversion, but an object that
-            is stored as JSON may not fit its message, so the columns of such kinds read only its metadata this way.
+        reads_message: if false, ``read`` gets the object as plain values, which the paths of custom kinds need.
     """
 
     name: str
@@ -55,7 +57,7 @@ class Column:
     type: str = "string"
     priority: int = 0
     description: str = ""
-    reads_message: bool = False
+    reads_message: bool = True
 
 
 _YEAR_DAYS = 365
@@ -85,78 +87,49 @@ def age(seconds: float) -> str:
     return f"{years}y{days}d" if days and years < 8 else f"{years}y"
 
 
-def ago(time_s: float) -> Cell:
-    """The age of a time in seconds since 1970. The time 0 is unknown."""
-    return AgeCell((time_s,)) if time_s else "<unknown>"
-
-
-def since(text: Any, *, wrong: str = "<unknown>") -> Cell:
-    """The age of a time. ``wrong`` is the cell for a value that is not a time."""
-    try:
-        return AgeCell((datetime.fromisoformat(text).timestamp(),))
-    except (TypeError, ValueError):
-        return wrong
+def ago(time_s: float, absent: str = "<unknown>") -> Cell:
+    """The age of a time in seconds since 1970. ``absent`` is the cell for the time 0."""
+    return AgeCell((time_s,)) if time_s else absent
 
 
 def field(name: str, *path: str, absent: Any = "", type: str = "string") -> Column:
-    """A column with the value at a path of fields. ``absent`` is its cell if there is no value."""
+    """A column with the text, number or boolean at a path of fields. ``absent`` is its cell if the field is not set."""
 
-    def read(values: Values) -> Any:
-        found = at(values, *path)
-        return absent if found is None else found
+    def read(obj: Any) -> Any:
+        if isinstance(obj, Unstructured):
+            return absent if (found := at(fields_of(obj), *path)) is None else found
+        part = reduce(getattr, path[:-1], obj)
+        return getattr(part, path[-1]) if part.HasField(path[-1]) else absent
 
     return Column(name, read, type)
 
 
 def count(name: str, *path: str, type: str = "integer") -> Column:
     """A column with the number of items in a list or map."""
-    return Column(name, lambda values: len(at(values, *path) or ()), type)
+    return Column(name, lambda obj: len(reduce(getattr, path, obj)), type)
 
 
-def text(name: str, read: Callable[[Values], Cell]) -> Column:
-    """A column whose cells ``read`` computes."""
-    return Column(name, read)
-
-
-def wide(name: str, read: Callable[[Values], Cell]) -> Column:
+def wide(name: str, read: Callable[[Any], Cell]) -> Column:
     """A column that only ``-o wide`` shows."""
     return Column(name, read, priority=1)
 
 
-def time(name: str, *path: str, absent: str = "<none>") -> Column:
-    """A column with the age of the time at a path of fields."""
-    return Column(name, lambda values: since(found) if (found := at(values, *path)) else absent)
-
-
-def typed(name: str, read: Callable[[Any], Cell], *, type: str = "string", wide: bool = False) -> Column:
-    """A column whose cells ``read`` computes from the object's message."""
-    return Column(name, read, type, int(wide), reads_message=True)
-
-
-NAME: Final = typed("Name", lambda obj: obj.metadata.name)
-AGE: Final = typed("Age", lambda obj: ago(obj.metadata.creationTimestamp.seconds))
-CREATED: Final = field("Created At", "metadata", "creationTimestamp", type="date")
+NAME: Final = Column("Name", lambda obj: obj.metadata.name)
+AGE: Final = Column("Age", lambda obj: ago(obj.metadata.creationTimestamp.seconds))
+CREATED: Final = Column("Created At", lambda obj: to_json(obj.metadata).get("creationTimestamp", ""), "date")
 
 
 def containers(*path: str) -> tuple[Column, Column]:
     """Columns with the names and images of the containers at a path. Only ``-o wide`` shows them."""
-
-    def of(field: str) -> Callable[[Values], str]:
-        return lambda values: ",".join(str(one.get(field, "")) for one in at(values, *path, "containers") or ())
-
-    return wide("Containers", of("name")), wide("Images", of("image"))
+    names = wide("Containers", lambda obj: ",".join(one.name for one in reduce(getattr, path, obj).containers))
+    return names, wide("Images", lambda obj: ",".join(one.image for one in reduce(getattr, path, obj).containers))
 
 
-def labels(*path: str) -> Callable[[Values], str]:
-    """Read the labels at a path as a selector."""
-    return lambda values: selector_text(at(values, *path) or {})
+def selector(*path: str) -> Callable[[Any], str]:
+    """Read the LabelSelector at a path, in a message or in plain values."""
 
-
-def selector(*path: str) -> Callable[[Values], str]:
-    """Read the LabelSelector at a path."""
-
-    def read(values: Values) -> str:
-        found = at(values, *path) or {}
+    def read(obj: Any) -> str:
+        found = (at(obj, *path) or {}) if isinstance(obj, Mapping) else to_json(reduce(getattr, path, obj))
         expressions = found.get("matchExpressions") or ()
         return selector_text(
             found.get("matchLabels") or {},
@@ -164,11 +137,6 @@ def selector(*path: str) -> Callable[[Values], str]:
         )
 
     return read
-
-
-def listed(*path: str, absent: str) -> Callable[[Values], str]:
-    """Read the list at a path, with commas between the items."""
-    return lambda values: ",".join(map(str, at(values, *path) or ())) or absent
 
 
 def custom_cell(found: Sequence[Any], form: str) -> Any:
@@ -188,7 +156,10 @@ def custom_cell(found: Sequence[Any], form: str) -> Any:
                 return None
             return int(value) if form == "integer" else value
         case "date":
-            return since(value, wrong="<invalid>")
+            try:
+                return AgeCell((datetime.fromisoformat(value).timestamp(),))
+            except (TypeError, ValueError):
+                return "<invalid>"
     return value if isinstance(value, str) else _json(value)
 
 

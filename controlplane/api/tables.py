@@ -4,24 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from controlplane.api.columns import NAME, Column, typed
+from controlplane.api.columns import NAME, Column
 from controlplane.api.kind import Kind
-from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.encoding.unstructured import to_values
 
 __all__ = ["definitions", "row"]
 
 
 def row(kind: Kind, obj: Any) -> list[Any]:
-    """The cells of an object, which is Kubernetes' message or ``Unstructured``. Ages are ``AgeCell`` values."""
+    """The cells of an object. Ages are ``AgeCell`` values."""
     if kind.stored_kind is not None and kind.to_stored is not None:
         return row(kind.stored_kind, kind.to_stored(obj))
-    cells, values = [], None
-    for column in _columns(kind):
-        if values is None and not column.reads_message:
-            values = to_values(obj) if kind.is_json else to_json(obj)
-        cells.append(column.read(obj if column.reads_message else values))
-    return cells
+    values = None if all(column.reads_message for column in kind.columns) else to_values(obj)
+    return [column.read(obj if column.reads_message else values) for column in _columns(kind)]
 
 
 def definitions(kind: Kind) -> list[dict[str, Any]]:
@@ -40,13 +35,12 @@ def definitions(kind: Kind) -> list[dict[str, Any]]:
 
 def _columns(kind: Kind) -> tuple[Column, ...]:
     """The columns of a kind. The name comes first, unless the declaration lists ``NAME`` itself."""
-    for column in kind.columns:
-        if column.read is NAME.read:
-            return kind.columns
+    if any(column.read is NAME.read for column in kind.columns):
+        return kind.columns
     mark = f"{kind.kind.lower()}.kubernetes.io/is-default-class"  # of IngressClasses and StorageClasses
 
     def name(obj: Any) -> str:
         meta = obj.metadata
         return f"{meta.name} (default)" if meta.annotations.get(mark) == "true" else str(meta.name)
 
-    return typed("Name", name), *kind.columns
+    return Column("Name", name), *kind.columns

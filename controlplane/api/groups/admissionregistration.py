@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
-from controlplane.api.columns import AGE, Values, count, field, text
+from controlplane.api.columns import AGE, Column, count, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import admissionregistration as rules
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
     MutatingAdmissionPolicy,
@@ -21,14 +20,14 @@ from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
 __all__ = ["KINDS"]
 
 
-def _param_kind(values: Values) -> str:
-    found = at(values, "spec", "paramKind")
-    return f"{found.get('apiVersion')}/{found.get('kind')}" if found else "<unset>"
+def _param_kind(obj: Any) -> str:
+    found = obj.spec.paramKind
+    return f"{found.apiVersion}/{found.kind}" if found.kind else "<unset>"
 
 
-def _param(values: Values) -> str:
-    found = at(values, "spec", "paramRef") or {}
-    return f"{found.get('namespace') or '*'}/{found['name']}" if found.get("name") else "<unset>"
+def _param(obj: Any) -> str:
+    found = obj.spec.paramRef
+    return f"{found.namespace or '*'}/{found.name}" if found.name else "<unset>"
 
 
 KINDS: Final = (
@@ -40,7 +39,7 @@ KINDS: Final = (
         validate=rules.validate_policy,
         desired=("spec",),
         versioned_updates=True,
-        columns=(count("Mutations", "spec", "mutations"), text("ParamKind", _param_kind), AGE),
+        columns=(count("Mutations", "spec", "mutations"), Column("ParamKind", _param_kind), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding"),
@@ -50,7 +49,7 @@ KINDS: Final = (
         validate=rules.validate_binding,
         desired=("spec",),
         versioned_updates=True,
-        columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
+        columns=(field("PolicyName", "spec", "policyName"), Column("ParamRef", _param), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration"),
@@ -60,7 +59,7 @@ KINDS: Final = (
         validate=rules.validate_configuration,
         desired=("Webhooks",),
         versioned_updates=True,
-        columns=(count("Webhooks", "webhooks"), AGE),
+        columns=(count("Webhooks", "Webhooks"), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy"),
@@ -72,7 +71,7 @@ KINDS: Final = (
         desired=("spec",),
         with_status=True, versioned_updates=True,
         status_metadata=(),
-        columns=(count("Validations", "spec", "validations"), text("ParamKind", _param_kind), AGE),
+        columns=(count("Validations", "spec", "validations"), Column("ParamKind", _param_kind), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding"),
@@ -82,7 +81,7 @@ KINDS: Final = (
         validate=rules.validate_binding,
         desired=("spec",),
         versioned_updates=True,
-        columns=(field("PolicyName", "spec", "policyName"), text("ParamRef", _param), AGE),
+        columns=(field("PolicyName", "spec", "policyName"), Column("ParamRef", _param), AGE),
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
@@ -92,6 +91,6 @@ KINDS: Final = (
         validate=rules.validate_configuration,
         desired=("Webhooks",),
         versioned_updates=True,
-        columns=(count("Webhooks", "webhooks"), AGE),
+        columns=(count("Webhooks", "Webhooks"), AGE),
     ),
 )  # fmt: skip

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import AGE, Values, text
+from controlplane.api.columns import AGE, Column
 from controlplane.api.kind import Kind
 from controlplane.api.rules import apiregistration as rules
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.apiregistration_v1_pb2 import APIService
@@ -15,16 +14,15 @@ from controlplane.pb.k8s.apiregistration_v1_pb2 import APIService
 __all__ = ["KINDS"]
 
 
-def _api_server(values: Values) -> str:
-    found = at(values, "spec", "service")
-    return f"{found.get('namespace')}/{found.get('name')}" if found else "Local"
+def _api_server(obj: APIService) -> str:
+    return f"{obj.spec.service.namespace}/{obj.spec.service.name}" if obj.spec.HasField("service") else "Local"
 
 
-def _available(values: Values) -> str:
-    conditions = at(values, "status", "conditions") or ()
-    found = next((one for one in conditions if one.get("type") == "Available"), {"status": "Unknown"})
-    reason = found.get("reason")
-    return f"{found['status']} ({reason})" if reason and found["status"] != "True" else found["status"]
+def _available(obj: APIService) -> str:
+    for one in obj.status.conditions:
+        if one.type == "Available":
+            return f"{one.status} ({one.reason})" if one.reason and one.status != "True" else one.status
+    return "Unknown"
 
 
 KINDS: Final = (
@@ -39,6 +37,6 @@ KINDS: Final = (
         with_status=True, check_name=check_path_segment,
         prefix="apiregistration.k8s.io/apiservices",
         status_metadata=(),
-        columns=(text("Service", _api_server), text("Available", _available), AGE),
+        columns=(Column("Service", _api_server), Column("Available", _available), AGE),
     ),
 )  # fmt: skip

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from controlplane.api import columns
-from controlplane.api.columns import AGE, NAME, TEMPLATE, Values, containers, field, labels, selector, text, typed, wide
+from controlplane.api.columns import AGE, NAME, TEMPLATE, Column, containers, field, selector, selector_text, wide
 from controlplane.api.kind import Kind, ScalePaths
 from controlplane.api.rules import apps as rules
 from controlplane.api.rules.template_requests import carry_over_requests
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_name_label
 from controlplane.pb.k8s import apps_v1_pb2 as apps
@@ -17,32 +15,21 @@ from controlplane.pb.k8s import apps_v1_pb2 as apps
 __all__ = ["KINDS"]
 
 
-def _controller(values: Values) -> str:
-    for owner in at(values, "metadata", "ownerReferences") or ():
-        if owner.get("controller"):
-            group = str(owner.get("apiVersion", "")).rpartition("/")[0]
-            return f"{'.'.join(filter(None, (owner.get('kind'), group))).lower()}/{owner.get('name')}"
+def _controller(obj: apps.ControllerRevision) -> str:
+    for owner in obj.metadata.ownerReferences:
+        if owner.controller:
+            group = owner.apiVersion.rpartition("/")[0]
+            return f"{'.'.join(filter(None, (owner.kind, group))).lower()}/{owner.name}"
     return "<none>"
 
 
-def _ready(values: Values) -> str:
-    wanted = at(values, "spec", "replicas")
-    return f"{at(values, 'status', 'readyReplicas') or 0}/{1 if wanted is None else wanted}"
-
-
-def _selector(obj: Any) -> str:
-    found = obj.spec.selector
-    expressions = [(one.key, one.operator, one.values) for one in found.matchExpressions]
-    return columns.selector_text(found.matchLabels, expressions)
+def _ready(obj: apps.StatefulSet) -> str:
+    return f"{obj.status.readyReplicas}/{obj.spec.replicas if obj.spec.HasField('replicas') else 1}"
 
 
 #: The scale paths of kinds whose selector is a LabelSelector, which has ``matchLabels``.
 _SELECTED: Final = ScalePaths(selector=("spec", "selector"))
-_OF_TEMPLATES: Final = (
-    typed("Containers", lambda o: ",".join(one.name for one in o.spec.template.spec.containers), wide=True),
-    typed("Images", lambda o: ",".join(one.image for one in o.spec.template.spec.containers), wide=True),
-    typed("Selector", _selector, wide=True),
-)
+_OF_TEMPLATES: Final = (*containers(*TEMPLATE), wide("Selector", selector("spec", "selector")))
 
 KINDS: Final = (
     Kind(
@@ -52,7 +39,7 @@ KINDS: Final = (
         validate_create=rules.validate_new_revision,
         validate_update=rules.validate_revision_update,
         readers="view",
-        columns=(text("Controller", _controller), field("Revision", "revision", absent=0), AGE),
+        columns=(Column("Controller", _controller), field("Revision", "revision", absent=0), AGE),
     ),
     Kind(
         *names_of("apps/v1", "DaemonSet"),
@@ -76,10 +63,9 @@ KINDS: Final = (
             field("Ready", "status", "numberReady", absent=0, type="integer"),
             field("Up-to-date", "status", "updatedNumberScheduled", absent=0, type="integer"),
             field("Available", "status", "numberAvailable", absent=0, type="integer"),
-            text("Node Selector", labels(*TEMPLATE, "nodeSelector")),
+            Column("Node Selector", lambda o: selector_text(o.spec.template.spec.nodeSelector)),
             AGE,
-            *containers(*TEMPLATE),
-            wide("Selector", selector("spec", "selector")),
+            *_OF_TEMPLATES,
         ),
     ),
     Kind(
@@ -99,9 +85,9 @@ KINDS: Final = (
         readers="view", writers="edit",
         columns=(
             NAME,
-            typed("Ready", lambda o: f"{o.status.readyReplicas}/{o.spec.replicas}"),
-            typed("Up-to-date", lambda o: o.status.updatedReplicas),
-            typed("Available", lambda o: o.status.availableReplicas),
+            Column("Ready", lambda o: f"{o.status.readyReplicas}/{o.spec.replicas}"),
+            Column("Up-to-date", lambda o: o.status.updatedReplicas),
+            Column("Available", lambda o: o.status.availableReplicas),
             AGE,
             *_OF_TEMPLATES,
         ),
@@ -121,9 +107,9 @@ KINDS: Final = (
         readers="view", writers="edit",
         columns=(
             NAME,
-            typed("Desired", lambda o: o.spec.replicas, type="integer"),
-            typed("Current", lambda o: o.status.replicas, type="integer"),
-            typed("Ready", lambda o: o.status.readyReplicas, type="integer"),
+            Column("Desired", lambda o: o.spec.replicas, type="integer"),
+            Column("Current", lambda o: o.status.replicas, type="integer"),
+            Column("Ready", lambda o: o.status.readyReplicas, type="integer"),
             AGE,
             *_OF_TEMPLATES,
         ),
@@ -145,6 +131,6 @@ KINDS: Final = (
         warnings=rules.stateful_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
-        columns=(text("Ready", _ready), AGE, *containers(*TEMPLATE)),
+        columns=(Column("Ready", _ready), AGE, *containers(*TEMPLATE)),
     ),
 )  # fmt: skip

@@ -6,10 +6,10 @@ HorizontalPodAutoscalers are stored in version v2. Before Kubernetes 1.33, ``kub
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from controlplane.api import autoscaling_v1
-from controlplane.api.columns import AGE, Values, field, text
+from controlplane.api.columns import AGE, Column, field
 from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import autoscaling as rules
@@ -30,7 +30,7 @@ _MEASURES: Final = {"averageUtilization": "%", "averageValue": "", "value": ""}
 _TARGETS_SHOWN: Final = 2
 
 
-def _targets(values: Values) -> str:
+def _targets(values: dict[str, Any]) -> str:
     """Return the current value and the target of each metric of an autoscaler, such as ``cpu: 20%/80%``."""
     now = at(values, "status", "currentMetrics") or []
     shown = []
@@ -51,10 +51,15 @@ def _targets(values: Values) -> str:
     return ", ".join(shown[:_TARGETS_SHOWN]) + more if shown else "<none>"
 
 
+def _reference(values: dict[str, Any]) -> str:
+    return "/".join(str(at(values, "spec", "scaleTargetRef", name)) for name in ("kind", "name"))
+
+
+#: They read plain values, because version v1 has no message.
 _COLUMNS: Final = (
-    text("Reference", lambda values: "/".join(str(at(values, "spec", "scaleTargetRef", x)) for x in ("kind", "name"))),
-    text("Targets", _targets),
-    text("MinPods", lambda values: str((values.get("spec") or {}).get("minReplicas", "<unset>"))),
+    Column("Reference", _reference, reads_message=False),
+    Column("Targets", _targets, reads_message=False),
+    Column("MinPods", lambda o: str((o.get("spec") or {}).get("minReplicas", "<unset>")), reads_message=False),
     field("MaxPods", "spec", "maxReplicas", absent=0),
     field("Replicas", "status", "currentReplicas", absent=0),
     AGE,

@@ -2,62 +2,34 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Final
 
-from controlplane.api.columns import (
-    AGE,
-    TEMPLATE,
-    AgeCell,
-    Cell,
-    Column,
-    Values,
-    containers,
-    count,
-    field,
-    selector,
-    since,
-    text,
-    time,
-    wide,
-)
+from controlplane.api.columns import AGE, TEMPLATE, Cell, Column, age, ago, containers, count, field, selector, wide
 from controlplane.api.kind import Kind
 from controlplane.api.rules import batch as rules
 from controlplane.api.rules import job_status
-from controlplane.kube.encoding.unstructured import text_at
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 
 __all__ = ["KINDS"]
 
 
-def _has(values: Values, condition: str) -> bool:
-    """Return whether a condition of the status is true."""
-    conditions = at(values, "status", "conditions") or ()
-    return any(one.get("type") == condition and one.get("status") == "True" for one in conditions)
+def _job_status(job: Job) -> str:
+    reached = {one.type for one in job.status.conditions if one.status == "True"}
+    if job.metadata.HasField("deletionTimestamp"):
+        reached.add("Terminating")
+    in_order = ("Complete", "Failed", "Terminating", "Suspended", "FailureTarget", "SuccessCriteriaMet")
+    return next((state for state in in_order if state in reached), "Running")
 
 
-def _job_status(values: Values) -> str:
-    for condition in ("Complete", "Failed"):
-        if _has(values, condition):
-            return condition
-    if at(values, "metadata", "deletionTimestamp"):
-        return "Terminating"
-    known = ("Suspended", "FailureTarget", "SuccessCriteriaMet")
-    return next((condition for condition in known if _has(values, condition)), "Running")
+def _completions(job: Job) -> str:
+    is_work_queue = not job.spec.HasField("completions") and job.spec.parallelism > 1
+    return f"{job.status.succeeded}/{job.spec.completions or 1}{f' of {job.spec.parallelism}' if is_work_queue else ''}"
 
 
-def _completions(values: Values) -> str:
-    succeeded, wanted = at(values, "status", "succeeded") or 0, at(values, "spec", "completions")
-    parallelism = at(values, "spec", "parallelism") or 0
-    return f"{succeeded}/{wanted or 1}" + (f" of {parallelism}" if wanted is None and parallelism > 1 else "")
-
-
-def _duration(values: Values) -> Cell:
-    begin, end = (at(values, "status", name) for name in ("startTime", "completionTime"))
-    taken = since(begin) if begin else ""
-    return taken.at(datetime.fromisoformat(end).timestamp()) if end and isinstance(taken, AgeCell) else taken
+def _duration(job: Job) -> Cell:
+    begin_s, end_s = job.status.startTime.seconds, job.status.completionTime.seconds
+    return age(end_s - begin_s) if begin_s and end_s else ago(begin_s, "")
 
 
 KINDS: Final = (
@@ -78,9 +50,9 @@ KINDS: Final = (
         columns=(
             field("Schedule", "spec", "schedule"),
             field("Timezone", "spec", "timeZone", absent="<none>"),
-            Column("Suspend", lambda values: str(bool(at(values, "spec", "suspend"))), "boolean"),
+            Column("Suspend", lambda o: str(o.spec.suspend), "boolean"),
             count("Active", "status", "active"),
-            time("Last Schedule", "status", "lastScheduleTime"),
+            Column("Last Schedule", lambda o: ago(o.status.lastScheduleTime.seconds, "<none>")),
             AGE,
             *containers("spec", "jobTemplate", *TEMPLATE),
             wide("Selector", selector("spec", "jobTemplate", "spec", "selector")),
@@ -100,13 +72,13 @@ KINDS: Final = (
         validate_status=job_status.validate_job_status,
         validate_status_update=job_status.validate_job_status_update,
         warnings=rules.job_warnings,
-        selectable={"status.successful": text_at("status", "succeeded", absent="0")},
+        selectable={"status.successful": lambda o: str(o.status.succeeded)},
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
-            text("Status", _job_status),
-            text("Completions", _completions),
-            text("Duration", _duration),
+            Column("Status", _job_status),
+            Column("Completions", _completions),
+            Column("Duration", _duration),
             AGE,
             *containers(*TEMPLATE),
             wide("Selector", selector("spec", "selector")),

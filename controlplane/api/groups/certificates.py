@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
-from controlplane.api.columns import AGE, Values, age, field, labels, text, wide
+from controlplane.api.columns import AGE, Column, age, field, selector_text, wide
 from controlplane.api.kind import Kind, Subresource
 from controlplane.api.rules import certificates as rules
-from controlplane.kube.conditions import true_conditions
-from controlplane.kube.encoding.unstructured import text_at
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
@@ -17,17 +15,16 @@ from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, C
 __all__ = ["KINDS"]
 
 
-def _requested(values: Values) -> str:
-    seconds = at(values, "spec", "expirationSeconds")
-    return age(seconds) if isinstance(seconds, int) else "<none>"
+def _requested(obj: CertificateSigningRequest) -> str:
+    return age(obj.spec.expirationSeconds) if obj.spec.HasField("expirationSeconds") else "<none>"
 
 
-def _signing(values: Values) -> str:
+def _signing(obj: CertificateSigningRequest) -> str:
     """Return the state of a CertificateSigningRequest."""
-    said = {one.get("type") for one in at(values, "status", "conditions") or ()}
+    said = {one.type for one in obj.status.conditions}
     found = ["Denied" if "Denied" in said else "Approved" if "Approved" in said else "Pending"]
     found += ["Failed"] if "Failed" in said else []
-    found += ["Issued"] if at(values, "status", "certificate") else []
+    found += ["Issued"] if obj.status.certificate else []
     return ",".join(found)
 
 
@@ -42,14 +39,14 @@ KINDS: Final = (
         validate_status=rules.validate_request_status,
         validate_status_update=rules.validate_decision,
         with_status=True, check_name=check_path_segment,
-        selectable={"spec.signerName": text_at("spec", "signerName")},
+        selectable={"spec.signerName": lambda o: o.spec.signerName},
         subresources=(Subresource("approval", ("get", "patch", "update")),),
         columns=(
             AGE,
             field("SignerName", "spec", "signerName", absent="<none>"),
             field("Requestor", "spec", "username"),
-            text("RequestedDuration", _requested),
-            text("Condition", _signing),
+            Column("RequestedDuration", _requested),
+            Column("Condition", _signing),
         ),
     ),
     Kind(
@@ -58,8 +55,8 @@ KINDS: Final = (
         validate=rules.validate_trust_bundle,
         validate_update=rules.validate_trust_bundle_update,
         check_name=check_path_segment, versioned_updates=True,
-        selectable={"spec.signerName": text_at("spec", "signerName")},
-        columns=(text("SignerName", lambda values: at(values, "spec", "signerName") or "<none>"),),
+        selectable={"spec.signerName": lambda o: o.spec.signerName},
+        columns=(Column("SignerName", lambda o: o.spec.signerName or "<none>"),),
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "PodCertificateRequest"),
@@ -71,14 +68,14 @@ KINDS: Final = (
         validate_status_update=rules.validate_outcome,
         with_status=True, versioned_updates=True,
         status_metadata=(),
-        selectable={f"spec.{name}": text_at("spec", name) for name in ("nodeName", "podName", "signerName")},
+        selectable={path: attrgetter(path) for path in ("spec.nodeName", "spec.podName", "spec.signerName")},
         columns=(
             field("PodName", "spec", "podName"),
             field("ServiceAccountName", "spec", "serviceAccountName"),
             field("NodeName", "spec", "nodeName"),
             field("SignerName", "spec", "signerName"),
-            text("State", lambda values: ",".join(true_conditions(values)) or "Pending"),
-            wide("UnverifiedUserAnnotations", labels("spec", "unverifiedUserAnnotations")),
+            Column("State", lambda o: ",".join(c.type for c in o.status.conditions if c.status == "True") or "Pending"),
+            wide("UnverifiedUserAnnotations", lambda o: selector_text(o.spec.unverifiedUserAnnotations)),
         ),
     ),
 )  # fmt: skip

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api import columns
-from controlplane.api.columns import AGE, CREATED, NAME, Column, Values, ago, count, field, some_of, text, typed, wide
+from controlplane.api.columns import AGE, CREATED, NAME, Column, ago, count, field, some_of, wide
 from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
 from controlplane.api.rules.core import (
     claim,
@@ -23,8 +23,6 @@ from controlplane.api.rules.core import (
     service,
     service_account,
 )
-from controlplane.kube.encoding.unstructured import text_at
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_name_label, check_path_segment
 from controlplane.pb.k8s import core_v1_pb2 as core
@@ -38,14 +36,12 @@ _INVOLVED: Final[dict[str, Callable[[Any], str]]] = {
 }
 
 
-def _endpoints(values: Values) -> str:
+def _endpoints(obj: core.Endpoints) -> str:
     found = []
-    for subset in at(values, "subsets") or ():
-        for port in subset.get("ports") or [{}]:
-            for address in subset.get("addresses") or ():
-                ip = str(address.get("ip", ""))
-                host = f"[{ip}]" if ":" in ip and port else ip
-                found.append(f"{host}:{port['port']}" if port else host)
+    for subset in obj.subsets:
+        hosts = [address.ip for address in subset.addresses]
+        with_ports = [f"{f'[{ip}]' if ':' in ip else ip}:{port.port}" for port in subset.ports for ip in hosts]
+        found += with_ports or hosts
     return some_of(found) or "<none>"
 
 
@@ -54,28 +50,31 @@ _MODES: Final = {
 }  # fmt: skip
 
 
-def _modes(said: Any) -> str:
-    return ",".join(_MODES.get(mode, str(mode)) for mode in said or ())
+def _modes(said: Iterable[str]) -> str:
+    return ",".join(_MODES.get(mode, mode) for mode in said)
 
 
-def _phase(values: Values) -> str:
-    return "Terminating" if at(values, "metadata", "deletionTimestamp") else at(values, "status", "phase") or "Pending"
+def _storage(capacity: Any) -> str:
+    return str(capacity["storage"].string) if "storage" in capacity else ""
 
 
-def _claim(values: Values) -> str:
-    found = at(values, "spec", "claimRef")
-    return f"{found.get('namespace', '')}/{found.get('name', '')}" if found else ""
+def _phase(obj: Any) -> str:
+    return "Terminating" if obj.metadata.HasField("deletionTimestamp") else obj.status.phase or "Pending"
+
+
+def _claim(obj: core.PersistentVolume) -> str:
+    return f"{obj.spec.claimRef.namespace}/{obj.spec.claimRef.name}" if obj.spec.HasField("claimRef") else ""
 
 
 def _amounts(name: str, *, limits: bool) -> Column:
     """Return a column with the used amounts of a quota, either for its limits or for all other resources."""
 
-    def read(values: Values) -> str:
-        used, hard = (at(values, "status", part) or {} for part in ("used", "hard"))
+    def read(obj: core.ResourceQuota) -> str:
+        used, hard = ({key: one.string for key, one in part.items()} for part in (obj.status.used, obj.status.hard))
         chosen = [resource for resource in sorted(hard) if resource.startswith("limits.") is limits]
         return ", ".join(f"{resource}: {used.get(resource, 0)}/{hard[resource]}" for resource in chosen)
 
-    return text(name, read)
+    return Column(name, read)
 
 
 #: Prefix of the labels that name a node's roles.
@@ -89,7 +88,7 @@ def _roles(obj: core.Node) -> str:
 
 
 def _address(name: str, type: str) -> Column:
-    return typed(name, lambda o: {one.type: one.address for one in o.status.addresses}.get(type, "<none>"), wide=True)
+    return wide(name, lambda o: {one.type: one.address for one in o.status.addresses}.get(type, "<none>"))
 
 
 def _external(obj: core.Service) -> str:
@@ -133,7 +132,7 @@ KINDS: Final = (
         selectable={"status.phase": lambda o: o.status.phase},
         subresources=(Subresource("finalize", ("update",)),),
         readers="view",
-        columns=(NAME, typed("Status", lambda o: o.status.phase or "Active"), AGE),
+        columns=(NAME, Column("Status", lambda o: o.status.phase or "Active"), AGE),
     ),
     Kind(
         *names_of("v1", "Node"),
@@ -153,15 +152,15 @@ KINDS: Final = (
         subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
         columns=(
             NAME,
-            typed("Status", columns.node_status),
-            typed("Roles", _roles),
+            Column("Status", columns.node_status),
+            Column("Roles", _roles),
             AGE,
-            typed("Version", lambda o: o.status.nodeInfo.kubeletVersion),
+            Column("Version", lambda o: o.status.nodeInfo.kubeletVersion),
             _address("Internal-IP", "InternalIP"),
             _address("External-IP", "ExternalIP"),
-            typed("OS-Image", lambda o: o.status.nodeInfo.osImage or "<unknown>", wide=True),
-            typed("Kernel-Version", lambda o: o.status.nodeInfo.kernelVersion or "<unknown>", wide=True),
-            typed("Container-Runtime", lambda o: o.status.nodeInfo.containerRuntimeVersion or "<unknown>", wide=True),
+            wide("OS-Image", lambda o: o.status.nodeInfo.osImage or "<unknown>"),
+            wide("Kernel-Version", lambda o: o.status.nodeInfo.kernelVersion or "<unknown>"),
+            wide("Container-Runtime", lambda o: o.status.nodeInfo.containerRuntimeVersion or "<unknown>"),
         ),
     ),
     Kind(
@@ -184,12 +183,12 @@ KINDS: Final = (
         readers="view", writers="edit",
         columns=(
             NAME,
-            typed("Type", lambda o: o.spec.type or "ClusterIP"),
-            typed("Cluster-IP", lambda o: o.spec.clusterIP or "<none>"),
-            typed("External-IP", _external),
-            typed("Port(s)", _ports),
+            Column("Type", lambda o: o.spec.type or "ClusterIP"),
+            Column("Cluster-IP", lambda o: o.spec.clusterIP or "<none>"),
+            Column("External-IP", _external),
+            Column("Port(s)", _ports),
             AGE,
-            typed("Selector", lambda o: columns.selector_text(o.spec.selector), wide=True),
+            wide("Selector", lambda o: columns.selector_text(o.spec.selector)),
         ),
     ),
     Kind(
@@ -197,7 +196,7 @@ KINDS: Final = (
         validate=config_map.validate_config_map,
         validate_update=config_map.validate_config_map_update,
         readers="view", writers="edit",
-        columns=(NAME, typed("Data", lambda o: len(o.data) + len(o.binaryData)), AGE),
+        columns=(NAME, Column("Data", lambda o: len(o.data) + len(o.binaryData)), AGE),
     ),
     Kind(
         *names_of("v1", "Event"),
@@ -214,15 +213,15 @@ KINDS: Final = (
         },
         readers="view", writers="edit",
         columns=(
-            typed("Last Seen", lambda o: ago(_last_seen_s(o))),
-            typed("Type", lambda o: o.type),
-            typed("Reason", lambda o: o.reason),
-            typed("Object", lambda o: "/".join(filter(None, (o.involvedObject.kind.lower(), o.involvedObject.name)))),
-            typed("Subobject", lambda o: o.involvedObject.fieldPath, wide=True),
-            typed("Source", _source, wide=True),
-            typed("Message", lambda o: " ".join(o.message.split())),
-            typed("First Seen", lambda o: ago(_first_seen_s(o)), wide=True),
-            typed("Count", lambda o: o.series.count if o.HasField("series") else o.count or 1, wide=True),
+            Column("Last Seen", lambda o: ago(_last_seen_s(o))),
+            Column("Type", lambda o: o.type),
+            Column("Reason", lambda o: o.reason),
+            Column("Object", lambda o: "/".join(filter(None, (o.involvedObject.kind.lower(), o.involvedObject.name)))),
+            wide("Subobject", lambda o: o.involvedObject.fieldPath),
+            wide("Source", _source),
+            Column("Message", lambda o: " ".join(o.message.split())),
+            wide("First Seen", lambda o: ago(_first_seen_s(o))),
+            wide("Count", lambda o: o.series.count if o.HasField("series") else o.count or 1),
             replace(NAME, priority=1),
         ),
     ),
@@ -236,7 +235,7 @@ KINDS: Final = (
         deprecation="v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
         prefix="services/endpoints", old_prefix="endpoints",
         readers="view",
-        columns=(text("Endpoints", _endpoints), AGE),
+        columns=(Column("Endpoints", _endpoints), AGE),
     ),
     Kind(
         *names_of("v1", "LimitRange"),
@@ -260,16 +259,16 @@ KINDS: Final = (
         returns_deleted=True,
         with_status=True,
         columns=(
-            field("Capacity", "spec", "capacity", "storage"),
-            text("Access Modes", lambda values: _modes(at(values, "spec", "accessModes"))),
+            Column("Capacity", lambda o: _storage(o.spec.capacity)),
+            Column("Access Modes", lambda o: _modes(o.spec.accessModes)),
             field("Reclaim Policy", "spec", "persistentVolumeReclaimPolicy"),
-            text("Status", _phase),
-            text("Claim", _claim),
+            Column("Status", _phase),
+            Column("Claim", _claim),
             field("StorageClass", "spec", "storageClassName"),
             field("VolumeAttributesClass", "spec", "volumeAttributesClassName", absent="<unset>"),
             field("Reason", "status", "reason"),
             AGE,
-            wide("VolumeMode", lambda values: at(values, "spec", "volumeMode") or "<unset>"),
+            wide("VolumeMode", lambda o: o.spec.volumeMode or "<unset>"),
         ),
     ),
     Kind(
@@ -287,14 +286,14 @@ KINDS: Final = (
         with_status=True,
         readers="view", writers="edit",
         columns=(
-            text("Status", _phase),
+            Column("Status", _phase),
             field("Volume", "spec", "volumeName"),
-            field("Capacity", "status", "capacity", "storage"),
-            text("Access Modes", lambda values: _modes(at(values, "status", "accessModes"))),
+            Column("Capacity", lambda o: _storage(o.status.capacity)),
+            Column("Access Modes", lambda o: _modes(o.status.accessModes)),
             field("StorageClass", "spec", "storageClassName"),
             field("VolumeAttributesClass", "spec", "volumeAttributesClassName", absent="<unset>"),
             AGE,
-            wide("VolumeMode", lambda values: at(values, "spec", "volumeMode") or "<unset>"),
+            wide("VolumeMode", lambda o: o.spec.volumeMode or "<unset>"),
         ),
     ),
     Kind(
@@ -317,7 +316,7 @@ KINDS: Final = (
         validate=secret.validate_secret,
         validate_update=secret.validate_secret_update,
         warnings=secret.secret_warnings,
-        selectable={"type": text_at("type", absent="Opaque")},
+        selectable={"type": lambda o: o.type or "Opaque"},
         readers="edit", writers="edit",
         columns=(field("Type", "type", absent="Opaque"), count("Data", "data", type="string"), AGE),
     ),

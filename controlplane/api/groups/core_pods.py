@@ -6,7 +6,7 @@ import dataclasses
 from typing import Final
 
 from controlplane.api import columns
-from controlplane.api.columns import AGE, NAME, TEMPLATE, containers, field, labels, text, typed, wide
+from controlplane.api.columns import AGE, NAME, TEMPLATE, Column, containers, field, wide
 from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource
 from controlplane.api.rules.core import (
     pod,
@@ -18,7 +18,6 @@ from controlplane.api.rules.core import (
     pod_warnings,
     replication_controller,
 )
-from controlplane.kube.encoding.unstructured import text_at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s import core_v1_pb2 as core
 
@@ -76,14 +75,14 @@ KINDS: Final = (
         readers="view", writers="edit",
         columns=(
             NAME,
-            typed("Ready", columns.pod_ready),
-            typed("Status", columns.pod_status),
-            typed("Restarts", columns.pod_restarts),
+            Column("Ready", columns.pod_ready),
+            Column("Status", columns.pod_status),
+            Column("Restarts", columns.pod_restarts),
             AGE,
-            typed("IP", lambda o: o.status.podIP or "<none>", wide=True),
-            typed("Node", lambda o: o.spec.nodeName or "<none>", wide=True),
-            typed("Nominated Node", lambda o: o.status.nominatedNodeName or "<none>", wide=True),
-            typed("Readiness Gates", _readiness_gates, wide=True),
+            wide("IP", lambda o: o.status.podIP or "<none>"),
+            wide("Node", lambda o: o.spec.nodeName or "<none>"),
+            wide("Nominated Node", lambda o: o.status.nominatedNodeName or "<none>"),
+            wide("Readiness Gates", _readiness_gates),
         ),
     ),
     Kind(
@@ -98,7 +97,7 @@ KINDS: Final = (
         acted_on=False,
         columns=(
             *(dataclasses.replace(column, priority=0) for column in containers("template", "spec")),
-            text("Pod Labels", labels("template", "metadata", "labels")),
+            Column("Pod Labels", lambda o: columns.selector_text(o.template.metadata.labels)),
         ),
     ),
     Kind(
@@ -112,7 +111,7 @@ KINDS: Final = (
         validate=replication_controller.validate,
         validate_status=replication_controller.validate_status,
         warnings=replication_controller.warnings,
-        selectable={"status.replicas": text_at("status", "replicas", absent="0")},
+        selectable={"status.replicas": lambda o: str(o.status.replicas)},
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
@@ -121,7 +120,7 @@ KINDS: Final = (
             field("Ready", "status", "readyReplicas", absent=0, type="integer"),
             AGE,
             *containers(*TEMPLATE),
-            wide("Selector", labels("spec", "selector")),
+            wide("Selector", lambda o: columns.selector_text(o.spec.selector)),
         ),
     ),
 )  # fmt: skip

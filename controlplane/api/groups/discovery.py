@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from controlplane.api.columns import AGE, NAME, some_of, typed
+from controlplane.api.columns import AGE, NAME, Column, some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import discovery as rules
 from controlplane.kube.kinds import names_of
@@ -33,8 +33,8 @@ KINDS: Final = (
         desired=("endpoints", "ports", "metadata.labels"),
         readers="view",
         columns=(
-            NAME, typed("AddressType", lambda o: o.addressType), typed("Ports", _ports), typed("Endpoints", _addresses),
-            AGE,
+            NAME, Column("AddressType", lambda o: o.addressType), Column("Ports", _ports),
+            Column("Endpoints", _addresses), AGE,
         ),
     ),
 )  # fmt: skip

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import AGE, Values, field, text
+from controlplane.api.columns import AGE, Column, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import flowcontrol as rules
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema, PriorityLevelConfiguration
 
 __all__ = ["KINDS"]
 
 
-def _dangling(values: Values) -> str:
-    conditions = at(values, "status", "conditions") or ()
-    return next((str(one.get("status")) for one in conditions if one.get("type") == "Dangling"), "?")
+def _dangling(obj: FlowSchema) -> str:
+    return next((one.status for one in obj.status.conditions if one.type == "Dangling"), "?")
 
 
 _LIMITED: Final = ("spec", "limited")
@@ -37,7 +35,7 @@ KINDS: Final = (
             field("MatchingPrecedence", "spec", "matchingPrecedence", absent=1000),
             field("DistinguisherMethod", "spec", "distinguisherMethod", "type", absent="<none>"),
             AGE,
-            text("MissingPL", _dangling),
+            Column("MissingPL", _dangling),
         ),
     ),
     Kind(

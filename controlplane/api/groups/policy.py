@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from controlplane.api.columns import AGE, Values, field, text
+from controlplane.api.columns import AGE, Column, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import policy as rules
-from controlplane.kube.encoding.values import at
+from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["KINDS"]
-
-
-def _said(values: Values, name: str) -> Any:
-    found = at(values, "spec", name)
-    return "N/A" if found is None else found
 
 
 KINDS: Final = (
@@ -31,8 +26,8 @@ KINDS: Final = (
         validate_status=rules.validate_disruption_budget_status,
         readers="view", writers="edit",
         columns=(
-            text("Min Available", lambda values: str(_said(values, "minAvailable"))),
-            text("Max Unavailable", lambda values: str(_said(values, "maxUnavailable"))),
+            Column("Min Available", lambda o: str(to_json(o.spec).get("minAvailable", "N/A"))),
+            Column("Max Unavailable", lambda o: str(to_json(o.spec).get("maxUnavailable", "N/A"))),
             field("Allowed Disruptions", "status", "disruptionsAllowed", absent=0, type="integer"),
             AGE,
         ),

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import AGE, CREATED, Column, Values, text, wide
+from controlplane.api.columns import AGE, CREATED, Column, wide
 from controlplane.api.kind import Kind
 from controlplane.api.rules import roles
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
 from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRole, ClusterRoleBinding, Role, RoleBinding
@@ -15,14 +14,9 @@ from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRole, ClusterRoleBinding, Rol
 __all__ = ["KINDS"]
 
 
-def _role(values: Values) -> str:
-    return f"{at(values, 'roleRef', 'kind')}/{at(values, 'roleRef', 'name')}"
-
-
 def _subjects(name: str, kind: str) -> Column:
-    def read(values: Values) -> str:
-        found = [one for one in at(values, "subjects") or () if one.get("kind") == kind]
-        return ", ".join("/".join(filter(None, (one.get("namespace"), one.get("name")))) for one in found)
+    def read(obj: RoleBinding | ClusterRoleBinding) -> str:
+        return ", ".join("/".join(filter(None, (one.namespace, one.name))) for one in obj.subjects if one.kind == kind)
 
     return wide(name, read)
 
@@ -30,7 +24,7 @@ def _subjects(name: str, kind: str) -> Column:
 _SUBJECTS: Final = (
     _subjects("Users", "User"), _subjects("Groups", "Group"), _subjects("ServiceAccounts", "ServiceAccount"),
 )  # fmt: skip
-_BINDING: Final = (text("Role", _role), AGE, *_SUBJECTS)
+_BINDING: Final = (Column("Role", lambda o: f"{o.roleRef.kind}/{o.roleRef.name}"), AGE, *_SUBJECTS)
 
 KINDS: Final = (
     Kind(

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
-from controlplane.api.columns import AGE, Values, field, text, time
+from controlplane.api.columns import AGE, Column, ago, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules.resource import claim_status, claims, slices
-from controlplane.kube.encoding.unstructured import text_at
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.resource_v1_pb2 import (
     DeviceClass,
@@ -21,12 +20,12 @@ from controlplane.pb.k8s.resource_v1_pb2 import (
 __all__ = ["KINDS"]
 
 
-def _claim_state(values: Values) -> str:
+def _claim_state(obj: ResourceClaim) -> str:
     """Return the state of a ResourceClaim's devices."""
-    states = ["deleted"] if at(values, "metadata", "deletionTimestamp") else []
-    if at(values, "status", "allocation") is None:
+    states = ["deleted"] if obj.metadata.HasField("deletionTimestamp") else []
+    if not obj.status.HasField("allocation"):
         return ",".join(states or ["pending"])
-    return ",".join([*states, "allocated", *(["reserved"] if at(values, "status", "reservedFor") else [])])
+    return ",".join([*states, "allocated", *(["reserved"] if obj.status.reservedFor else [])])
 
 
 KINDS: Final = (
@@ -52,7 +51,7 @@ KINDS: Final = (
             field("Key", "spec", "taint", "key"),
             field("Value", "spec", "taint", "value"),
             field("Effect", "spec", "taint", "effect"),
-            time("TimeAdded", "spec", "taint", "timeAdded", absent=""),
+            Column("TimeAdded", lambda o: ago(o.spec.taint.timeAdded.seconds, "")),
             AGE,
         ),
     ),
@@ -69,7 +68,7 @@ KINDS: Final = (
         with_status=True,
         status_metadata=(),
         acted_on=False,
-        columns=(text("State", _claim_state), AGE),
+        columns=(Column("State", _claim_state), AGE),
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
@@ -90,7 +89,7 @@ KINDS: Final = (
         validate_update=slices.validate_slice_update,
         warnings=slices.slice_warnings,
         desired=("spec",), returns_deleted=True,
-        selectable={path: text_at(*path.split(".")) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
+        selectable={path: attrgetter(path) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
         acted_on=False,
         columns=(
             field("Node", "spec", "nodeName"),

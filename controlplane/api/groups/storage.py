@@ -4,21 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import AGE, CREATED, Values, count, field, listed, text
+from controlplane.api.columns import AGE, CREATED, Column, count, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import storage as rules
-from controlplane.api.rules.stored_defaults import fill_spec
 from controlplane.kube import volumes
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s import storage_v1_pb2 as storage
 
 __all__ = ["KINDS"]
 
 
-def _audiences(values: Values) -> str:
-    found = at(values, "spec", "tokenRequests")
-    return "<unset>" if found is None else ",".join(one.get("audience", "") for one in found)
+def _audiences(obj: storage.CSIDriver) -> str:
+    return ",".join(one.audience for one in obj.spec.tokenRequests) if obj.spec.tokenRequests else "<unset>"
 
 
 KINDS: Final = (
@@ -26,7 +23,7 @@ KINDS: Final = (
         *names_of("storage.k8s.io/v1", "CSIDriver"),
         model=storage.CSIDriver,
         default=rules.default_csi_driver,
-        fill=fill_spec(storage.CSIDriver, rules.default_csi_driver),
+        fill=rules.default_csi_driver,
         on_update=rules.prepare_csi_driver_update,
         validate=rules.validate_csi_driver,
         validate_update=rules.validate_csi_driver_update,
@@ -37,9 +34,9 @@ KINDS: Final = (
             field("AttachRequired", "spec", "attachRequired", absent=True, type="boolean"),
             field("PodInfoOnMount", "spec", "podInfoOnMount", absent=False, type="boolean"),
             field("StorageCapacity", "spec", "storageCapacity", absent=False, type="boolean"),
-            text("TokenRequests", _audiences),
+            Column("TokenRequests", _audiences),
             field("RequiresRepublish", "spec", "requiresRepublish", absent=False, type="boolean"),
-            text("Modes", listed("spec", "volumeLifecycleModes", absent="<none>")),
+            Column("Modes", lambda o: ",".join(o.spec.volumeLifecycleModes) or "<none>"),
             AGE,
         ),
     ),

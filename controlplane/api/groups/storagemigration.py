@@ -4,23 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import Values, text
+from controlplane.api.columns import Column
 from controlplane.api.kind import Kind
 from controlplane.api.rules import storagemigration as rules
-from controlplane.kube.conditions import true_conditions
-from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 
 __all__ = ["KINDS"]
 
 
-def _resource(values: Values) -> str:
-    return ".".join(filter(None, (at(values, "spec", "resource", name) for name in ("resource", "group"))))
+def _resource(obj: StorageVersionMigration) -> str:
+    return ".".join(filter(None, (obj.spec.resource.resource, obj.spec.resource.group)))
 
 
-def _state(values: Values) -> str:
-    reached = true_conditions(values)
+def _state(obj: StorageVersionMigration) -> str:
+    reached = {one.type for one in obj.status.conditions if one.status == "True"}
     return next((state for state in ("Succeeded", "Failed", "Running") if state in reached), "Unknown")
 
 
@@ -34,6 +32,6 @@ KINDS: Final = (
         validate_status_update=rules.validate_status_update,
         with_status=True, versioned_updates=True,
         status_metadata=(),
-        columns=(text("Resource", _resource), text("Status", _state)),
+        columns=(Column("Resource", _resource), Column("Status", _state)),
     ),
 )  # fmt: skip

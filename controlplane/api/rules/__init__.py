@@ -5,7 +5,6 @@ Each API group has a module or a package with its name, such as ``apps``, ``batc
     addresses          IP addresses and networks
     job_status         the states through which the status of a Job may pass
     roles              defaults and validation of roles and bindings; ``rbac`` decides what they allow
-    stored_defaults    defaults in the answers for objects that an earlier release stored without them
     template_requests  requests that an early release copied into pod templates
     webhook_clients    the URL or Service of a webhook
     workloads          selectors and counts, for ``apps``, ``batch`` and ``policy``

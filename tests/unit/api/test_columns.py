@@ -6,15 +6,14 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.codec import message_class
 from controlplane.api.columns import AGE, AgeCell, custom_cell, some_of
+from controlplane.api.kind import Kind
 from controlplane.api.kinds import BUILT_IN, ServedKinds
 from controlplane.api.tables import definitions, row
-from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.unstructured import from_values
 from controlplane.pb.k8s.core_v1_pb2 import Event
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.pb.k8s.networking_v1_pb2 import IngressClass
 
 #: Kubernetes also shows only the age of these kinds.
 AGE_ONLY = {"DeviceClass", "ResourceClaimTemplate"}
@@ -79,14 +78,17 @@ ADDRESSES = [{"ip": "1.2.3.4"}, {"hostname": "a-long-name.elb.example.com"}]
 )  # fmt: skip
 def test_a_kind_has_the_expected_table_cells(kind: str, values: dict[str, Any], cells: list[Any]) -> None:
     declared = next(one for one in BUILT_IN if one.kind == kind)
-    as_json = from_values({"kind": kind, "metadata": {}, **values}, declared.api_version, kind)
-    known, reader = message_class(declared), MessageReader()
-    assert known is not None
-    reader.read(values, message := known())
-    assert not reader.faults
-    for obj in (as_json, message):
-        named = zip(definitions(declared), row(declared, obj), strict=True)
-        assert [cell for column, cell in named if column["name"] not in ("Name", "Age")] == cells
+    obj = from_values({"kind": kind, "metadata": {}, **values}, declared.api_version, kind, declared.message)
+    named = zip(definitions(declared), row(declared, obj), strict=True)
+    assert [cell for column, cell in named if column["name"] not in ("Name", "Age")] == cells
+
+
+@pytest.mark.parametrize("kind", [one for one in BUILT_IN if one.is_json], ids=lambda one: one.request_name)
+def test_a_stored_object_with_values_of_a_wrong_type_has_a_row(kind: Kind) -> None:
+    """Regression: one such object made the table of a whole list fail."""
+    wrong = {"subsets": [1], "subjects": [1], "spec": {"rules": [1], "claimRef": 1}, "status": {"conditions": [1]}}
+    obj = from_values({"kind": kind.kind, "metadata": {}, **wrong}, kind.api_version, kind.kind, kind.message)
+    assert len(row(kind, obj)) == len(definitions(kind))
 
 
 def test_every_kind_has_columns_of_its_own() -> None:
@@ -127,7 +129,7 @@ def test_a_long_list_is_truncated() -> None:
 
 
 def test_the_default_class_is_marked() -> None:
-    made = Unstructured(kind="IngressClass")
+    made = IngressClass()
     made.metadata.name = "nginx"
     assert printed("ingressclasses", made)["Name"] == "nginx"
     made.metadata.annotations["ingressclass.kubernetes.io/is-default-class"] = "true"
