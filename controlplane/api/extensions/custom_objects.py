@@ -65,9 +65,9 @@ class ObjectRules:
             return
         values, before = _values(new), None if old is None else _values(old)
         if not (is_same and self.has_status):
-            faults.causes += check(self.schema, values, old=before).faults.causes
+            faults.causes += check(self.schema, values, old=before)
         elif before is not None and "status" in values and (schema := self.schema.field("status")) is not None:
-            faults.causes += check(schema, values["status"], "status", old=before.get("status")).faults.causes
+            faults.causes += check(schema, values["status"], "status", old=before.get("status"))
         own = FieldErrors()
         self._beyond_schema(values, own)
         if before is not None:

@@ -14,7 +14,6 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from decimal import Decimal
 from fractions import Fraction
 from itertools import islice
@@ -34,7 +33,6 @@ from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 __all__ = [
     "STEPS_MAX",
     "WHOLE",
-    "Checked",
     "check",
     "nested_values",
     "null_errors",
@@ -66,28 +64,17 @@ _INTEGER_BITS: Final = {"int32": 32, "int64": 64}
 _FLOAT_MAX: Final = 3.4028235e38
 
 
-@dataclass(frozen=True, slots=True)
-class Checked:
-    """The result of a check: the completed object, its errors, and the paths of unknown fields that were removed."""
-
-    values: Any
-    faults: FieldErrors
-    unknown: tuple[str, ...]
-
-
-def check(schema: Schema, values: Any, path: str = "", steps: Steps | None = None, *, old: Any = None) -> Checked:
-    """Complete and validate an object. ``values`` is not changed.
+def check(schema: Schema, values: Any, path: str = "", *, old: Any = None) -> list[FieldCause]:
+    """Return the errors that an object has after :func:`with_defaults`. ``values`` is not changed.
 
     Args:
         path: path of ``values`` if it is a part of an object.
-        steps: the budget for the check.
         old: the object before an update. Unchanged values are not validated, because the schema may be stricter now.
     """
-    steps = steps or _steps()
-    unknown: list[str] = []
+    steps = _steps()
     judge = _Judge(steps, path)
     try:
-        values = _completed(schema, values, path, unknown, steps)
+        values = _completed(schema, values, path, [], steps)
         if old is not None:
             others = _steps()
             old = _completed(schema, old, path, [], others)
@@ -98,7 +85,7 @@ def check(schema: Schema, values: Any, path: str = "", steps: Steps | None = Non
             judge.faults.causes += duplicates
     except TooManyStepsError:
         judge.faults.forbidden(path or WHOLE, _TOO_MUCH)
-    return Checked(values, judge.faults, tuple(unknown))
+    return judge.faults.causes
 
 
 def violations(schema: Schema, value: Any, path: str, steps: Steps) -> list[FieldCause]:

@@ -9,7 +9,7 @@ import pytest
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.extensions.custom_schema import check_custom_schema
 from controlplane.kube.encoding.schema import Schema, published
-from controlplane.kube.encoding.structural import check
+from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.encoding.unstructured import set_fields
 from controlplane.kube.errors import ApiError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -135,7 +135,8 @@ def test_operator_schemas_that_embed_whole_pods_are_accepted() -> None:
     schema = of(template={"type": "object", "properties": {"spec": resolved(spec)}})
     assert faults(schema) == []
     values = {"spec": {"template": {"spec": {"containers": [{"name": "a", "imge": "b"}]}}}}
-    assert check(Schema(schema), values).unknown == ("spec.template.spec.containers[0].imge",)
+    with_defaults(Schema(schema), values, unknown := list[str]())
+    assert unknown == ["spec.template.spec.containers[0].imge"]
 
 
 def test_a_schema_may_require_the_standard_fields_of_an_object() -> None:

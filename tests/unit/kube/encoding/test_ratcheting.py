@@ -88,7 +88,7 @@ async def test_a_new_default_shows_in_stored_objects_until_it_is_taken_back() ->
     ],
 )
 def test_what_an_update_leaves_as_it_is_is_not_judged(schema: Json, old: Json, new: Json, faults: list[str]) -> None:
-    assert [cause.field for cause in check(Schema(schema), new, old=old).faults.causes] == faults
+    assert [cause.field for cause in check(Schema(schema), new, old=old)] == faults
 
 
 def test_items_of_a_map_are_told_apart_by_their_keys() -> None:
@@ -97,7 +97,7 @@ def test_items_of_a_map_are_told_apart_by_their_keys() -> None:
     schema = Schema(of(a={"type": "array", "items": items, **keyed}))
     old = {"a": [{"name": "x", "size": 9}, {"name": "y", "size": 9}]}
     new = {"a": [{"name": "z", "size": 9}, {"name": "y", "size": 9}, {"name": "x", "size": 8}]}
-    assert [cause.field for cause in check(schema, new, old=old).faults.causes] == ["a[0].size", "a[2].size"]
+    assert [cause.field for cause in check(schema, new, old=old)] == ["a[0].size", "a[2].size"]
 
 
 def test_a_stricter_rule_of_a_built_in_kind_lets_stored_objects_be_changed() -> None:

@@ -21,7 +21,13 @@ def spec(**properties: Json) -> Schema:
 
 
 def said(schema: Schema, values: Any) -> list[str]:
-    return [f"{cause.field}: {cause.message}" for cause in check(schema, values).faults.causes]
+    return [f"{cause.field}: {cause.message}" for cause in check(schema, values)]
+
+
+def completed(schema: Schema, values: Any) -> tuple[Any, tuple[str, ...]]:
+    """The values with their defaults, and the paths of the unknown fields."""
+    unknown: list[str] = []
+    return with_defaults(schema, values, unknown), tuple(unknown)
 
 
 TEXT: Json = {"type": "string"}
@@ -33,8 +39,8 @@ def test_unknown_fields_are_left_out_and_named() -> None:
     schema = spec(a=WHOLE, many={"type": "array", "items": {"type": "object", "properties": {"b": TEXT}}})
     values = {"a": 1, "x": 2, "many": [{"b": "1"}, {"b": "2", "c": {"d": 1}}]}
     before = copy.deepcopy(values)
-    checked = check(schema, values)
-    assert (checked.values, checked.unknown) == ({"a": 1, "many": [{"b": "1"}, {"b": "2"}]}, ("x", "many[1].c"))
+    checked = completed(schema, values)
+    assert checked == ({"a": 1, "many": [{"b": "1"}, {"b": "2"}]}, ("x", "many[1].c"))
     assert values == before
 
 
@@ -46,8 +52,8 @@ def test_unknown_fields_stay_where_the_schema_says_so_but_not_below_fields_that_
             "properties": {"known": {"type": "object", "properties": {"a": WHOLE}}},
         }
     )
-    checked = check(schema, {"known": {"a": 1, "x": 1}, "y": {"z": None}})
-    assert (checked.values, checked.unknown) == ({"known": {"a": 1}, "y": {"z": None}}, ("known.x",))
+    checked = completed(schema, {"known": {"a": 1, "x": 1}, "y": {"z": None}})
+    assert checked == ({"known": {"a": 1}, "y": {"z": None}}, ("known.x",))
 
 
 def test_defaults_are_filled_in_also_in_defaults_and_in_lists() -> None:
@@ -67,14 +73,14 @@ def test_null_in_a_map_of_a_built_in_kind_is_the_empty_string() -> None:
     """Regression: the key was dropped, so that the selector matched every pod."""
     policy = published("networking.k8s.io/v1", "NetworkPolicy")
     assert policy is not None
-    completed = with_defaults(policy, {"spec": {"podSelector": {"matchLabels": {"app": None}}, "ingress": None}})
-    assert completed == {"spec": {"podSelector": {"matchLabels": {"app": ""}}}}
+    found = with_defaults(policy, {"spec": {"podSelector": {"matchLabels": {"app": None}}, "ingress": None}})
+    assert found == {"spec": {"podSelector": {"matchLabels": {"app": ""}}}}
 
 
 def test_null_is_no_value_unless_the_schema_takes_it() -> None:
     schema = spec(a={**WHOLE, "default": 1}, b=WHOLE, c={**WHOLE, "nullable": True, "default": 2})
-    checked = check(schema, {"a": None, "b": None, "c": None})
-    assert (checked.values, checked.faults.causes) == ({"a": 1, "c": None}, [])
+    values = {"a": None, "b": None, "c": None}
+    assert (with_defaults(schema, values), check(schema, values)) == ({"a": 1, "c": None}, [])
     assert said(Schema({"type": "array", "items": WHOLE}), [None]) == [
         '[0]: Invalid value: "null": [0] in body must be of type integer: "null"'
     ]
@@ -180,7 +186,7 @@ def test_a_custom_object_has_a_head_that_its_schema_does_not_speak_of() -> None:
     head = {"apiVersion": "example.org/v1", "kind": "Thing"}
     fine = {**head, "metadata": {"name": "abc", "labels": {"a": "b"}}, "spec": {}}
     assert check(schema, fine) == check(schema, copy.deepcopy(fine))
-    assert (check(schema, fine).values, check(schema, fine).unknown) == (fine, ())
+    assert completed(schema, fine) == (fine, ())
     assert said(schema, {**head, "metadata": {"name": "abcd"}}) == [
         "spec: Required value",
         "metadata.name: Too long: may not be more than 3 bytes",
@@ -190,9 +196,10 @@ def test_a_custom_object_has_a_head_that_its_schema_does_not_speak_of() -> None:
 def test_an_embedded_object_has_a_head_too() -> None:
     embedded = {"x-kubernetes-embedded-resource": True, "x-kubernetes-preserve-unknown-fields": True}
     schema = spec(template={"type": "object", **embedded})
-    checked = check(schema, {"template": {"kind": "Pod", "metadata": {"name": "a", "nope": 1}, "spec": {"x": 1}}})
-    assert checked.unknown == ("template.metadata.nope",)
-    assert checked.values["template"]["metadata"] == {"name": "a"}
+    template = {"kind": "Pod", "metadata": {"name": "a", "nope": 1}, "spec": {"x": 1}}
+    values, unknown = completed(schema, {"template": template})
+    assert unknown == ("template.metadata.nope",)
+    assert values["template"]["metadata"] == {"name": "a"}
 
 
 def test_embedded_metadata_is_judged_by_the_schema_of_kubernetes() -> None:
@@ -205,7 +212,7 @@ def test_embedded_metadata_is_judged_by_the_schema_of_kubernetes() -> None:
 
 def test_faults_are_counted_and_values_in_them_short() -> None:
     schema = Schema({"type": "array", "items": {**TEXT, "pattern": "^a$"}})
-    found = check(schema, ["b" * 10_000] * 100).faults.causes
+    found = check(schema, ["b" * 10_000] * 100)
     assert len(found) == 20
     assert max(len(cause.message) for cause in found) < 300
 
@@ -263,6 +270,6 @@ SCHEMAS: st.SearchStrategy[Any] = st.recursive(
 
 @given(SCHEMAS, VALUES)
 def test_what_was_completed_is_complete_and_judged_the_same(schema: Json, values: Any) -> None:
-    once = check(Schema(schema), values)
-    again = check(Schema(schema), once.values)
-    assert (again.values, again.unknown, again.faults) == (once.values, (), once.faults)
+    once = with_defaults(Schema(schema), values)
+    assert completed(Schema(schema), once) == (once, ())
+    assert check(Schema(schema), once) == check(Schema(schema), values)
