@@ -90,5 +90,7 @@ class ObjectChange:
             return None
         seen_as = _DELETED if now is None else _ADDED if before is None else _MODIFIED
         if seen_as not in self._events:
-            self._events[seen_as] = ObjectEvent(seen_as, self.revision, now or state.as_removed(self.revision))
+            if now is None:  # the event has the last state, but the revision of the removal
+                state = Stored(state.kind, state.key, state.content, self.revision, state.value)
+            self._events[seen_as] = ObjectEvent(seen_as, self.revision, state)
         return self._events[seen_as]

@@ -92,6 +92,13 @@ class ObjectKeys:
         prefixes = self.prefixes
         return prefixes[0], storage.prefix_end(prefixes[-1])
 
+    def watch_request(self, since: int, *, progress_notify: bool = True) -> etcd.WatchCreateRequest:
+        """The request for the changes after revision ``since``."""
+        low, high = self.span
+        return etcd.WatchCreateRequest(
+            key=low, range_end=high, start_revision=since + 1, prev_kv=True, progress_notify=progress_notify
+        )
+
     def hold(self, key: bytes) -> bool:
         """Whether a key within these prefixes belongs to one of the objects."""
         kind, namespace = self.kind, self.namespace if self.kind.namespaced else ""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -50,26 +49,28 @@ class _Reader:
 
     start: int
     wants_bookmarks: bool
-    unread: deque[ObjectChange] = field(default_factory=deque)
+    #: Whole revisions, because a reader that is dropped continues after its last revision.
+    unread: list[ObjectChange] = field(default_factory=list)
     unread_bytes: int = 0
     is_dropped: bool = False
     is_bookmark_due: bool = False
     #: The future for which the reader waits, unless it is in the queue to be woken.
     sleeper: asyncio.Future[None] | None = None
 
-    def take(self, since: int) -> list[ObjectChange]:
-        """Remove one batch of the unread changes, and return those after revision ``since``."""
-        changes, left_bytes = [], self.unread_bytes - BATCH_BYTES
-        while self.unread and self.unread_bytes > left_bytes:
-            change = self.unread.popleft()
-            self.unread_bytes -= change.size_bytes
-            if change.revision > since:
-                changes.append(change)
-        # A revision is never split, because a reader that is dropped continues after its last revision.
-        while changes and self.unread and self.unread[0].revision == changes[-1].revision:
-            changes.append(self.unread.popleft())
-            self.unread_bytes -= changes[-1].size_bytes
-        return changes
+    def take(self, since: int) -> list[list[ObjectChange]]:
+        """Remove all unread changes, and return those after revision ``since`` in batches."""
+        batches, size_bytes = [], BATCH_BYTES
+        for change in self.unread:
+            if change.revision <= since:
+                continue
+            if size_bytes >= BATCH_BYTES:
+                batches.append([change])
+                size_bytes = 0
+            else:
+                batches[-1].append(change)
+            size_bytes += change.size_bytes
+        self.unread, self.unread_bytes = [], 0
+        return batches
 
 
 class _SharedWatch:
@@ -103,7 +104,7 @@ class _SharedWatch:
 
     async def _run(self) -> None:
         try:
-            async with self._kv.watch(_request(self._places, self.revision)) as responses:
+            async with self._kv.watch(self._places.watch_request(self.revision)) as responses:
                 async for response in responses:
                     # Without the previous state, which may be compacted, the previous terms of an object are unknown.
                     if response.canceled or not all(map(_has_history, response.events)):
@@ -154,7 +155,7 @@ class _SharedWatch:
             reader.sleeper = None
 
     def _drop(self, reader: _Reader) -> None:
-        reader.unread, reader.unread_bytes, reader.is_dropped = deque(), 0, True
+        reader.unread, reader.unread_bytes, reader.is_dropped = [], 0, True
         self._wake(reader, _FIRST_READER_US)
 
     def _drop_readers(self, _task: object) -> None:
@@ -199,7 +200,7 @@ class SharedWatches:
         while True:
             with self._reader(key, term, places, wants_bookmarks=request.progress_notify) as (shared, reader):
                 if since < reader.start or was_dropped:
-                    async with self._kv.watch(_request(places, since)) as responses:
+                    async with self._kv.watch(places.watch_request(since)) as responses:
                         async for response in responses:
                             yield response
                             since = max(since, _progress(response))
@@ -210,11 +211,11 @@ class SharedWatches:
                     reader.is_bookmark_due = False
                 while not reader.is_dropped:
                     if reader.unread:
-                        if changes := reader.take(since):
-                            since = changes[-1].revision
-                            yield changes
-                        if reader.unread:
-                            await turns.give()
+                        for number, batch in enumerate(reader.take(since)):
+                            if number:
+                                await turns.give()
+                            since = batch[-1].revision
+                            yield batch
                     elif reader.is_bookmark_due:
                         reader.is_bookmark_due = False
                         if shared.revision >= since:
@@ -243,13 +244,6 @@ class SharedWatches:
                 shared.task.cancel()
                 if self._watches.get(key) is shared:
                     del self._watches[key]
-
-
-def _request(places: ObjectKeys, since: int) -> etcd.WatchCreateRequest:
-    low, high = places.span
-    return etcd.WatchCreateRequest(
-        key=low, range_end=high, start_revision=since + 1, prev_kv=True, progress_notify=True
-    )
 
 
 def _progress(response: etcd.WatchResponse) -> int:

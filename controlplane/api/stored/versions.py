@@ -17,7 +17,6 @@ from controlplane.api.stored import storage
 from controlplane.base.byte_limited_cache import CACHES_BYTES_MAX, HITS, MISSES, ByteLimitedCache
 from controlplane.base.limits import MIB
 from controlplane.pb.etcd.kv_pb2 import KeyValue
-from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["Encoder", "Stored", "announce", "read", "retire", "written"]
 
@@ -54,7 +53,7 @@ class Stored:
     content: bytes | slice
     mod_revision: int
     value: bytes = b""
-    encodings: dict[object, bytes] = field(default_factory=dict)
+    encodings: dict[Encoder, bytes] = field(default_factory=dict)
     read_revision: int = 0
     create_revision: int = 0
 
@@ -84,42 +83,23 @@ class Stored:
 
     def encoding(self, encoder: Encoder) -> bytes:
         """The object in a format. The encoder runs only for the first caller."""
-        if (known := self.encodings.get(encoder)) is None:
-            return self._remember(encoder, encoder(self.kind, self.message()))
-        _ENCODING_HITS.value += 1
-        return known
-
-    def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
-        """The object as an encoded ``Object``."""
-        if (known := self.encodings.get(api_pb2.Object)) is not None:
+        if (known := self.encodings.get(encoder)) is not None:
             _ENCODING_HITS.value += 1
             return known
-        kind = self.kind
-        encoded = storage.object_bytes(kind, self.raw, self.mod_revision)
-        if not self.mod_revision:
-            wrapped = api_pb2.Object.FromString(encoded)
-            getattr(wrapped, kind.field).metadata.ClearField("resourceVersion")
-            return wrapped.SerializeToString()
-        # For other kinds, an ``Object`` is only a copy of the bytes, which is not worth its memory.
-        is_converted = kind.is_json and kind.is_typed
-        return self._remember(api_pb2.Object, encoded) if is_converted else encoded
-
-    def as_removed(self, revision: int) -> Stored:
-        """The object as a watch reports its removal: in this state, but with the revision of the removal."""
-        known = _RECENT.get((id(self.kind), self.key, revision))
-        if known is not None and known.value == self.value != b"":
-            return known
-        return _keep(Stored(self.kind, self.key, self.content, revision, self.value), is_newest=False)
-
-    def _remember(self, name: object, encoded: bytes) -> bytes:
         _ENCODING_MISSES.value += 1
-        self.encodings[name] = encoded
-        place = id(self.kind), self.key
+        encoded = self.encodings[encoder] = encoder(self.kind, self.message())
+        place = id(self.kind), self.key  # the cache must count the added bytes
         if (kept := _NEWEST.peek(place)) is not None and kept.encodings is self.encodings:
             _keep(kept, is_newest=True)
         elif (kept := _RECENT.peek((*place, self.mod_revision))) is not None and kept.encodings is self.encodings:
             _keep(kept, is_newest=False)
         return encoded
+
+    def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
+        """The object as an encoded ``Object``. It is not remembered if it is only a copy of the bytes."""
+        if (self.kind.is_json and self.kind.is_typed) or not self.mod_revision:
+            return self.encoding(_wrapped)
+        return storage.object_bytes(self.kind, self.raw, self.mod_revision)
 
 
 def read(kind: Kind, kv: KeyValue, *, is_newest: bool = True) -> Stored:
@@ -173,6 +153,10 @@ def retire(kind: Kind, key: bytes) -> None:
     """Let the cache evict a removed object soon."""
     if (stored := _NEWEST.pop((id(kind), key))) is not None:
         _keep(stored, is_newest=False)
+
+
+def _wrapped(kind: Kind, obj: Any) -> bytes:
+    return kind.wrap(obj).SerializeToString(deterministic=True)
 
 
 def _content(value: bytes, raw: bytes) -> bytes | slice:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from functools import partial
@@ -95,23 +96,21 @@ async def _events(
     turns = CooperativeLoop(clock)
     if not since:
         page = await first_page()
+        since, unsent = page.revision, deque(page.items)
+        del page  # or the watch would keep the objects that it has sent, and their encodings
         batch, size_bytes = [], 0
-        for item in page.items:
+        while unsent:
+            item = unsent.popleft()
             batch.append(ObjectEvent(WatchEvent.ADDED, item.mod_revision, item))
             size_bytes += EVENT_BYTES + item.size_bytes
-            if size_bytes >= BATCH_BYTES or turns.are_over or item is page.items[-1]:
+            if size_bytes >= BATCH_BYTES or turns.are_over or not unsent:
                 await turns.give()
                 yield batch
                 batch, size_bytes = [], 0
-        since = page.revision
-        del page  # or every watch would keep all its first objects
         yield [ObjectEvent(BOOKMARK, since)]
     while True:
         places, events = await _places_from(kv, kind, namespace, since), 0
-        low, high = places.span
-        request = etcd.WatchCreateRequest(
-            key=low, range_end=high, start_revision=since + 1, prev_kv=True, progress_notify=bookmarks
-        )
+        request = places.watch_request(since, progress_notify=bookmarks)
         is_plain = not places.both and kind.conversion is None
         with kv_errors():
             async with source(places, request) if source and is_plain else kv.watch(request) as responses:

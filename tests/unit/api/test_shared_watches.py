@@ -279,3 +279,22 @@ async def test_a_reader_that_joins_while_events_are_passed_on_misses_none(monkey
         await settle()
         await settle()
         assert late[0].names == names
+
+
+async def test_the_events_of_one_large_revision_come_in_small_batches() -> None:
+    """An expired lease deletes many Events in one revision. A reader encoded all of them in one step."""
+    async with rig() as r:
+        for number in range(60):
+            await r.cluster.create(pod(f"pod-{number}", node="n1"))
+        asked = api_pb2.WatchRequest(
+            resource="pods", field_selector="spec.nodeName=n1", resource_version=str(r.cluster.kv.revision)
+        )
+        async with r.cluster.api.watch_batches(asked) as batches:
+            waiting = asyncio.ensure_future(anext(batches))
+            await settle()
+            prefix = storage.prefix_of(PODS)
+            await r.cluster.kv.delete_range(etcd.DeleteRangeRequest(key=prefix, range_end=storage.prefix_end(prefix)))
+            sizes = [len(await waiting)]
+            while sum(sizes) < 60:
+                sizes.append(len(await anext(batches)))
+        assert max(sizes) <= 16

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import gc
 import json
 from typing import Any
 
@@ -61,6 +62,20 @@ async def test_a_dry_run_changes_no_record() -> None:
     assert not (await cluster.create(config_map("new"), dry_run=True)).metadata.HasField("resourceVersion")
 
 
+async def test_a_watch_releases_the_existing_objects_that_it_has_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A watch of a list that exceeds the caches kept the encodings of all objects, which no limit counted."""
+    monkeypatch.setattr(versions, "_keep", lambda stored, is_newest: stored)
+    cluster = await Cluster().start()
+    for number in range(40):
+        await cluster.create(config_map(f"released-{number}", a="released"))
+    async with cluster.api.watch_batches(api_pb2.WatchRequest(resource="configmaps", namespace="default")) as batches:
+        sent = 0
+        while sent < 30:
+            sent += len([event.object.encoding(as_text) for event in await anext(batches)])
+        records = [one for one in gc.get_objects() if type(one) is versions.Stored and b"/released-" in one.key]
+        assert sum(bool(record.encodings) for record in records) <= 16
+
+
 def test_another_value_at_the_same_revision_gets_another_record() -> None:
     """After a restore, the store gives its revisions to other values."""
     assert versions.read(MAPS, stored_value("restored", "before", 5)).encoding(as_text) == b"before 5"
@@ -105,6 +120,4 @@ def test_a_record_always_shows_its_own_value_and_revision(seed: int) -> None:
         if step in (1, 2):
             announced = versions.announce(MAPS, value.key, *storage.encode(MAPS, config_map(name, a=text)))
         record = versions.written(announced, revision) if step == 1 else versions.read(MAPS, value, is_newest=step != 3)
-        if step == 4:
-            record = record.as_removed(revision := revision + 1)
         assert record.encoding(as_text) == f"{text} {revision}".encode()
