@@ -16,13 +16,11 @@ from typing import Any, Final
 
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.stored import storage, versions
-from controlplane.api.stored.objects import Committed, ObjectStore, Stale, kv_errors, put_op, read_or_skip
+from controlplane.api.stored.objects import Committed, ObjectStore, Stale, put_op, read_keys, read_or_skip
 from controlplane.base.cooperative import share_loop
 from controlplane.base.errors import Code
-from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.kube.errors import ApiError
 from controlplane.kube.names import check_path_segment
-from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
@@ -71,7 +69,9 @@ async def bind(
         if not pending:
             break
         ready: list[_Ready] = []
-        pods = await _read(store.kv, bindings, pending, serializable=round_number == 0)
+        keys = {index: storage.storage_key(_POD, bindings[index].namespace, bindings[index].name) for index in pending}
+        by_key = await _objects(store.kv, _POD, list(keys.values()), serializable=round_number == 0)
+        pods = [(index, by_key.get(key)) for index, key in keys.items()]
         readers = {index for index, pod in pods if pod is not None and _reads_topology(pod)}
         topology = await _topology(store.kv, sorted({bindings[index].node_name for index in readers}))
         for index, found in pods:
@@ -113,15 +113,6 @@ def _check(bindings: Sequence[api_pb2.Binding]) -> None:
         seen.add((binding.namespace, binding.name))
 
 
-async def _read(
-    kv: KVStore, bindings: Sequence[api_pb2.Binding], indexes: Sequence[int], *, serializable: bool
-) -> list[tuple[int, Any]]:
-    """The pods with the indexes of their bindings. A pod is None if it does not exist or its stored value is
-    unreadable."""
-    keys = [storage.storage_key(_POD, bindings[i].namespace, bindings[i].name) for i in indexes]
-    return list(zip(indexes, await _objects(kv, _POD, keys, serializable=serializable), strict=True))
-
-
 def _reads_topology(pod: Pod) -> bool:
     """Whether a variable or a file of the pod shows a topology label."""
     spec = pod.spec
@@ -137,28 +128,19 @@ async def _topology(kv: KVStore, names: Sequence[str]) -> dict[str, dict[str, st
     found: dict[str, dict[str, str]] = {}
     for key_of in (storage.storage_key, storage.old_key_of):  # nodes have their old keys until they are relocated
         keys = [key_of(_NODE, "", name) for name in names if name not in found]
-        for node in filter(None, await _objects(kv, _NODE, keys, serializable=True)):
+        for node in (await _objects(kv, _NODE, keys, serializable=True)).values():
             labels = node.metadata.labels
             found[node.metadata.name] = {key: labels[key] for key in _TOPOLOGY_LABELS if key in labels}
     return found
 
 
-async def _objects(kv: KVStore, kind: Kind, keys: Sequence[bytes], *, serializable: bool) -> list[Any]:
-    found: list[Any] = []
-    for start in range(0, len(keys), TXN_OPS_MAX):
-        request = etcd.TxnRequest(
-            success=[
-                etcd.RequestOp(request_range=etcd.RangeRequest(key=key, serializable=serializable))
-                for key in keys[start : start + TXN_OPS_MAX]
-            ]
-        )
-        with kv_errors():
-            response = await kv.txn(request)
-        for answer in response.responses:
-            stored = next(iter(answer.response_range.kvs), None)
-            raw = read_or_skip(kind, stored) if stored is not None else None
-            found.append(storage.decode(kind, raw, stored.mod_revision) if stored and raw else None)
-    return found
+async def _objects(kv: KVStore, kind: Kind, keys: Sequence[bytes], *, serializable: bool) -> dict[bytes, Any]:
+    """The objects by their keys. Missing and unreadable ones are left out."""
+    return {
+        found.key: storage.decode(kind, raw, found.mod_revision)
+        async for found in read_keys(kv, keys, serializable=serializable)
+        if (raw := read_or_skip(kind, found))
+    }
 
 
 def _judge(

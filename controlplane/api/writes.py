@@ -246,28 +246,6 @@ class Writes:
         ``change`` raises.
         """
         _check_writable(kind)
-        turn = WriterTurn(self._contended, (kind.qualified, target.metadata.namespace, target.metadata.name))
-        try:
-            return await self._modify(
-                request, kind, target, options, change, turn, verb, subresource, sent_bytes, force, create_id
-            )
-        finally:
-            turn.end()
-
-    async def _modify(
-        self,
-        request: Request,
-        kind: Kind,
-        target: Any,
-        options: api_pb2.WriteOptions,
-        change: Change,
-        turn: WriterTurn,
-        verb: str,
-        subresource: str,
-        sent_bytes: int,
-        force: bool,
-        create_id: bytes,
-    ) -> WriteResult:
         namespace, name = target.metadata.namespace, target.metadata.name
         wanted_revision = parse_resource_version(target.metadata.resourceVersion)
 
@@ -289,72 +267,76 @@ class Writes:
         commits = 0
         # A write with a version fails after a lost race, and a write that calls a webhook may keep its turn for long.
         takes_turns = not wanted_revision and not fresh
-        for _ in range(ATTEMPTS_MAX):
-            if takes_turns and (commits or turn.is_contended):
-                request.begin_step("queue")
-                await turn.wait()
-            request.begin_step("admission")
-            is_outdated = False
-            try:
-                stored = await self._store.require(kind, namespace, name, serializable=not fresh)
-                is_outdated = wanted_revision not in (0, stored.mod_revision)
-                write = Write(request, kind, operation, None, stored.message(), options, subresource, review, not fresh)
-                if create_id and write.old.metadata.uid in _uids_from(create_id):
-                    created = await self._as_committed(kind, target.metadata, Committed(stored.create_revision))
-                    return WriteResult(created or stored, True, created_earlier=True)
-                sent = sent_bytes or target.ByteSize()
-                step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
-                if is_outdated and not options.request_id:
+        turn = WriterTurn(self._contended, (kind.qualified, namespace, name))
+        try:
+            for _ in range(ATTEMPTS_MAX):
+                if takes_turns and (commits or turn.is_contended):
+                    request.begin_step("queue")
+                    await turn.wait()
+                request.begin_step("admission")
+                is_outdated = False
+                try:
+                    stored = await self._store.require(kind, namespace, name, serializable=not fresh)
+                    is_outdated = wanted_revision not in (0, stored.mod_revision)
+                    old = stored.message()
+                    write = Write(request, kind, operation, None, old, options, subresource, review, not fresh)
+                    if create_id and old.metadata.uid in _uids_from(create_id):
+                        created = await self._as_committed(kind, target.metadata, Committed(stored.create_revision))
+                        return WriteResult(created or stored, True, created_earlier=True)
+                    sent = sent_bytes or target.ByteSize()
+                    step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
+                    if is_outdated and not options.request_id:
+                        raise lifecycle.conflict(kind, name)
+                except ApiError as error:
+                    if fresh or isinstance(error, UnavailableError):
+                        # An outdated object may be invalid only because it lacks the newer changes.
+                        is_conflict = is_outdated and isinstance(error, InvalidError)
+                        refusal = lifecycle.conflict(kind, name) if is_conflict else error
+                        ids = map(id_of_commit, range(commits, ATTEMPTS_MAX))
+                        return await self._first_outcome(refusal, kind, target.metadata, ids, options, verb)
+                    fresh = True
+                    continue
+                expected = wanted_revision or stored.mod_revision
+                if options.dry_run and expected != stored.mod_revision:
                     raise lifecycle.conflict(kind, name)
-            except ApiError as error:
-                if fresh or isinstance(error, UnavailableError):
-                    # An outdated object may be invalid only because it lacks the newer changes.
-                    refusal = (
-                        lifecycle.conflict(kind, name) if is_outdated and isinstance(error, InvalidError) else error
-                    )
-                    ids = map(id_of_commit, range(commits, ATTEMPTS_MAX))
-                    return await self._first_outcome(refusal, kind, target.metadata, ids, options, verb)
+                key = stored.key
+                unchanged = step.unchanged and expected == stored.mod_revision
+                if options.dry_run or (unchanged and not await self._store.is_stale(key)):
+                    if fresh:
+                        answer = stored if step.unchanged else Stored(kind, key, step.raw, stored.mod_revision)
+                        return WriteResult(answer, not step.unchanged)
+                    fresh = True
+                    continue
+                request.begin_step("commit")
+                announced = None if step.gone else versions.announce(kind, key, step.value, step.raw)
+                result = await self._store.commit(
+                    {key: expected, **step.plan.compare},
+                    [delete_op(key) if step.gone else put_op(key, step.value), *step.plan.ops],
+                    request_id=id_of_commit(commits),
+                    first_attempt_index=options.born_index,
+                    patient=_patient(request, kind, namespace, verb),
+                    fence=_fence(options),
+                )
+                if isinstance(result, Committed):
+                    record(request, kind, namespace, name, verb, result.revision)
+                    if step.is_charged:
+                        await self._chain.limits.publish(namespace)
+                    is_repeated = verb == "delete" and 0 < result.revision <= stored.read_revision
+                    if is_repeated and (deleted := await self._as_deleted(kind, target.metadata, result)):
+                        return WriteResult(deleted, True)
+                    if announced is None:  # as in Kubernetes, removing the last finalizer keeps the version
+                        versions.retire(kind, key)
+                        revision = result.revision if verb == "delete" else expected
+                        return WriteResult(Stored(kind, key, step.raw, revision), True)
+                    written = await self._written(announced, target.metadata, result, stored.read_revision, options)
+                    return WriteResult(written, True)
+                step.plan.refuse_taken(result.found)
+                if wanted_revision and result.found.get(key) != wanted_revision:
+                    raise lifecycle.conflict(kind, name)
+                commits += 1
                 fresh = True
-                continue
-            expected = wanted_revision or stored.mod_revision
-            if options.dry_run and expected != stored.mod_revision:
-                raise lifecycle.conflict(kind, name)
-            key = stored.key
-            unchanged = step.unchanged and expected == stored.mod_revision
-            if options.dry_run or (unchanged and not await self._store.is_stale(key)):
-                if fresh:
-                    answer = stored if step.unchanged else Stored(kind, key, step.raw, stored.mod_revision)
-                    return WriteResult(answer, not step.unchanged)
-                fresh = True
-                continue
-            request.begin_step("commit")
-            announced = None if step.gone else versions.announce(kind, key, step.value, step.raw)
-            result = await self._store.commit(
-                {key: expected, **step.plan.compare},
-                [delete_op(key) if step.gone else put_op(key, step.value), *step.plan.ops],
-                request_id=id_of_commit(commits),
-                first_attempt_index=options.born_index,
-                patient=_patient(request, kind, namespace, verb),
-                fence=_fence(options),
-            )
-            if isinstance(result, Committed):
-                record(request, kind, namespace, name, verb, result.revision)
-                if step.is_charged:
-                    await self._chain.limits.publish(namespace)
-                is_repeated = verb == "delete" and 0 < result.revision <= stored.read_revision
-                if is_repeated and (deleted := await self._as_deleted(kind, target.metadata, result)):
-                    return WriteResult(deleted, True)
-                if announced is None:  # as in Kubernetes, an update that removes the last finalizer keeps the version
-                    versions.retire(kind, key)
-                    revision = result.revision if verb == "delete" else expected
-                    return WriteResult(Stored(kind, key, step.raw, revision), True)
-                written = await self._written(announced, target.metadata, result, stored.read_revision, options)
-                return WriteResult(written, True)
-            step.plan.refuse_taken(result.found)
-            if wanted_revision and result.found.get(key) != wanted_revision:
-                raise lifecycle.conflict(kind, name)
-            commits += 1
-            fresh = True
+        finally:
+            turn.end()
         raise _contended(kind, name)
 
     async def remove_unreadable(self, request: Request, kind: Kind, target: Any, options: api_pb2.WriteOptions) -> None:

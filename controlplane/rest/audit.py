@@ -21,6 +21,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import DecodeError, Message
 
 from controlplane.api.access.gate import Access
+from controlplane.api.codec import as_answered
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.metrics import http_code
 from controlplane.api.request import Request
@@ -38,7 +39,6 @@ from controlplane.rest import bodies, parameters, status
 from controlplane.rest.audit_log import AuditLogFile, Line
 from controlplane.rest.audit_policy import AuditPolicy, AuditRule, Level
 from controlplane.rest.parameters import REQUEST
-from controlplane.rest.tables import shown
 from controlplane.transport.handlers import WrappingInterceptor, respond
 
 __all__ = ["RECORD", "AuditInterceptor", "AuditRecord", "AuditRecorder", "records_answer"]
@@ -452,4 +452,4 @@ def _token_request(message: api_pb2.CreateTokenRequest | api_pb2.CreateTokenResp
 
 
 def _object(wrapped: api_pb2.Object) -> Any:
-    return shown(getattr(wrapped, wrapped.WhichOneof("kind") or "unstructured"))
+    return as_answered(getattr(wrapped, wrapped.WhichOneof("kind") or "unstructured"))

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from controlplane.api.codec import message_class, to_dict
+from controlplane.api.codec import as_answered, message_class, to_dict
 from controlplane.api.lifecycle import POD_PARTS, is_gone
 from controlplane.api.registry import Kind, invalid
 from controlplane.api.request import ANY_VERSION, Request
@@ -66,7 +66,7 @@ from controlplane.rest.messages import MessageStream, is_websocket
 from controlplane.rest.negotiation import FORM, WHOLE, ResponseForm, form_of, is_converted
 from controlplane.rest.parameters import REQUEST, RequestTarget, request_attributes
 from controlplane.rest.relay import begin_response
-from controlplane.rest.tables import ObjectTexts, Pieces, shown
+from controlplane.rest.tables import ObjectTexts, Pieces
 from controlplane.rest.watches import EventWriter
 from controlplane.transport.authorization import authorize
 
@@ -407,8 +407,7 @@ class ObjectApi:
         if obj.metadata.resourceVersion == ANY_VERSION:
             obj.metadata.ClearField("resourceVersion")
         patch = json.dumps([{"op": "replace", "path": "", "value": to_dict(obj)}]).encode()
-        changed = await self._patched(request, target, api_pb2.PatchRequest.JSON, patch)
-        return await self._one(request, changed)
+        return await self._one(request, await self._patched(request, target, api_pb2.PatchRequest.JSON, patch))
 
     async def _patched(self, request: web.Request, target: RequestTarget, type_: Any, patch: bytes) -> Any:
         asked = api_pb2.PatchRequest(
@@ -487,11 +486,11 @@ class ObjectApi:
 
     async def _get_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         stored = await self._stored(request, target)
-        return json_response(scale_of(target.kind, shown(stored.message())))
+        return json_response(scale_of(target.kind, as_answered(stored.message())))
 
     async def _set_scale(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         stored = await self._patched(request, target, *await scale.patch_of(request))
-        return warned(request, json_response(scale_of(target.kind, shown(stored.message()))))
+        return warned(request, json_response(scale_of(target.kind, as_answered(stored.message()))))
 
 
 _Serve = Callable[[ObjectApi, web.Request, RequestTarget], Awaitable[web.StreamResponse]]

@@ -28,13 +28,7 @@ from controlplane.pb.k8s.meta_v1_pb2 import (
 )
 from controlplane.rest.negotiation import METADATA, TABLE, ResponseForm
 
-__all__ = ["ObjectTexts", "Pieces", "shown"]
-
-
-def shown(obj: Any) -> dict[str, Any]:
-    """Convert an object to the JSON that Kubernetes clients expect."""
-    return as_answered(obj)
-
+__all__ = ["ObjectTexts", "Pieces"]
 
 #: The protobuf tag of each item in a list.
 _ITEM: Final = b"\x12"
@@ -53,11 +47,11 @@ _KNOWN_AT_ONCE: Final = 128
 def _whole(kind: Kind, obj: Any) -> bytes:
     """The JSON of an object. This removes its managed fields."""
     if (kind.api_version, kind.kind) == COMPARED_AS_BYTES:
-        values = shown(obj)
+        values = as_answered(obj)
         return _type_meta(kind) + go_json({name: values[name] for name in values.keys() - {"apiVersion", "kind"}})[1:]
     entries = [_entry_text(entry) for entry in obj.metadata.managedFields[:]]
     obj.metadata.ClearField("managedFields")
-    values = shown(obj)
+    values = as_answered(obj)
     let_others_run()
     if not entries:
         return _json(values)

@@ -7,7 +7,7 @@ object is unreadable, and its reader learns why.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption
 from controlplane.api.stored.storage import closed_value, is_closed
@@ -111,12 +111,9 @@ class EncryptedStore:
         return response
 
     @asynccontextmanager
-    async def _watch(self, request: e.WatchCreateRequest) -> AsyncIterator[AsyncIterator[e.WatchResponse]]:
+    async def watch(self, request: e.WatchCreateRequest) -> AsyncIterator[AsyncIterator[e.WatchResponse]]:
         async with self._inner.watch(request) as responses, aclosing(self._opened(responses)) as opened:
             yield opened
-
-    def watch(self, request: e.WatchCreateRequest) -> AbstractAsyncContextManager[AsyncIterator[e.WatchResponse]]:
-        return self._watch(request)
 
     async def _opened(self, responses: AsyncIterator[e.WatchResponse]) -> AsyncGenerator[e.WatchResponse, None]:
         async for response in responses:

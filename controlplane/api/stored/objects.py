@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -24,6 +24,7 @@ from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.versions import Stored
 from controlplane.base.cooperative import call_cooperatively
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import (
     ApiError,
@@ -50,6 +51,7 @@ __all__ = [
     "delete_op",
     "kv_errors",
     "put_op",
+    "read_keys",
     "read_listed",
     "read_or_skip",
 ]
@@ -200,6 +202,20 @@ class ObjectStore:
         if fence is not None and any(found.get(key, revision) != revision for key, revision in fences.items()):
             raise fenced(fence)
         return Stale(found, response.header.revision)
+
+
+async def read_keys(
+    kv: KVStore, keys: Sequence[bytes], *, serializable: bool, revision: int = 0
+) -> AsyncIterator[KeyValue]:
+    """Read many keys in few transactions, and yield the values that exist. ``revision`` 0 means the newest."""
+    for start in range(0, len(keys), TXN_OPS_MAX):
+        request = etcd.TxnRequest()
+        for key in keys[start : start + TXN_OPS_MAX]:
+            request.success.add(request_range=etcd.RangeRequest(key=key, revision=revision, serializable=serializable))
+        with kv_errors():
+            response = await kv.txn(request)
+        for found in [found for answer in response.responses for found in answer.response_range.kvs]:
+            yield found
 
 
 def read_or_skip(kind: Kind, kv: KeyValue) -> bytes | None:

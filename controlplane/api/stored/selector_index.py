@@ -18,7 +18,7 @@ from controlplane.api.registry import Kind
 from controlplane.api.stored import storage
 from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.listing import Page, list_page, token_from
-from controlplane.api.stored.objects import kv_errors, read_listed
+from controlplane.api.stored.objects import kv_errors, read_keys, read_listed
 from controlplane.api.stored.places import ObjectKeys, moved_at
 from controlplane.api.stored.postings import Postings
 from controlplane.api.stored.selectors import (
@@ -34,7 +34,6 @@ from controlplane.api.stored.selectors import (
 from controlplane.api.stored.versions import Stored
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
-from controlplane.base.limits import TXN_OPS_MAX
 from controlplane.kube.errors import ApiError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.etcd.kv_pb2 import Event
@@ -217,16 +216,9 @@ class _Index:
     async def _read(self, keys: list[bytes], revision: int, matches: Predicate) -> list[Stored]:
         items: list[Stored] = []
         turns = CooperativeLoop(self._clock)
-        for start in range(0, len(keys), TXN_OPS_MAX):
-            request = etcd.TxnRequest()
-            for key in keys[start : start + TXN_OPS_MAX]:
-                one = etcd.RangeRequest(key=key, revision=revision, serializable=revision <= self._kv.revision)
-                request.success.add(request_range=one)
-            with kv_errors():
-                response = await self._kv.txn(request)
-            for found in (found for answer in response.responses for found in answer.response_range.kvs):
-                await turns.give()
-                item = await call_cooperatively(len(found.value), read_listed, self.kind, found)
-                if item is not None and matches(item.message()):
-                    items.append(item)
+        async for found in read_keys(self._kv, keys, revision=revision, serializable=revision <= self._kv.revision):
+            await turns.give()
+            item = await call_cooperatively(len(found.value), read_listed, self.kind, found)
+            if item is not None and matches(item.message()):
+                items.append(item)
         return items

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.codec import as_answered
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
-from controlplane.rest.tables import shown
 from tests.unit.api.support import pod
 from tests.unit.rest.server_support import AGGREGATED, DEPLOYMENTS, MAPS, TABLE, WEB, Site, config_map
 
@@ -83,7 +83,7 @@ def test_what_strict_clients_insist_on_is_there_though_it_is_empty() -> None:
     """Regression: the Python client refused every list of pods, because a container's status had no imageID."""
     made = pod("p")
     made.status.containerStatuses.add(name="main", image="host")
-    status = shown(made)["status"]["containerStatuses"][0]
+    status = as_answered(made)["status"]["containerStatuses"][0]
     empty = {"imageID": "", "ready": False, "restartCount": 0, "state": {}, "lastState": {}}
     assert status == {"name": "main", "image": "host", **empty}
 
