@@ -40,7 +40,7 @@ from controlplane.etcd.calls import (
 )
 from controlplane.etcd.lessor import Lessor, min_lease_ttl_s
 from controlplane.etcd.local_watch import SharedResponses, local_watch
-from controlplane.etcd.patience import Patience
+from controlplane.etcd.patience import CallerScores
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Condemn, Reply, RestoreProgress
@@ -216,7 +216,7 @@ class LocalKV:
         self._ids = 0
         #: Cluster id and member id. They never change, and are in every response, so they are looked up only once.
         self._identity: tuple[int, int] | None = None
-        self._patience = Patience()
+        self._scores = CallerScores()
         self._watched = SharedResponses(self)
         #: The parts of a serialized header before and after the revision, and the term for which they are valid.
         self._header_start = self._header_end = b""
@@ -475,9 +475,7 @@ class LocalKV:
         check_count(request)
         if not is_read_only(request):
             waits = False
-            if patient is not None and self._patience.waits(
-                patient.names, self._clock.monotonic(), self._raft.applied_s
-            ):
+            if patient and self._scores.waits(patient.names, self._clock.monotonic(), self._raft.applied_s):
                 waits = True
                 patient.on_wait()
             response = await self.write(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-__all__ = ["Patience"]
+__all__ = ["CallerScores"]
 
 #: A write that arrives within this time after an applied entry may have waited for an answer.
 _FOLLOWS_S: Final = 0.015
@@ -20,7 +20,7 @@ _SCORE_MAX: Final = 2 * _HURRIED
 _PERIOD_S: Final = 1.0
 
 
-class Patience:
+class CallerScores:
     """The scores of the recent callers of one replica."""
 
     def __init__(self) -> None:
