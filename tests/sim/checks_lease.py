@@ -38,6 +38,8 @@ class LeaseChecks:
         #: Leases that were removed before their clients received the grant.
         self._gone_early: dict[int, float] = {}
         self._led_since = 0.0
+        #: A leader that was paused expires no lease before this time.
+        self._listens_until = 0.0
         self._replaced_at = -1.0
         self.expired = 0
         self.renewed = 0
@@ -45,6 +47,10 @@ class LeaseChecks:
     def leader_began(self, now: float) -> None:
         """Record a new leader, which restarts the timers of all leases."""
         self._led_since = max(self._led_since, now)
+
+    def leader_paused(self, now: float, seconds: float) -> None:
+        """Record a pause of a leader. If it still leads afterwards, it waits as long again for late renewals."""
+        self._listens_until = max(self._listens_until, now + 2 * seconds)
 
     def granted(self, lease: int, ttl_s: int, sent_at: float, now: float, *, there: bool = True) -> None:
         """Record that a client has received its lease. ``there``: whether the store still has it; a restore may have
@@ -102,6 +108,7 @@ class LeaseChecks:
             lease
             for lease, life in self._lives.items()
             if life.gone_at is None
+            and now > self._listens_until + _SLACK_S
             and now > max(life.renewed_until, self._led_since) + life.ttl_s * (1 + _CLOCK_RATE) + _SLACK_S
         ]
 

@@ -333,6 +333,8 @@ class SimNode:
     def pause(self, seconds: float) -> None:
         """Pause the process, as with SIGSTOP: messages wait, and timers fire late."""
         self._s.note("pause", self.name, seconds)
+        if self.leads:
+            self._checks.leases.leader_paused(self._s.now, seconds)
         if self.alive:
             self.loop.pause(self._s.now + seconds)
 
