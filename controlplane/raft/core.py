@@ -206,7 +206,7 @@ class Core:
         self.spaced_until = 0.0
         #: Monotonic time at which an entry was last applied.
         self.applied_s = -_NEVER_S
-        self._notices = CommitNotices(lambda peer_id: self.engine.match_index(peer_id))
+        self._notices = CommitNotices()
         self._reads = Reads(config, [], int.from_bytes(rand.token(6), "big"))
         self._linked: set[int] = set()
         #: Protocol revision of each peer when its link last came up.

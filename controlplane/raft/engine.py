@@ -30,7 +30,7 @@ from controlplane.raft.elections import Elections, OtherMembers
 from controlplane.raft.library import LibraryRaft, NoSerializer, Peer, field
 from controlplane.raft.log import Entry
 from controlplane.raft.membership import Membership, Memberships
-from controlplane.raft.replication import Replication, without_repeated_commits
+from controlplane.raft.replication import Replication
 from controlplane.raft.storage import RaftJournal
 from controlplane.raft.types import Member
 
@@ -310,7 +310,7 @@ class Engine(LibraryRaft):
     def take_messages(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
         """Return the messages to send, in order. Send them only once everything journalled so far is durable."""
         taken, self._out = self._out, []
-        return without_repeated_commits(taken) if self.is_leader and len(taken) > 1 else taken
+        return taken
 
     def transfer_target(self, without: Collection[int] = ()) -> int | None:
         """Choose the voter that should lead next: of the voters that answered recently, the one with the longest
@@ -396,7 +396,7 @@ class Engine(LibraryRaft):
         if self.memberships.active_index > known:
             self._commit_memberships(known)
         self._told_commit_index = self.commit_index
-        return True
+        return not self._batch  # the entry of this tick carries the commit index
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
         """Append the waiting batch to the log. The library's tick calls this after it has computed commits. So a leader

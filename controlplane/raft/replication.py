@@ -25,57 +25,24 @@ _KIND_BYTES: Final = {
     raft_pb2.Entry.NO_OP: b"\x01",
     raft_pb2.Entry.CONFIG: b"\x02",
 }
-
-
-def without_repeated_commits(
-    messages: list[tuple[int, raft_pb2.RaftMessage]],
-) -> list[tuple[int, raft_pb2.RaftMessage]]:
-    """Remove messages that only announce a commit index, if a later message to the same follower announces it, too.
-    ``messages`` are those of one step of a leader."""
-    kept: list[tuple[int, raft_pb2.RaftMessage]] = []
-    told: set[int] = set()
-    for peer_id, message in reversed(messages):
-        if message.WhichOneof("body") == "append_entries":
-            if message.append_entries.news and peer_id in told:
-                continue
-            told.add(peer_id)
-        kept.append((peer_id, message))
-    kept.reverse()
-    return kept
-
-
 #: After a commit, :class:`CommitNotices` holds messages back for as long as the commit took, within these limits.
 _HOLD_S_MIN: Final = 0.002
 _HOLD_S_MAX: Final = 0.005
 #: For this time after a follower has forwarded a write or a read, its clients may be waiting for a commit.
 _WAITING_S: Final = 0.1
-#: Held entries go with the first entry after this time.
-_COLLECT_S: Final = 0.02
-#: Entries are held only if the last one was committed within this time. Otherwise too few would be collected.
-_QUICK_COMMIT_S: Final = 0.01
-#: The largest entry that is held, and the most entries that are held for a follower.
-_HELD_ENTRY_BYTES_MAX: Final = 16 * 1024
-_HELD_ENTRIES_MAX: Final = 32
 
 
 class CommitNotices:
-    """Holds back a leader's messages that no write needs, while one write follows the other.
+    """Holds back a leader's messages that only announce a commit index, while one write follows the other. The next
+    entry carries the commit index, too, so each follower needs one step for a write instead of two.
 
-    * The next entry carries the commit index, too, so a follower needs one step for a write instead of two.
-    * A commit needs only a majority. The other voters get several entries in one message, and sync them together.
-
-    For Raft, a held message is only late or lost. A follower whose clients wait for a commit is told at once.
-
-    Args:
-        match_index: returns the index that a follower has acknowledged. Those that are ahead form the majority.
+    For Raft, such a message is only late or lost. A follower whose clients wait for a commit is told at once.
     """
 
-    def __init__(self, match_index: Callable[[int], int] = lambda peer_id: 0) -> None:
-        self._match_index = match_index
+    def __init__(self) -> None:
         self._held: dict[int, raft_pb2.RaftMessage] = {}
         self._waiting_until: dict[int, float] = {}
-        self._appended_at = self._committed_at = self._collecting_since = float("-inf")
-        self._due = 0.0
+        self._appended_at = self._committed_at = float("-inf")
         self._hold_s = _HOLD_S_MIN
         #: Whether the last entry followed the commit before it within ``_hold_s``.
         self._is_run = False
@@ -83,7 +50,7 @@ class CommitNotices:
     @property
     def due(self) -> float | None:
         """Monotonic time at which the held messages must be sent, or None if there are none."""
-        return self._due if self._held else None
+        return self._committed_at + self._hold_s if self._held else None
 
     def expect_waiting(self, peer_id: int, now: float) -> None:
         """Record that the follower has forwarded a write or a read."""
@@ -93,7 +60,6 @@ class CommitNotices:
         """Drop the held messages, because the leadership has changed."""
         self._held.clear()
         self._waiting_until.clear()
-        self._is_run, self._committed_at = False, float("-inf")
 
     def filter(
         self, messages: list[tuple[int, raft_pb2.RaftMessage]], voters: frozenset[int], now: float
@@ -101,66 +67,27 @@ class CommitNotices:
         """Return the messages of a step without those that are held back, and with the held ones that are due. The
         messages to followers with waiting clients come first, because each one takes a tenth of a millisecond to send.
         """
-        spare: list[int] | None = None
         is_recent = now < self._committed_at + self._hold_s
         sent: list[tuple[int, raft_pb2.RaftMessage]] = []
         for peer_id, message in messages:
-            if message.WhichOneof("body") != "append_entries":
-                sent.append((peer_id, message))
-                continue
-            append, holds = message.append_entries, False
-            if append.news:
-                self._committed_at, holds = now, self._is_run and peer_id in voters
-                self._hold_s = min(max(_HOLD_S_MIN, now - self._appended_at), _HOLD_S_MAX)
-                self._due = now + self._hold_s
-            elif append.entries:
-                if spare is None:
-                    self._is_run = is_recent
-                    spare = self._spare(voters, now)
-                holds = peer_id in spare and _is_small(append)
-            held = self._held.pop(peer_id, None)
-            if held is not None and held.append_entries.entries:
-                if _extend(held.append_entries, append):
-                    message = held
-                else:
-                    sent.append((peer_id, held))
-                    holds = False
-            if holds:
-                self._held[peer_id] = message
-            else:
-                sent.append((peer_id, message))
+            if message.WhichOneof("body") == "append_entries":
+                self._held.pop(peer_id, None)
+                if message.append_entries.news:
+                    self._committed_at = now
+                    self._hold_s = min(max(_HOLD_S_MIN, now - self._appended_at), _HOLD_S_MAX)
+                    if self._is_run and peer_id in voters:
+                        self._held[peer_id] = message
+                        continue
+                elif message.append_entries.entries:
+                    self._appended_at, self._is_run = now, is_recent
+            sent.append((peer_id, message))
         if self._held:
-            told = [
-                peer_id for peer_id in self._held if now >= self._due or now < self._waiting_until.get(peer_id, now)
-            ]
+            is_due = now >= self._committed_at + self._hold_s
+            told = [peer_id for peer_id in self._held if is_due or now < self._waiting_until.get(peer_id, now)]
             sent += [(peer_id, self._held.pop(peer_id)) for peer_id in told]
         if len(sent) > 1 and self._waiting_until:
             sent.sort(key=lambda message: now >= self._waiting_until.get(message[0], now))
         return sent
-
-    def _spare(self, voters: frozenset[int], now: float) -> list[int]:
-        """Record a new entry, and return the voters that need not get it now."""
-        commit_s, self._appended_at = self._committed_at - self._appended_at, now
-        if not (self._is_run and 0 <= commit_s < _QUICK_COMMIT_S) or now >= self._collecting_since + _COLLECT_S:
-            self._collecting_since = now
-            return []
-        self._due = now + 2 * commit_s + _HOLD_S_MIN  # if a follower stalls, the commit needs the others
-        ranked = sorted([(self._match_index(peer_id), peer_id) for peer_id in voters])
-        return [peer_id for _, peer_id in ranked[: len(voters) // 2]]
-
-
-def _is_small(append: raft_pb2.AppendEntries) -> bool:
-    return len(append.entries) == 1 and len(append.entries[0].data) <= _HELD_ENTRY_BYTES_MAX
-
-
-def _extend(held: raft_pb2.AppendEntries, later: raft_pb2.AppendEntries) -> bool:
-    """Make a held message say what the later one says, too. Returns False if it cannot."""
-    count = len(held.entries)
-    if later.prev_index != held.prev_index + count or count >= _HELD_ENTRIES_MAX or len(later.entries) > 1:
-        return False
-    held.entries.extend(later.entries)
-    held.commit_index, held.seq = later.commit_index, later.seq
-    return True
 
 
 class Replication:

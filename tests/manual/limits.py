@@ -17,7 +17,7 @@ from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
 from controlplane.kube.encoding import documents, structural
 from controlplane.machine.movable import frames as address_frames
-from controlplane.raft import core, replication, spacing
+from controlplane.raft import core, spacing
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
@@ -58,9 +58,6 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "the wait of concurrent writes for the next log entry of a busy leader": (
             f"{1000 * spacing._PAUSE_S_MAX:g} ms, or until {core._SPACED_MAX} writes wait"
-        ),
-        "log entries that a leader collects for a follower outside the majority": (
-            f"{replication._HELD_ENTRIES_MAX}, for about {1000 * replication._COLLECT_S:g} ms"
         ),
         "operations on one level of a transaction": limits.TXN_OPS_MAX,
         "operations on all levels and in both branches of a transaction": txn._TXN_OPS_ALL_MAX,

@@ -140,7 +140,7 @@ def draw(seed: int) -> Options:
         streams=rand.random() < 0.7,
         busy=rand.random() < 0.3,
     )
-    if rand.random() < 0.15:  # each write follows the last one so soon that a leader holds entries back
+    if rand.random() < 0.15:  # each write follows the last one so soon that a leader holds commit notices back
         options = replace(options, delay_max_s=0.0003, sync_max_s=0.0005, think_s=0.001, clients=2, faults_s=1.5)
     return options
 

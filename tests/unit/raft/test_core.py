@@ -568,7 +568,7 @@ def test_followers_learn_of_a_single_commit_at_once() -> None:
 def test_under_load_followers_learn_of_a_commit_with_the_next_entry_or_after_two_milliseconds() -> None:
     trio = Trio()
     leader = trio.elect()
-    follower = trio.machines[max({1, 2, 3} - {leader})]  # the other one gets the entries later
+    follower = trio.machines[leader % 3 + 1]
     _write_twice(trio, leader, pause_s=0)
     assert follower.log == [b"a"]
     trio.propose(leader, b"c")
