@@ -110,6 +110,8 @@ class _BackgroundQueue:
         now_s = loop.time()
         if not self._gap.lasts(now_s):
             others_s = now_s - self.schedule()
+            if self.steps:  # or new work in the rest of this iteration would always use up the time of the woken tasks
+                loop.call_soon(self._begun_s.clear)
             self._begin_steps(reserved_us=SHORT_US // 2)  # neither steps nor watches can starve the others
             self._wake_watches()
             self._begin_steps(reserved_us=0)

@@ -119,6 +119,30 @@ def test_small_work_does_not_wait_behind_long_work() -> None:
     assert took_s < 2 * LONG_S
 
 
+def test_new_work_does_not_overtake_waiting_work_forever() -> None:
+    """Regression: in each iteration, a new request used up the time before the waiting work continued."""
+    busy = BusyLoop()
+
+    async def request() -> None:
+        await CooperativeLoop(busy.loop).give()
+        busy.loop.now_s += 2 * SHORT_US / 1e6
+
+    async def requests() -> None:
+        tasks = []
+        for _ in range(200):
+            busy.loop.call_later(0, lambda: tasks.append(asyncio.ensure_future(request())))
+            await asyncio.sleep(0)
+        await asyncio.sleep(0.01)
+        await asyncio.gather(*tasks)
+
+    async def small() -> float:
+        await asyncio.sleep(0.1)
+        return await busy.long_work(1, "small")
+
+    took_s, *_ = busy.run(small(), requests(), busy.long_work(10_000))
+    assert took_s < 0.1
+
+
 async def test_further_steps_wait_for_the_next_iteration() -> None:
     steps = [asyncio.create_task(share_loop()) for _ in range(100)]
     await asyncio.sleep(0)
