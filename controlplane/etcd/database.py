@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
-from controlplane.base.clock import SystemClock
+from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.pb.etcd import auth_pb2, kv_pb2
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
@@ -77,10 +77,11 @@ async def hash_kv(store: Store, revision: int) -> KVHash:
         revision = revision or history.revision
         # Of the versions from before the compaction, only those that still exist at the revision are included. If no
         # key exists at the revision, etcd includes all of them.
-        runs = await _runs(history.at(revision)) or await _runs(history.at(compacted))
+        turns = CooperativeLoop(SystemClock())
+        runs = await _runs(history.at(revision), turns) or await _runs(history.at(compacted), turns)
         for run in runs:
             del run[bisect_left(run, (compacted + 1) << 32, key=_order) :]
-        crc = await _digest(google_crc32c.value(b"key"), _revisions(history, runs, revision))
+        crc = await _digest(google_crc32c.value(b"key"), _revisions(history, runs, revision), turns)
         return KVHash(crc, revision, compacted or -1)
     finally:
         history.close()
@@ -93,9 +94,11 @@ class Export:
     Args:
         status: provides the members, the term and the index of the export.
         tls: members' URLs start with https.
+        clock: measures the slices of the work.
     """
 
-    def __init__(self, store: Store, status: RaftStatus, *, tls: bool) -> None:
+    def __init__(self, store: Store, status: RaftStatus, *, tls: bool, clock: Clock | None = None) -> None:
+        self._turns = CooperativeLoop(clock or SystemClock())
         self._history = store.history()
         self.revision = self._history.revision
         self._tables = _tables(store, status, self._history, tls=tls)
@@ -112,19 +115,18 @@ class Export:
         for name in self._names():
             crc = google_crc32c.extend(crc, name)
             entries = await self._entries(name)
-            crc = await _digest(crc, ((key, value) for key, value in entries if (name, key) not in _LOCAL))
+            crc = await _digest(crc, ((key, value) for key, value in entries if (name, key) not in _LOCAL), self._turns)
         return crc
 
     async def file(self, chunk_bytes: int) -> tuple[int, AsyncIterator[bytes]]:
         """Create the database file. Returns its length, and its bytes in chunks of equal size. The last data chunk may
         be smaller. After it comes the SHA-256 of all data, which is not included in the length."""
         plans = []
-        turns = CooperativeLoop(SystemClock())
         for name in self._names():
             plan = BucketPlan(name)
             for key, value in await self._entries(name):
                 plan.add(key, len(value))
-                await turns.give()
+                await self._turns.give()
             plans.append(plan)
         bolt = BoltFile(plans)
         return bolt.size_bytes, self._chunks(bolt, chunk_bytes)
@@ -132,11 +134,10 @@ class Export:
     async def _chunks(self, bolt: BoltFile, chunk_bytes: int) -> AsyncIterator[bytes]:
         digest = sha256()
         waiting = bytearray(bolt.head())
-        turns = CooperativeLoop(SystemClock())
         for name in self._names():
             for page in bolt.bucket(name, await self._entries(name)):
                 waiting += page
-                await turns.give()
+                await self._turns.give()
                 while len(waiting) >= chunk_bytes:
                     chunk = bytes(waiting[:chunk_bytes])
                     del waiting[:chunk_bytes]
@@ -157,15 +158,15 @@ class Export:
             return iter(self._tables[name])
         history = self._history
         if self._runs is None:
-            self._runs = await _runs(history.at(history.compact_revision) if history.compact_revision else iter(()))
+            found = history.at(history.compact_revision) if history.compact_revision else iter(())
+            self._runs = await _runs(found, self._turns)
         return _revisions(history, self._runs, self.revision)
 
 
-async def _runs(found: Iterable[list[Version]]) -> list[list[Version]]:
+async def _runs(found: Iterable[list[Version]], turns: CooperativeLoop) -> list[list[Version]]:
     """Collect all versions in runs. Each run is sorted in etcd's order."""
     runs: list[list[Version]] = []
     run: list[Version] = []
-    turns = CooperativeLoop(SystemClock())
     for versions in found:
         run += versions
         if len(run) >= _RUN:
@@ -201,9 +202,8 @@ def _change(event: KeyEvent) -> Entry:
     return key, kv_bytes(version.frame)
 
 
-async def _digest(crc: int, entries: Iterable[Entry]) -> int:
+async def _digest(crc: int, entries: Iterable[Entry], turns: CooperativeLoop) -> int:
     """Extend the checksum ``crc`` with the entries."""
-    turns = CooperativeLoop(SystemClock())
     for key, value in entries:
         crc = google_crc32c.extend(google_crc32c.extend(crc, key), value)
         await turns.give()

@@ -135,7 +135,7 @@ class MaintenanceService(rpc_pb2_grpc.MaintenanceServicer):
     def _export(self) -> Iterator[Export]:
         from controlplane.etcd.database import Export
 
-        export = Export(self._store, self._raft.status(), tls=self._tls)
+        export = Export(self._store, self._raft.status(), tls=self._tls, clock=self._clock)
         try:
             yield export
         finally:
