@@ -101,6 +101,16 @@ def _next_chunks(chunks: Iterator[bytes]) -> list[bytes]:
     return batch
 
 
+def _resolve(future: asyncio.Future[T], result: T | StatusError) -> None:
+    """Pass a result or an error to a caller, unless it has stopped waiting."""
+    if future.done():
+        return
+    if isinstance(result, StatusError):
+        future.set_exception(result)
+    else:
+        future.set_result(result)
+
+
 class Replica:
     """One running member of the cluster. Implements ``RaftHandle`` and ``LogReader``.
 
@@ -565,11 +575,7 @@ class Replica:
         if self._stopping or self._core is None:
             future.set_result(NeverSent("the replica is stopping"))
             return future
-
-        def done(outcome: Outcome) -> None:
-            if not future.done():
-                future.set_result(outcome)
-
+        done = partial(_resolve, future)
         deadline = self._clock.monotonic() + timeout_ms / 1000
         try:
             self._core.propose(
@@ -597,17 +603,8 @@ class Replica:
         if self._stopping or self._core is None:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-
-        def done(result: int | StatusError) -> None:
-            if future.done():
-                return
-            if isinstance(result, StatusError):
-                future.set_exception(result)
-            else:
-                future.set_result(result)
-
         started = self._clock.monotonic()
-        self._core.read(deadline=started + timeout_ms / 1000, done=done)
+        self._core.read(deadline=started + timeout_ms / 1000, done=partial(_resolve, future))
         try:
             if self._loop is not None:
                 self._loop.advance_reads()
@@ -627,16 +624,8 @@ class Replica:
         if self._stopping or self._core is None:
             raise StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def done(error: StatusError | None) -> None:
-            if future.done():
-                return
-            if error is None:
-                future.set_result(None)
-            else:
-                future.set_exception(error)
-
-        self._core.transfer(target_id, deadline=self._clock.monotonic() + timeout_ms / 1000, done=done)
+        deadline = self._clock.monotonic() + timeout_ms / 1000
+        self._core.transfer(target_id, deadline=deadline, done=partial(_resolve, future))
         self.kick()
         await future
 

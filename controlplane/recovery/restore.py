@@ -30,11 +30,12 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import OperatorClient
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ApiError, ExpiredError, UnavailableError
-from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.raft.config import MemberConfig, make_members
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import LogOwner
+from controlplane.raft.membership import to_wire
 from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file, seed_data_dir
 from controlplane.raft.types import Member
 from controlplane.store.auth import Auth
@@ -353,16 +354,7 @@ def prepare_new_cluster(
         )
     header = SnapshotHeader(
         cluster_id=cluster_id,
-        members=[
-            SnapshotMember(
-                id=m.id,
-                name=m.name,
-                peer_address=m.peer_address,
-                client_endpoint=m.client_endpoint,
-                metrics_endpoint=m.metrics_endpoint,
-            )
-            for m in new_members
-        ],
+        members=to_wire(new_members),
         index=info.header.index,
         term=info.header.term + 1,
         revision=info.header.revision + RESTORE_REVISIONS,
