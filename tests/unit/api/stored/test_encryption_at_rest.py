@@ -16,6 +16,7 @@ from controlplane.api.server import ApiServer
 from controlplane.api.stored import storage
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.kube.encoding.unstructured import fields_of
@@ -227,7 +228,8 @@ async def test_every_watch_gets_an_encrypted_object(folder: Path) -> None:
     assert seen == ["1", "1"]
 
 
-async def test_other_tasks_run_while_a_long_list_is_decrypted(folder: Path) -> None:
+async def test_other_tasks_run_while_a_long_list_is_decrypted(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(CooperativeLoop, "are_over", True)  # each value takes a whole slice, on a machine of any speed
     cluster = await Cluster().start()
     store = EncryptedStore(cluster.kv, encryption(folder, rule("secrets", provider("aesgcm", key1=KEY))))
     for number in range(8):
