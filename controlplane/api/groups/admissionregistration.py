@@ -8,14 +8,6 @@ from controlplane.api.columns import AGE, Column, count, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import admissionregistration as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
-    MutatingAdmissionPolicy,
-    MutatingAdmissionPolicyBinding,
-    MutatingWebhookConfiguration,
-    ValidatingAdmissionPolicy,
-    ValidatingAdmissionPolicyBinding,
-    ValidatingWebhookConfiguration,
-)
 
 __all__ = ["KINDS"]
 
@@ -33,7 +25,6 @@ def _param(obj: Any) -> str:
 KINDS: Final = (
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy"),
-        model=MutatingAdmissionPolicy,
         any_finalizers=True,
         default=rules.default_policy,
         validate=rules.validate_policy,
@@ -43,7 +34,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding"),
-        model=MutatingAdmissionPolicyBinding,
         any_finalizers=True,
         default=rules.default_binding,
         validate=rules.validate_binding,
@@ -53,7 +43,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration"),
-        model=MutatingWebhookConfiguration,
         any_finalizers=True,
         default=rules.default_configuration,
         validate=rules.validate_configuration,
@@ -63,7 +52,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy"),
-        model=ValidatingAdmissionPolicy,
         any_finalizers=True,
         default=rules.default_policy,
         validate=rules.validate_policy,
@@ -75,7 +63,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding"),
-        model=ValidatingAdmissionPolicyBinding,
         any_finalizers=True,
         default=rules.default_binding,
         validate=rules.validate_binding,
@@ -85,7 +72,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
-        model=ValidatingWebhookConfiguration,
         any_finalizers=True,
         default=rules.default_configuration,
         validate=rules.validate_configuration,

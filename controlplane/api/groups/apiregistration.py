@@ -28,7 +28,6 @@ def _available(obj: APIService) -> str:
 KINDS: Final = (
     Kind(
         *names_of("apiregistration.k8s.io/v1", "APIService"),
-        model=APIService,
         any_finalizers=True, versioned_updates=True,
         fill=rules.fill,
         on_create=rules.on_create,

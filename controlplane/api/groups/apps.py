@@ -34,7 +34,6 @@ _OF_TEMPLATES: Final = (*containers(*TEMPLATE), wide("Selector", selector("spec"
 KINDS: Final = (
     Kind(
         *names_of("apps/v1", "ControllerRevision"),
-        model=apps.ControllerRevision,
         validate=rules.validate_revision,
         validate_create=rules.validate_new_revision,
         validate_update=rules.validate_revision_update,
@@ -45,7 +44,6 @@ KINDS: Final = (
         *names_of("apps/v1", "DaemonSet"),
         desired=("spec",),
         with_status=True, categories=("all",),
-        model=apps.DaemonSet,
         default=rules.default_daemon_set,
         on_create=rules.prepare_new_daemon_set,
         on_update=rules.prepare_daemon_set_update,
@@ -118,7 +116,6 @@ KINDS: Final = (
         *names_of("apps/v1", "StatefulSet"),
         desired=("spec",),
         with_status=True, scale=_SELECTED, categories=("all",),
-        model=apps.StatefulSet,
         check_name=check_name_label,  # the name is a part of the host names of the pods
         default=rules.default_stateful_set,
         carry_over=rules.carry_over_stateful_set,

@@ -20,7 +20,6 @@ from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.autoscaling_v1_pb2 import HorizontalPodAutoscaler as AutoscalerV1
-from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["KINDS"]
@@ -70,7 +69,6 @@ _V2: Final = stored_as_json(
         *names_of("autoscaling/v2", "HorizontalPodAutoscaler"),
         desired=("spec",),
         with_status=True, categories=("all",),
-        model=HorizontalPodAutoscaler,
         # An absent list of policies gets the default, but an empty one is invalid.
         empty_lists=(("spec", "behavior", "scaleUp", "policies"), ("spec", "behavior", "scaleDown", "policies")),
         default=rules.default_pod_autoscaler,

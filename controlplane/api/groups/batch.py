@@ -9,7 +9,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.rules import batch as rules
 from controlplane.api.rules import job_status
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
+from controlplane.pb.k8s.batch_v1_pb2 import Job
 
 __all__ = ["KINDS"]
 
@@ -37,7 +37,6 @@ KINDS: Final = (
         *names_of("batch/v1", "CronJob"),
         desired=("spec",),
         with_status=True, categories=("all",),
-        model=CronJob,
         default=rules.default_cron_job,
         on_create=rules.prepare_cron_job,
         on_update=rules.prepare_cron_job,
@@ -62,7 +61,6 @@ KINDS: Final = (
         *names_of("batch/v1", "Job"),
         desired=("spec",),
         with_status=True, categories=("all",), orphans_by_default=True,
-        model=Job,
         default=rules.default_job,
         on_create=rules.prepare_job,
         on_update=rules.prepare_job,

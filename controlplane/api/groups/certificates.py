@@ -10,7 +10,7 @@ from controlplane.api.kind import Kind, Subresource
 from controlplane.api.rules import certificates as rules
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
-from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
+from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
 
 __all__ = ["KINDS"]
 
@@ -31,7 +31,6 @@ def _signing(obj: CertificateSigningRequest) -> str:
 KINDS: Final = (
     Kind(
         *names_of("certificates.k8s.io/v1", "CertificateSigningRequest"),
-        model=CertificateSigningRequest,
         carry_over=rules.keep_spec,
         on_status=rules.keep_decision,
         set_times=rules.set_condition_times,
@@ -51,7 +50,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "ClusterTrustBundle"),
-        model=ClusterTrustBundle,
         validate=rules.validate_trust_bundle,
         validate_update=rules.validate_trust_bundle_update,
         check_name=check_path_segment, versioned_updates=True,
@@ -60,7 +58,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "PodCertificateRequest"),
-        model=PodCertificateRequest,
         default=rules.default_pod_request,
         validate_create=rules.validate_pod_request,
         validate_update=rules.validate_pod_request_update,

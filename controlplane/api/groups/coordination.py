@@ -10,14 +10,12 @@ from controlplane.api.json_kinds import stored_as_json
 from controlplane.api.kind import Kind
 from controlplane.api.rules import coordination as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 
 __all__ = ["KINDS"]
 
 _LEASE: Final = stored_as_json(
     Kind(
         *names_of("coordination.k8s.io/v1", "Lease"),
-        model=Lease,
         any_finalizers=True,
         validate=rules.validate,
         creates_on_update=True,

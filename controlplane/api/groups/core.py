@@ -227,7 +227,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Endpoints"),
-        model=core.Endpoints,
         fill=endpoints.fill_endpoints,
         validate=endpoints.validate_endpoints,
         warnings=endpoints.endpoints_warnings,
@@ -239,7 +238,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "LimitRange"),
-        model=core.LimitRange,
         default=limit_range.default_limit_range,
         validate=limit_range.validate_limit_range,
         creates_on_update=True,
@@ -248,7 +246,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "PersistentVolume"),
-        model=core.PersistentVolume,
         default=persistent_volume.default_volume,
         on_create=persistent_volume.prepare_new_volume,
         on_status=persistent_volume.prepare_volume_status,
@@ -273,7 +270,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "PersistentVolumeClaim"),
-        model=core.PersistentVolumeClaim,
         default=claim.default_claim,
         on_create=claim.prepare_new_claim,
         on_update=claim.prepare_claim_update,
@@ -298,7 +294,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "ResourceQuota"),
-        model=core.ResourceQuota,
         default=resource_quota.default_resource_quota,
         on_status=resource_quota.prepare_resource_quota_status,
         validate=resource_quota.validate_resource_quota,
@@ -311,7 +306,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "Secret"),
-        model=core.Secret,
         default=secret.default_secret,
         validate=secret.validate_secret,
         validate_update=secret.validate_secret_update,
@@ -322,7 +316,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("v1", "ServiceAccount"),
-        model=core.ServiceAccount,
         on_create=service_account.prepare_service_account,
         on_update=service_account.prepare_service_account,
         warnings=service_account.service_account_warnings,

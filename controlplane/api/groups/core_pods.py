@@ -88,7 +88,6 @@ KINDS: Final = (
     Kind(
         *names_of("v1", "PodTemplate"),
         desired=("template",), returns_deleted=True,
-        model=core.PodTemplate,
         fill=pod_template.fill,
         default=pod_template.default,
         validate=pod_template.validate,
@@ -106,7 +105,6 @@ KINDS: Final = (
         with_status=True,
         scale=ScalePaths(selector=("spec", "selector")),
         categories=("all",), prefix="controllers", orphans_by_default=True,
-        model=core.ReplicationController,
         default=replication_controller.default_replication_controller,
         validate=replication_controller.validate,
         validate_status=replication_controller.validate_status,

@@ -9,14 +9,12 @@ from controlplane.api.groups import core
 from controlplane.api.kind import Kind
 from controlplane.api.rules import events as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.events_v1_pb2 import Event
 
 __all__ = ["KINDS"]
 
 KINDS: Final = (
     Kind(
         *names_of("events.k8s.io/v1", "Event"),
-        model=Event,
         any_finalizers=True,
         validate=rules.validate_event,
         validate_create=rules.validate_new_event,

@@ -8,7 +8,7 @@ from controlplane.api.columns import AGE, Column, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import flowcontrol as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema, PriorityLevelConfiguration
+from controlplane.pb.k8s.flowcontrol_v1_pb2 import FlowSchema
 
 __all__ = ["KINDS"]
 
@@ -23,7 +23,6 @@ _QUEUING: Final = (*_LIMITED, "limitResponse", "queuing")
 KINDS: Final = (
     Kind(
         *names_of("flowcontrol.apiserver.k8s.io/v1", "FlowSchema"),
-        model=FlowSchema,
         default=rules.default_schema,
         validate=rules.validate_schema,
         validate_status=rules.validate_status,
@@ -40,7 +39,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("flowcontrol.apiserver.k8s.io/v1", "PriorityLevelConfiguration"),
-        model=PriorityLevelConfiguration,
         default=rules.default_level,
         validate=rules.validate_level,
         validate_status=rules.validate_status,

@@ -8,7 +8,7 @@ from controlplane.api.columns import AGE, Column, field, selector, some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import networking as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress, NetworkPolicy, ServiceCIDR
+from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress
 
 __all__ = ["KINDS"]
 
@@ -31,7 +31,6 @@ def _parent(obj: IPAddress) -> str:
 KINDS: Final = (
     Kind(
         *names_of("networking.k8s.io/v1", "IPAddress"),
-        model=IPAddress,
         check_name=rules.check_address_name,
         validate=rules.validate_ip_address,
         validate_update=rules.validate_ip_address_update,
@@ -40,7 +39,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "Ingress"),
-        model=Ingress,
         validate=rules.validate_ingress,
         validate_create=rules.validate_new_ingress,
         validate_status=rules.validate_ingress_status,
@@ -59,7 +57,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "IngressClass"),
-        model=IngressClass,
         default=rules.default_ingress_class,
         fill=rules.default_ingress_class,
         validate=rules.validate_ingress_class,
@@ -69,7 +66,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "NetworkPolicy"),
-        model=NetworkPolicy,
         default=rules.default_network_policy,
         fill=rules.default_network_policy,
         validate=rules.validate_network_policy,
@@ -81,7 +77,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("networking.k8s.io/v1", "ServiceCIDR"),
-        model=ServiceCIDR,
         validate_create=rules.validate_service_cidr,
         validate_update=rules.validate_service_cidr_update,
         with_status=True,

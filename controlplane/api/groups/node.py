@@ -8,7 +8,6 @@ from controlplane.api.columns import AGE, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import node as rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 
 __all__ = ["KINDS"]
 
@@ -16,7 +15,6 @@ KINDS: Final = (
     Kind(
         *names_of("node.k8s.io/v1", "RuntimeClass"),
         any_finalizers=True, creates_on_update=True, versioned_updates=True,
-        model=RuntimeClass,
         validate=rules.validate_runtime_class,
         validate_update=rules.validate_runtime_class_update,
         warnings=rules.runtime_class_warnings,

@@ -10,7 +10,6 @@ from controlplane.api.rules import policy as rules
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
-from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["KINDS"]
 
@@ -20,7 +19,6 @@ KINDS: Final = (
         *names_of("policy/v1", "PodDisruptionBudget"),
         desired=("spec",),
         with_status=True, versioned_updates=True,
-        model=PodDisruptionBudget,
         check_name=check_path_segment, any_finalizers=True,
         validate=rules.validate_disruption_budget,
         validate_status=rules.validate_disruption_budget_status,

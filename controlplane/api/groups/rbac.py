@@ -9,7 +9,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.rules import roles
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
-from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRole, ClusterRoleBinding, Role, RoleBinding
+from controlplane.pb.k8s.rbac_v1_pb2 import ClusterRoleBinding, RoleBinding
 
 __all__ = ["KINDS"]
 
@@ -29,7 +29,6 @@ _BINDING: Final = (Column("Role", lambda o: f"{o.roleRef.kind}/{o.roleRef.name}"
 KINDS: Final = (
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "ClusterRole"),
-        model=ClusterRole,
         validate=roles.validate_cluster_role,
         creates_on_update=True,
         check_name=check_path_segment,
@@ -37,7 +36,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "ClusterRoleBinding"),
-        model=ClusterRoleBinding,
         fill=roles.fill_binding,
         validate=roles.validate_binding,
         validate_update=roles.validate_binding_update,
@@ -47,7 +45,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "Role"),
-        model=Role,
         validate=roles.validate_role,
         creates_on_update=True,
         check_name=check_path_segment,
@@ -56,7 +53,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("rbac.authorization.k8s.io/v1", "RoleBinding"),
-        model=RoleBinding,
         fill=roles.fill_binding,
         validate=roles.validate_binding,
         validate_update=roles.validate_binding_update,

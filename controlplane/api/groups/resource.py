@@ -10,11 +10,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.rules.resource import claim_status, claims, slices
 from controlplane.kube.kinds import names_of
 from controlplane.pb.k8s.resource_v1_pb2 import (
-    DeviceClass,
-    DeviceTaintRule,
     ResourceClaim,
-    ResourceClaimTemplate,
-    ResourceSlice,
 )
 
 __all__ = ["KINDS"]
@@ -31,14 +27,12 @@ def _claim_state(obj: ResourceClaim) -> str:
 KINDS: Final = (
     Kind(
         *names_of("resource.k8s.io/v1", "DeviceClass"),
-        model=DeviceClass,
         validate=claims.validate_class,
         desired=("spec",), returns_deleted=True,
         acted_on=False,
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "DeviceTaintRule"),
-        model=DeviceTaintRule,
         on_create=slices.new_rule,
         set_times=slices.set_rule_time,
         validate=slices.validate_rule,
@@ -57,7 +51,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaim"),
-        model=ResourceClaim,
         default=claims.default_claim,
         on_status=claim_status.on_status,
         validate_create=claims.validate_claim,
@@ -72,7 +65,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
-        model=ResourceClaimTemplate,
         default=claims.default_template,
         validate_create=claims.validate_template,
         validate_update=claims.validate_update,
@@ -81,7 +73,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceSlice"),
-        model=ResourceSlice,
         default=slices.default_slice,
         on_create=slices.new_slice,
         set_times=slices.set_slice_times,

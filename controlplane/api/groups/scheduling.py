@@ -8,7 +8,6 @@ from controlplane.api.columns import AGE, field
 from controlplane.api.kind import Kind
 from controlplane.api.rules import scheduling as priority_rules
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.scheduling_v1_pb2 import PriorityClass
 
 __all__ = ["KINDS"]
 
@@ -16,7 +15,6 @@ KINDS: Final = (
     Kind(
         *names_of("scheduling.k8s.io/v1", "PriorityClass"),
         desired=("value",),
-        model=PriorityClass,
         default=priority_rules.default_priority_class,
         validate_create=priority_rules.validate_priority_class,
         validate_update=priority_rules.validate_priority_class_update,

@@ -21,7 +21,6 @@ def _audiences(obj: storage.CSIDriver) -> str:
 KINDS: Final = (
     Kind(
         *names_of("storage.k8s.io/v1", "CSIDriver"),
-        model=storage.CSIDriver,
         default=rules.default_csi_driver,
         fill=rules.default_csi_driver,
         on_update=rules.prepare_csi_driver_update,
@@ -42,7 +41,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSINode"),
-        model=storage.CSINode,
         on_create=rules.prepare_csi_node,
         on_update=rules.prepare_csi_node,
         validate=rules.validate_csi_node,
@@ -54,7 +52,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSIStorageCapacity"),
-        model=storage.CSIStorageCapacity,
         validate=rules.validate_capacity,
         validate_update=rules.validate_capacity_update,
         warnings=rules.capacity_warnings,
@@ -64,7 +61,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "StorageClass"),
-        model=storage.StorageClass,
         default=volumes.default_storage_class,
         validate=rules.validate_storage_class,
         validate_update=rules.validate_storage_class_update,
@@ -80,7 +76,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "VolumeAttachment"),
-        model=storage.VolumeAttachment,
         default=rules.default_attachment,
         validate=rules.validate_attachment,
         validate_update=rules.validate_attachment_update,
@@ -99,7 +94,6 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "VolumeAttributesClass"),
-        model=storage.VolumeAttributesClass,
         validate=rules.validate_attributes_class,
         validate_update=rules.validate_attributes_class_update,
         returns_deleted=True,

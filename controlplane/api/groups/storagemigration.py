@@ -25,7 +25,6 @@ def _state(obj: StorageVersionMigration) -> str:
 KINDS: Final = (
     Kind(
         *names_of("storagemigration.k8s.io/v1", "StorageVersionMigration"),
-        model=StorageVersionMigration,
         validate=rules.validate,
         validate_update=rules.validate_update,
         validate_status=rules.validate_status,

@@ -34,9 +34,7 @@ def test_an_update_runs_the_carry_over_function_of_its_kind() -> None:
     def carry_over(new: PriorityClass, old: PriorityClass) -> None:
         new.description = new.description or old.description
 
-    kind = stored_as_json(
-        Kind("scheduling.k8s.io/v1", "PriorityClass", "priorityclasses", model=PriorityClass, carry_over=carry_over)
-    )
+    kind = stored_as_json(Kind("scheduling.k8s.io/v1", "PriorityClass", "priorityclasses", carry_over=carry_over))
     old, new = PriorityClass(value=1, description="batch work"), PriorityClass(value=2)
     kind.carry_over(new, old)
     assert new == PriorityClass(value=2, description="batch work")
