@@ -397,14 +397,10 @@ class Behind:
         self.asked = 0
         propose = desk.replica.raft.propose
 
-        async def overtaken(
-            payload: bytes, *, request_id: bytes, timeout_ms: int, first_attempt_index: int = 0
-        ) -> Outcome:
+        async def overtaken(payload: bytes, *, timeout_ms: int, **options: Any) -> Outcome:
             if self.changes:
                 await propose(self.changes.pop(0).SerializeToString(), request_id=b"", timeout_ms=timeout_ms)
-            return await propose(
-                payload, request_id=request_id, timeout_ms=timeout_ms, first_attempt_index=first_attempt_index
-            )
+            return await propose(payload, timeout_ms=timeout_ms, **options)
 
         desk.replica.raft.propose = overtaken  # type: ignore[method-assign]
 

@@ -68,6 +68,7 @@ async def test_an_annotation_shortens_the_period_and_the_window_of_cpu_usage(sit
 
 @pytest.mark.parametrize("text", ["soon", "", "500ms", "2h", "-5s", "5"])
 async def test_an_invalid_period_is_reported_and_ignored(site: Scaled, text: str) -> None:
+    await site.pass_time(5)  # otherwise the term's first pass may find the autoscaler too
     annotations = {"quarterdeck.dev/sync-period": text}
     await site.client.apply({**MANIFEST, "metadata": {**MANIFEST["metadata"], "annotations": annotations}})
     await site.pass_time(8)
