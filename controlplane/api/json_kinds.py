@@ -34,9 +34,11 @@ __all__ = ["stored_as_json"]
 
 
 def stored_as_json(row: Kind) -> Kind:
-    """Complete the declaration of a kind that is stored as JSON. Its objects are Kubernetes' message of its name."""
+    """Complete the declaration of a kind that is stored as JSON. Its objects are Kubernetes' message of its name.
+    If there is no such message, they stay ``Unstructured``, and the rules must check the types of their fields."""
     found = message_of(row.api_version, row.kind)
-    assert found is not None, f"proto/k8s has no message for {row.kind} of {row.api_version}"
+    if found is None:
+        return row
     row = dataclasses.replace(row, schema=partial(published, row.api_version, row.kind), message=GetMessageClass(found))
     judges = ("validate_create", "validate_update", "validate_status_update", "ask_rules")
     rules: dict[str, Any] = {

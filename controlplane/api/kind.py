@@ -187,7 +187,6 @@ class Kind:
         acted_on: whether objects of this kind have any effect here.
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
-        model: Kubernetes' message of the kind. ``json_kinds.stored_as_json`` makes it the kind's ``message``.
         empty_lists: the paths of lists that stay in a request although they are empty, for a kind stored as JSON.
         fill: fills in defaults in an object, in place; for an ``Unstructured`` one, in its plain values. Answers get
             these defaults too, because earlier releases stored objects without them.
@@ -246,7 +245,6 @@ class Kind:
     validate_applied: Callable[[Mapping[str, Any], FieldErrors], None] | None = None
     schema: Callable[[], Any] | None = None
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
-    model: type[Any] | None = None
     empty_lists: tuple[tuple[str, ...], ...] = ()
     fill: Callable[[Any], None] | None = None
 

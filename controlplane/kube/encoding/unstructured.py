@@ -12,8 +12,8 @@ here, too.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
-from functools import cache, reduce
+from collections.abc import Mapping
+from functools import cache
 from typing import Any, Final
 
 from google.protobuf.descriptor import Descriptor
@@ -25,7 +25,6 @@ from controlplane.kube.encoding.jsonpb import MessageReader, escaped_as_by_go, t
 from controlplane.kube.encoding.originals import message_fields, message_from
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import with_defaults
-from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.pb.k8s import go_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -40,7 +39,6 @@ __all__ = [
     "from_values",
     "go_json",
     "set_fields",
-    "text_at",
     "to_stored",
     "to_values",
 ]
@@ -65,16 +63,6 @@ def fields_of(obj: Any) -> dict[str, Any]:
     if obj.HasField("status"):
         values["status"] = json.loads(obj.status.text or b"{}")
     return values
-
-
-def text_at(*path: str, absent: str = "") -> Callable[[Any], str]:
-    """Return a function that reads the value at a path of fields as text, for the field selectors of a kind."""
-
-    def read(obj: Any) -> str:
-        is_plain = isinstance(obj, api_pb2.Unstructured)
-        return str((at(fields_of(obj), *path) if is_plain else reduce(getattr, path, obj)) or absent)
-
-    return read
 
 
 def set_fields(obj: api_pb2.Unstructured, values: Mapping[str, Any]) -> None:
