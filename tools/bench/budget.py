@@ -33,7 +33,7 @@ class BenchSettings:
         sizes: numbers of keys for restarts and memory.
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
-        kubelets: the size of the case ``kubelets``.
+        kubelets: the number of nodes in the case ``kubelets``.
         disk_observed_s: the duration of the case ``disk-writes``.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.

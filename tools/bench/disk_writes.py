@@ -24,7 +24,8 @@ _DISK_BYTES: Final = 8 << 30
 
 
 def bytes_a_day(folder: Path, source: Path, *, network: int, observed_s: float = 360.0) -> float:
-    """Return the median of the machines. Blocks. Raises FaultError, or CalledProcessError without loop devices.
+    """Return the median of the bytes that each machine writes in a day. This blocks. Raises FaultError, or
+    CalledProcessError without loop devices.
 
     Args:
         folder: an empty folder for the machines and the images of their disks.
@@ -59,7 +60,7 @@ def _mount_disk(place: Path) -> None:
 
 
 def _written_bytes(place: Path) -> int:
-    """Write what is dirty, and return the bytes that the device has written so far."""
+    """Sync the file system, and return the bytes that the device has written so far."""
     _run("sync", "--file-system", place)
     device = place.stat().st_dev
     return 512 * int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6])

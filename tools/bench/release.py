@@ -23,7 +23,7 @@ _CACHE: Final = Path(sys.prefix) / "bench"
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """A source tree with its own virtual environment. ``name`` is what the user has called it."""
+    """A source tree with its own virtual environment. ``name`` is the argument of ``--release``."""
 
     name: str
     root: Path
@@ -44,7 +44,7 @@ def prepare_release(name: str, say: Callable[[str], None], *, compiled: bool) ->
     changed, so it must be set up already.
 
     Raises:
-        ConfigError: there is no such folder or ref, or the release cannot run as ``compiled`` says.
+        ConfigError: there is no such folder or ref, or the release is not set up or, with ``compiled``, not compiled.
     """
     is_folder = Path(name).joinpath("controlplane").is_dir()
     release = Release(name, Path(name).resolve() if is_folder else _export(name), compiled)

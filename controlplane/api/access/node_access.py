@@ -96,7 +96,7 @@ def why_no_mirror(node: str, pod: Pod) -> str:
 
 
 async def _why_not_replaced(node: str, meta: Any, calls: ResourceCalls) -> str:
-    """A node may replace only its own events. If the event does not exist, the update itself reports the error."""
+    """Refuse to replace another node's event. If the event does not exist, the update itself reports the error."""
     try:
         stored = await calls.get(api_pb2.GetRequest(resource="events", namespace=meta.namespace, name=meta.name))
     except NotFoundError:
@@ -106,7 +106,7 @@ async def _why_not_replaced(node: str, meta: Any, calls: ResourceCalls) -> str:
 
 
 async def _why_not_needed(node: str, request: Any, calls: ResourceCalls) -> str:
-    """A node may request an object only for a pod that is bound to it and needs the object, or for an Ingress."""
+    """Refuse an object unless a pod that is bound to the node needs it, or an Ingress that the node serves."""
     if hasattr(request, "object") and is_certificate_request(request.object):
         return await why_not_requested(node, request.object.unstructured, calls)
     if getattr(request, "for_ingress", ""):

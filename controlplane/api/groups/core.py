@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
+from operator import attrgetter
 from typing import Any, Final
 
 from controlplane.api import columns
@@ -30,8 +31,8 @@ from controlplane.pb.k8s import core_v1_pb2 as core
 __all__ = ["KINDS"]
 
 
-_INVOLVED: Final[dict[str, Callable[[Any], str]]] = {
-    f"involvedObject.{name}": lambda obj, name=name: str(getattr(obj.involvedObject, name))  # type: ignore[misc]
+_INVOLVED: Final = {
+    f"involvedObject.{name}": attrgetter(f"involvedObject.{name}")
     for name in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
 }
 
