@@ -9,8 +9,8 @@ from controlplane.client.fence import acquire_fence
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.etcd.calls import Caller
 from controlplane.etcd.kv import LocalKV
-from controlplane.store.kv import PatientCaller
 from controlplane.pb.etcd import rpc_pb2 as e
+from controlplane.store.kv import PatientCaller
 from tests.unit.etcd.fakes import Replica, settle
 
 
