@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from controlplane.api import tables
 from controlplane.api.registry import built_in
 from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.errors import Code
 from controlplane.client.interface import NotFoundError
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler
-from controlplane.kube.encoding.unstructured import to_values
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
@@ -68,7 +68,7 @@ class Scaled(Replica):
     async def row(self) -> list[Any]:
         """The row that ``kubectl get hpa`` prints, without the age."""
         row: Any = info_of(HorizontalPodAutoscaler).as_type
-        values = to_values(await self.client.get(row, "web", namespace="default"))
+        found = await self.client.get(row, "web", namespace="default")
         kind = built_in("autoscaling/v2", "HorizontalPodAutoscaler")
         assert kind is not None
-        return [column.read(values) for column in kind.columns[:-1]]
+        return tables.row(kind, kind.from_wire(found))[1:-1]
