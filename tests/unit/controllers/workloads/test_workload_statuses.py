@@ -101,6 +101,7 @@ async def test_a_deployment_reports_that_its_pods_are_refused_until_they_are_not
     quota = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "pods"}, "spec": {"hard": {"pods": "0"}}}
     async with fleet(1) as f:
         await f.client.apply(quota)
+        await f.live(0.5)  # as in Kubernetes, a quota limits only what its status lists
         await f.apply(manifest(Deployment))
         await f.live(0.5)
         assert true(await f.status(Deployment, "db"))["ReplicaFailure"] == "FailedCreate"
