@@ -161,7 +161,7 @@ async def test_a_manager_whose_fence_was_refused_stands_by_again(replica):
     await replica.pass_time()
     await replica.cluster.put_raw(MANAGER_KEY, b"r2")
     await replica.replica_set(1)
-    await replica.pass_time(6)  # until it renews a Lease
+    await replica.pass_time(11)  # until it renews a Lease
     assert (await replica.cluster.names("pods"), replica.link.appointment) == ([], "")
     await replica.appoint()
     await replica.pass_time(1)
