@@ -44,5 +44,5 @@ def test_the_first_conversion_of_an_operation_is_a_rise() -> None:
     ]
 
 
-def test_an_operation_that_is_no_longer_counted_is_reported() -> None:
+def test_differences_reports_a_missing_operation() -> None:
     assert differences(put("syncs", log=3), {}) == ["put: syncs fell from 3 to 0 (log.py -3)"]
