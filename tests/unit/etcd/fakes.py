@@ -104,3 +104,11 @@ async def refused(call: object) -> StatusError:
     with pytest.raises(StatusError) as caught:
         await call  # type: ignore[misc]
     return caught.value
+
+
+class WorkClock(ManualClock):
+    """Each reading takes the same time, so that the number of slices does not depend on the machine's speed."""
+
+    def monotonic(self) -> float:
+        self.advance(0.000_05)
+        return super().monotonic()

@@ -11,13 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controlplane.base.clock import ManualClock
 from controlplane.base.errors import StatusError
 from controlplane.etcd.database import PAGE_BYTES, Export, hash_kv
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.unit.etcd.export_support import Buckets, bolt
-from tests.unit.etcd.fakes import Replica, put
+from tests.unit.etcd.fakes import Replica, WorkClock, put
 
 
 def read(data: bytes) -> Buckets:
@@ -119,20 +118,12 @@ async def test_the_key_bucket_has_the_retained_revisions_in_etcds_key_format() -
     assert read(await exported(Export(other.store, replica.raft.status(), tls=False)))[b"key"] == compacted[b"key"]
 
 
-class _WorkClock(ManualClock):
-    """Each reading takes the same time, so that the number of slices does not depend on the machine's speed."""
-
-    def monotonic(self) -> float:
-        self.advance(0.000_05)
-        return super().monotonic()
-
-
 async def test_an_export_is_consistent_and_does_not_block_the_event_loop() -> None:
     replica = Replica()
     for number in range(3_000):
         await put(replica.kv, b"k%04d" % (number % 1_500), bytes(100))
     await replica.kv.compact(e.CompactionRequest(revision=2_000))
-    export = Export(replica.store, replica.raft.status(), tls=False, clock=_WorkClock())
+    export = Export(replica.store, replica.raft.status(), tls=False, clock=WorkClock())
     wanted = read(await exported(export))[b"key"]
     turns = 0
 

@@ -15,7 +15,7 @@ from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.raft.types import RaftHandle
 from controlplane.store.kv import KVStore
-from tests.unit.etcd.fakes import Replica, put, refused, settle
+from tests.unit.etcd.fakes import Replica, WorkClock, put, refused, settle
 
 
 @pytest.fixture
@@ -255,10 +255,11 @@ def many(**changes: Any) -> e.RangeRequest:
     ],
 )
 async def test_every_read_of_many_keys_yields_to_other_tasks(
-    replica: Replica, read: Callable[[LocalKV], Awaitable[object]]
+    replica: Replica, read: Callable[[LocalKV], Awaitable[object]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression: a sorted, filtered or old range, or a hash, blocked the event loop for up to seconds, and another
     leader was elected."""
+    monkeypatch.setattr("controlplane.etcd.database.SystemClock", WorkClock)
     for start in range(0, 5_000, 100):
         puts = [e.RequestOp(request_put=e.PutRequest(key=b"many/%05d" % n)) for n in range(start, start + 100)]
         await replica.kv.txn(e.TxnRequest(success=puts))
