@@ -67,6 +67,8 @@ _audit = logging.getLogger("quarterdeck.audit")
 #: Number of attempts of one write against concurrent writers. After that, the client is told to try again.
 ATTEMPTS_MAX: Final = 16
 _RENEWAL: Final = ("update", "leases.coordination.k8s.io")
+#: A larger write never waits for others. It would give up its seat, and so escape flow control's limits for bodies.
+_PATIENT_BYTES_MAX: Final = 16 * 1024
 #: A revision that no key has, not even a missing key.
 _NO_REVISION: Final = -1
 
@@ -190,7 +192,7 @@ class Writes:
                     first_attempt_index=options.born_index,
                     fence=_fence(options),
                     unless_changed=layout,
-                    patient=_patient(request, kind, meta.namespace, "create"),
+                    patient=_patient(request, kind, meta.namespace, "create", value),
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
@@ -314,7 +316,7 @@ class Writes:
                     [delete_op(key) if step.gone else put_op(key, step.value), *step.plan.ops],
                     request_id=id_of_commit(commits),
                     first_attempt_index=options.born_index,
-                    patient=_patient(request, kind, namespace, verb),
+                    patient=_patient(request, kind, namespace, verb, step.value),
                     fence=_fence(options),
                 )
                 if isinstance(result, Committed):
@@ -526,11 +528,11 @@ def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
         )
 
 
-def _patient(request: Request, kind: Kind, namespace: str, verb: str) -> PatientCaller | None:
+def _patient(request: Request, kind: Kind, namespace: str, verb: str, value: bytes) -> PatientCaller | None:
     """Return the caller if the write may wait for other writes: an Event, or the renewal of a node's Lease."""
     resource = (kind.stored_kind or kind).qualified
     is_renewal = resource == _RENEWAL[1] and namespace == lifecycle.NODE_LEASE_NAMESPACE and verb != "create"
-    if verb == "delete" or not (is_renewal or resource == "events"):
+    if verb == "delete" or not (is_renewal or resource == "events") or len(value) >= _PATIENT_BYTES_MAX:
         return None
     name = f"{resource} {request.caller.user.name}"  # several programs may share a user, so the address counts too
     return PatientCaller((name, f"{name} {request.address}"), request.free_seats)

@@ -85,6 +85,9 @@ _PERMITTED_FIRST: Final = ("txn", "compact")
 _AUTH_STALE: Final = (OLD_REVISION_TEXT, USER_EMPTY_TEXT)
 #: How often a write is proposed again because the auth store changed meanwhile.
 _AUTH_ATTEMPTS_MAX: Final = 8
+#: The unanswered writes that have waited for others. They have no seat in flow control, so without this limit they
+#: would take the room of all other writes while the log stalls.
+_WAITING_MAX: Final = PROPOSALS_PENDING_MAX // 10
 #: Lengths of a generated request id and of the number in it. The id is one byte longer than ids chosen by clients. So a
 #: client cannot guess the next id and have its own write take the place of another one.
 _ID_BYTES: Final = 17
@@ -217,6 +220,7 @@ class LocalKV:
         #: Cluster id and member id. They never change, and are in every response, so they are looked up only once.
         self._identity: tuple[int, int] | None = None
         self._scores = CallerScores()
+        self._waiting = 0
         self._watched = SharedResponses(self)
         #: The parts of a serialized header before and after the revision, and the term for which they are valid.
         self._header_start = self._header_end = b""
@@ -476,17 +480,22 @@ class LocalKV:
         if not is_read_only(request):
             waits = False
             if patient and self._scores.waits(patient.names, self._clock.monotonic(), self._raft.applied_s):
-                waits = True
-                patient.on_wait()
-            response = await self.write(
-                "txn",
-                request,
-                request_id=request_id,
-                timeout_ms=timeout_ms,
-                caller=caller,
-                first_attempt_index=first_attempt_index,
-                waits=waits,
-            )
+                waits = self._waiting < _WAITING_MAX
+                if waits:
+                    patient.on_wait()
+            self._waiting += waits
+            try:
+                response = await self.write(
+                    "txn",
+                    request,
+                    request_id=request_id,
+                    timeout_ms=timeout_ms,
+                    caller=caller,
+                    first_attempt_index=first_attempt_index,
+                    waits=waits,
+                )
+            finally:
+                self._waiting -= waits
             return rpc_pb2.TxnResponse.FromString(response)
         check_txn(request)
         user = await self._may_read(_is_serializable(request), timeout_ms, caller)
