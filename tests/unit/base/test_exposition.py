@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info, Summary, generate_latest
 
+from controlplane.base import exposition
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.exposition import metrics_text
 
 
@@ -29,9 +32,16 @@ async def test_it_is_the_text_that_prometheus_client_makes() -> None:
         assert await metrics_text(registry) == generate_latest(registry)
 
 
-async def test_others_have_their_turns_while_thousands_of_series_are_written() -> None:
+async def test_others_have_their_turns_while_thousands_of_series_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: each scrape of a leader with 2,000 nodes blocked its event loop for half a second."""
-    turns = 0
+    monkeypatch.setattr(CooperativeLoop, "are_over", True)  # each part takes a whole slice, on a machine of any speed
+    turns, turns_with_parts = 0, set()
+
+    def format_part(part: CollectorRegistry) -> bytes:
+        turns_with_parts.add(turns)
+        return generate_latest(part)
+
+    monkeypatch.setattr(exposition, "generate_latest", format_part)
 
     async def other() -> None:
         nonlocal turns
@@ -43,4 +53,4 @@ async def test_others_have_their_turns_while_thousands_of_series_are_written() -
     await metrics_text(many(5_000))
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
-    assert turns >= 15
+    assert len(turns_with_parts) >= 15

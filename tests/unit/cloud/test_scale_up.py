@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from controlplane.base.cooperative import call_cooperatively
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from tests.unit.cloud import scaling_support as make
@@ -128,13 +128,14 @@ def test_each_pod_gets_the_group_that_helps_it_and_only_that_one():
     }
 
 
-async def test_other_tasks_run_during_the_plan_of_a_large_cluster():
+async def test_other_tasks_run_during_the_plan_of_a_large_cluster(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(CooperativeLoop, "are_over", True)  # each part takes a whole slice, on a machine of any speed
     nodes = [node(f"n{number}") for number in range(300)]
     running = [pod(f"p-{number}", f"n{number % 300}", "400m") for number in range(3000)]
     groups, turns = [state(nodes, size_max=400)], 0
     planning = asyncio.ensure_future(call_cooperatively(10**6, plan, nodes, [*running, *pods(40)], groups))
     while not planning.done():
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(0)
         turns += 1
     assert planning.result().grow == {"g": 10}
-    assert turns > 2
+    assert turns > len(running)

@@ -74,8 +74,9 @@ async def test_a_small_cluster_waits_for_nobody() -> None:
     assert await turns_of_others(of_daemon_set(), 0.000_003) == 0
 
 
-async def test_others_wait_no_longer_when_many_decide_at_the_same_time() -> None:
+async def test_others_wait_no_longer_when_many_decide_at_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: sixteen ReplicaSets were decided at once, and blocked the event loop for 80 ms in a row."""
+    monkeypatch.setattr(cooperative, "_BUSY_SHARE", 0)  # or a pause of the machine would count as a busy loop
     clock, waits = ManualClock(), [0.0]
 
     def parts() -> Parts[None]:
