@@ -39,7 +39,7 @@ from controlplane.etcd.calls import (
     timeout_ms_of,
 )
 from controlplane.etcd.lessor import Lessor, min_lease_ttl_s
-from controlplane.etcd.local_watch import SharedResponses, local_watch
+from controlplane.etcd.local_watch import local_watch
 from controlplane.etcd.patience import CallerScores
 from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -221,7 +221,6 @@ class LocalKV:
         self._identity: tuple[int, int] | None = None
         self._scores = CallerScores()
         self._waiting = 0
-        self._watched = SharedResponses(self)
         #: The parts of a serialized header before and after the revision, and the term for which they are valid.
         self._header_start = self._header_end = b""
         self._header_term = -1
@@ -434,16 +433,8 @@ class LocalKV:
         request_id: bytes = b"",
         timeout_ms: int | None = None,
         caller: Caller | None = None,
-        first_attempt_index: int = 0,
     ) -> rpc_pb2.PutResponse:
-        response = await self.write(
-            "put",
-            request,
-            request_id=request_id,
-            timeout_ms=timeout_ms,
-            caller=caller,
-            first_attempt_index=first_attempt_index,
-        )
+        response = await self.write("put", request, request_id=request_id, timeout_ms=timeout_ms, caller=caller)
         return rpc_pb2.PutResponse.FromString(response)
 
     async def delete_range(
@@ -648,7 +639,7 @@ class LocalKV:
         """See :meth:`KVStore.watch`. With ``progress_notify``, an idle watch yields a bookmark every
         ``progress_every_s``. Events are read from the store's history when the caller asks for them, so there is no
         queue."""
-        return local_watch(request, caller, self._store, self._watched, self._clock, self._progress_every_s)
+        return local_watch(request, caller, self._store, self.header, self._clock, self._progress_every_s)
 
     @property
     def revision(self) -> int:

@@ -33,7 +33,6 @@ from controlplane.base.rand import Rand
 from controlplane.etcd import metrics
 from controlplane.etcd.calls import Authorizer, Caller, Context, LeaderGuard
 from controlplane.etcd.kv import LocalKV
-from controlplane.etcd.local_watch import SharedResponses
 from controlplane.etcd.streams import serve, together
 from controlplane.pb.etcd import kv_pb2, rpc_pb2, rpc_pb2_grpc
 from controlplane.store.auth import check_read
@@ -51,6 +50,33 @@ _ANSWERS_MAX: Final = 1_000
 _FEW_WATCHES, _RESERVED_WATCHES = 1_000, 20_000
 #: The time to send one response, in microseconds, and the responses that a stream sends before others have a turn.
 _RESPONSE_US, _RESPONSES_AT_ONCE = 25, 32
+#: Number of responses that are kept for other streams that need the same one, and the size of the largest. Events of
+#: larger responses are not shared either (``store.watch``).
+_SHARED_RESPONSES_MAX: Final = 64
+_SHARED_BYTES_MAX: Final = 20 * 1024
+
+
+class SharedResponses:
+    """Responses with a single event, shared by all watches that need the same one. For example, if a thousand clients
+    each open a single watch on the same key, these watches have the same id, and all clients get the same message."""
+
+    def __init__(self, kv: LocalKV) -> None:
+        self._kv = kv
+        # The event is stored with the response, so that its id() is not reused.
+        self._known: dict[tuple[int, int, int, int], tuple[kv_pb2.Event, rpc_pb2.WatchResponse]] = {}
+
+    def of(self, watch_id: int, revision: int, event: kv_pb2.Event) -> rpc_pb2.WatchResponse:
+        """The response for an event. It is shared and must not be changed."""
+        key = (watch_id, revision, self._kv.term, id(event))
+        known = self._known.get(key)
+        if known is not None:
+            return known[1]
+        response = rpc_pb2.WatchResponse(header=self._kv.header(revision), watch_id=watch_id, events=[event])
+        if response.ByteSize() <= _SHARED_BYTES_MAX:
+            if len(self._known) >= _SHARED_RESPONSES_MAX:
+                self._known.clear()
+            self._known[key] = event, response
+        return response
 
 
 class _Watch:
