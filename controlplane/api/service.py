@@ -41,6 +41,7 @@ from controlplane.kube.errors import ApiError, FieldCause, bad_request
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.transport.handlers import put_back
 from controlplane.transport.tls import caller_of
 
 __all__ = ["ERROR_DOMAIN", "SERVICE_NAMES", "AnswerStream", "ResourceService", "add_services", "request_of"]
@@ -312,7 +313,7 @@ class ResourceService:
             # An error before this point refuses the connection upgrade of an HTTP client. Later errors come from the
             # node, and are sent in the open stream.
             await stream.send_initial_metadata(())
-            await _pass_on(place.stream(method, _after(first, inputs)), stream)
+            await _pass_on(place.stream(method, put_back(first, inputs)), stream)
 
     async def _ask_webhooks(self, subresource: str, start: Any, request: Request) -> None:
         """Ask the admission webhooks whether a client may connect to a pod. Raise an error if a webhook denies it."""
@@ -469,12 +470,6 @@ async def _pass_on(messages: AsyncGenerator[Any, None], stream: AnswerStream) ->
     async with aclosing(messages):
         async for message in messages:
             await stream.write(message)
-
-
-async def _after(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    yield first
-    async for message in rest:
-        yield message
 
 
 def _as_bytes(answer: _Answer) -> bytes:

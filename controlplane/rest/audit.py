@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from typing import Any, Final
@@ -39,7 +39,7 @@ from controlplane.rest import bodies, parameters, status
 from controlplane.rest.audit_log import AuditLogFile, Line
 from controlplane.rest.audit_policy import AuditPolicy, AuditRule, Level
 from controlplane.rest.parameters import REQUEST
-from controlplane.transport.handlers import WrappingInterceptor, respond
+from controlplane.transport.handlers import WrappingInterceptor, put_back, respond
 
 __all__ = ["RECORD", "AuditInterceptor", "AuditRecord", "AuditRecorder", "records_answer"]
 
@@ -326,7 +326,7 @@ class AuditInterceptor(WrappingInterceptor):
             said = request
             if name and handler.request_streaming:  # the first message has the attributes of the request
                 first = await anext(aiter(request), None)
-                said, request = getattr(first, "start", None), _after(first, request)
+                said, request = getattr(first, "start", None), put_back(first, request)
             context = _RecordedContext(context, self._audit.request_of(context))
             record = context.record = await self._begin(method, name, said, context)
             if record is None:
@@ -401,13 +401,6 @@ class _RecordedContext:
         if self.record is not None:
             await self.record.started()
         await self._context.write(message)
-
-
-async def _after(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    if first is not None:
-        yield first
-    async for message in rest:
-        yield message
 
 
 def _peer(text: str) -> list[str]:

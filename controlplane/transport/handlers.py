@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
@@ -208,6 +208,14 @@ class WrappingInterceptor(grpc.aio.ServerInterceptor):
             response_serializer=handler.response_serializer,
         )
         return wrapped
+
+
+async def put_back(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    """Yield all messages of a stream whose first message has been read already. It is None if the stream is empty."""
+    if first is not None:
+        yield first
+    async for message in rest:
+        yield message
 
 
 async def respond(inner: Any, request: Any, context: Any) -> None:
