@@ -39,10 +39,8 @@ from controlplane.api.stored.changes import ObjectEvent
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import ObjectStore, Stored, attempt_id
 from controlplane.api.stored.selector_index import SelectorIndexes
-from controlplane.api.stored.selectors import parse_selectors, required_term
-from controlplane.api.stored.shared_watches import SharedWatches
 from controlplane.api.stored.storage import drop_mistyped_fields
-from controlplane.api.stored.watching import open_watch
+from controlplane.api.stored.watching import Watches
 from controlplane.api.writes import ATTEMPTS_MAX, Change, WriteResult, Writes, record
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.cooperative import call_cooperatively
@@ -111,7 +109,7 @@ class ApiServer:
         self.flow = flow or FlowControl(self._clock, rand)
         self._store = ObjectStore(kv, rand)
         self._indexes = SelectorIndexes(kv, self._store.converter, self._clock)
-        self._shared_watches = SharedWatches(kv, self._clock)
+        self._watches = Watches(kv, self._indexes, self._store.converter, self._clock)
         self.addresses = ServiceAddresses(kv, rand, service_cidr)
         self.served_kinds = kinds = ServedKinds()
         access = access or AccessSettings()
@@ -223,32 +221,7 @@ class ApiServer:
         """Watch objects as :meth:`watch` does, but yield all events that are ready together. ``listed`` gets the
         existing objects, if the watch begins with them."""
         kind = self.served_kinds.of_resource(request.resource)
-        term = required_term(request.label_selector, request.field_selector)
-        existing = api_pb2.ListRequest(
-            resource=request.resource,
-            namespace=request.namespace,
-            label_selector=request.label_selector,
-            field_selector=request.field_selector,
-        )
-
-        async def first_page() -> Page:
-            page = await self.page(existing)
-            if listed is not None:
-                listed(page)
-            return page
-
-        watch = open_watch(
-            self._kv,
-            kind,
-            request.namespace,
-            matches=parse_selectors(kind, request.label_selector, request.field_selector),
-            resource_version=request.resource_version,
-            bookmarks=request.bookmarks,
-            clock=self._clock,
-            converter=self._store.converter,
-            source=partial(self._shared_watches.watch, term),
-            first_page=first_page,
-        )
+        watch = self._watches.open(kind, request, listed)
         return self.served_kinds.until_definition_changes(kind, watch) if kind.is_custom else watch
 
     async def kinds(self, request: api_pb2.KindsRequest) -> api_pb2.KindsResponse:
@@ -273,7 +246,7 @@ class ApiServer:
         kind, obj = await self._sent(request.object, origin)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "CreateOptions")
-        return (await self._writes.create(origin, kind, obj, options, self._writer(origin, options))).stored
+        return await self._writes.create(origin, kind, obj, options, self._writer(origin, options))
 
     async def _sent(self, wrapped: api_pb2.Object, origin: Request | None) -> tuple[Kind, Any]:
         kind, obj = self.served_kinds.of_object(wrapped)
@@ -296,9 +269,7 @@ class ApiServer:
         if not kind.creates_on_update or origin.caller is CONTROL_PLANE:
             return (await self._writes.modify(origin, kind, obj, options, change)).stored
         new = partial(_created_by_update, kind, obj)
-        written, origin.warnings.created = await self._change_or_create(
-            origin, kind, obj, options, change, new, writer, sent_bytes=obj.ByteSize()
-        )
+        written = await self._change_or_create(origin, kind, obj, options, change, new, writer, obj.ByteSize())
         return written.stored
 
     async def _writable_kind(self, origin: Request, kind: Kind, namespace: str, name: str) -> Kind:
@@ -342,8 +313,8 @@ class ApiServer:
 
         if is_apply and not writer.subresource:
             new = partial(server_side_applied, kind, None, request, writer, origin.warnings)
-            written, origin.warnings.created = await self._change_or_create(
-                origin, kind, target, options, change, new, None, sent_bytes=sent_bytes, force=request.force
+            written = await self._change_or_create(
+                origin, kind, target, options, change, new, None, sent_bytes, force=request.force
             )
             return written.stored
         verb = "apply" if is_apply else "status" if part == "status" else "update"
@@ -372,17 +343,14 @@ class ApiServer:
         origin.warnings = RequestWarnings()
         check_manager(request.options.field_manager, "PatchOptions")
         writer = self._writer(origin, request.options)
-        result, created = await self._change_or_create(
-            origin,
-            kind,
-            manifest.message,
-            request.options,
-            lambda old: _updated(kind, "", writer, origin, manifest.merged_into(old), old),
-            manifest.new,
-            writer,
-            sent_bytes=sent_bytes,
+
+        def change(old: Any) -> Any:
+            return _updated(kind, "", writer, origin, manifest.merged_into(old), old)
+
+        result = await self._change_or_create(
+            origin, kind, manifest.message, request.options, change, manifest.new, writer, sent_bytes
         )
-        outcome = answers.CREATED if created else answers.CONFIGURED if result.changed else answers.UNCHANGED
+        outcome = answers.CREATED if result.created else answers.CONFIGURED if result.changed else answers.UNCHANGED
         warnings = (*manifest.warnings, *origin.warnings.told())
         return answers(object=_object(result.stored), outcome=outcome, warnings=warnings)
 
@@ -395,12 +363,11 @@ class ApiServer:
         change: Change,
         new: Callable[[], Any],
         writer: FieldWriter | None,
-        *,
         sent_bytes: int,
+        *,
         force: bool = False,
-    ) -> tuple[WriteResult, bool]:
-        """Change the stored object, or create it if there is none. The second value tells whether it was created.
-        ``writer`` is None for a server-side apply."""
+    ) -> WriteResult:
+        """Change the stored object, or create it if there is none. ``writer`` is None for a server-side apply."""
         verb = "apply" if writer is None else "update"
         # A retry of the whole write uses the same request ids in the same order: first those of the change, then those
         # of the create.
@@ -408,12 +375,13 @@ class ApiServer:
         then.CopyFrom(options)
         then.request_id = attempt_id(options.request_id, ATTEMPTS_MAX)
 
-        async def modify() -> tuple[WriteResult, bool]:
+        async def modify() -> WriteResult:
             written = await self._writes.modify(
                 origin, kind, target, options, change,
                 verb=verb, sent_bytes=sent_bytes, force=force, create_id=then.request_id,
             )  # fmt: skip
-            return written, written.created_earlier
+            origin.warnings.created = written.created
+            return written
 
         try:
             return await modify()
@@ -423,11 +391,11 @@ class ApiServer:
             meta = target.metadata
             await self.access.check(origin, (attributes_of(kind, "create", meta.namespace, meta.name),))
         try:
-            return await self._writes.create(
-                origin, kind, await call_cooperatively(sent_bytes, new), then, writer
-            ), True
+            stored = await self._writes.create(origin, kind, await call_cooperatively(sent_bytes, new), then, writer)
         except AlreadyExistsError:  # another client has just created it
             return await modify()
+        origin.warnings.created = True
+        return WriteResult(stored, created=True)
 
     async def deleted(self, request: api_pb2.DeleteRequest, origin: Request | None = None) -> Stored:
         """Mark an object as deleted, and return its last known state. See ``lifecycle.begin_deletion``.

@@ -93,12 +93,12 @@ def record(request: Request, kind: Kind, namespace: str, name: str, verb: str, r
 
 @dataclass(frozen=True, slots=True)
 class WriteResult:
-    """The result of a write. ``changed`` is False if there was nothing to change. ``created_earlier`` means that an
-    earlier attempt of the same write has created the object."""
+    """The result of a change. ``changed`` is False if there was nothing to change. ``created`` means that this write,
+    or an earlier attempt of it, has created the object."""
 
     stored: Stored
-    changed: bool
-    created_earlier: bool = False
+    changed: bool = True
+    created: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,7 +141,7 @@ class Writes:
 
     async def create(
         self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: FieldWriter | None
-    ) -> WriteResult:
+    ) -> Stored:
         """Create an object. ``writer`` becomes the owner of its fields; None: server-side apply has recorded the owners
         already. Raises ApiError and its subclasses."""
         _check_writable(kind)
@@ -176,7 +176,7 @@ class Writes:
             if options.dry_run:
                 if await self._store.get(kind, meta.namespace, meta.name) is not None:
                     raise await self._exists(kind, meta)
-                return WriteResult(Stored(kind, b"", raw, 0), True)
+                return Stored(kind, b"", raw, 0)
             key, layout = await self._store.new_key(kind, meta.namespace, meta.name, serializable=attempt == 0)
             async with self._chain.quota_turn(kind, meta.namespace):
                 try:
@@ -190,14 +190,14 @@ class Writes:
                     [put_op(key, value), *plan.ops, *charge.ops],
                     request_id=commit_id,
                     first_attempt_index=options.born_index,
-                    fence=_fence(options),
+                    fence=options.fence,
                     unless_changed=layout,
                     patient=_patient(request, kind, meta.namespace, "create", value),
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
                 read_revision = write.namespace.read_revision if write.namespace is not None else 0
-                return WriteResult(await self._written(announced, meta, result, read_revision, options), True)
+                return await self._written(announced, meta, result, read_revision, options)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
             if there and wanted.metadata.name:
                 raise await self._exists(kind, meta)
@@ -248,8 +248,8 @@ class Writes:
         ``change`` raises.
         """
         _check_writable(kind)
-        namespace, name = target.metadata.namespace, target.metadata.name
-        wanted_revision = parse_resource_version(target.metadata.resourceVersion)
+        meta = target.metadata
+        namespace, name, wanted_revision = meta.namespace, meta.name, parse_resource_version(meta.resourceVersion)
 
         def timed_change(old: Any) -> Any:
             new = change(old)
@@ -283,8 +283,8 @@ class Writes:
                     old = stored.message()
                     write = Write(request, kind, operation, None, old, options, subresource, review, not fresh)
                     if create_id and old.metadata.uid in _uids_from(create_id):
-                        created = await self._as_committed(kind, target.metadata, Committed(stored.create_revision))
-                        return WriteResult(created or stored, True, created_earlier=True)
+                        created = await self._as_committed(kind, meta, Committed(stored.create_revision))
+                        return WriteResult(created or stored, created=True)
                     sent = sent_bytes or target.ByteSize()
                     step = await self._prepare(write, stored, timed_change, sent_bytes=sent, verb=verb, force=force)
                     if is_outdated and not options.request_id:
@@ -295,7 +295,7 @@ class Writes:
                         is_conflict = is_outdated and isinstance(error, InvalidError)
                         refusal = lifecycle.conflict(kind, name) if is_conflict else error
                         ids = map(id_of_commit, range(commits, ATTEMPTS_MAX))
-                        return await self._first_outcome(refusal, kind, target.metadata, ids, options, verb)
+                        return WriteResult(await self._first_outcome(refusal, kind, meta, ids, options, verb))
                     fresh = True
                     continue
                 expected = wanted_revision or stored.mod_revision
@@ -317,21 +317,20 @@ class Writes:
                     request_id=id_of_commit(commits),
                     first_attempt_index=options.born_index,
                     patient=_patient(request, kind, namespace, verb, step.value),
-                    fence=_fence(options),
+                    fence=options.fence,
                 )
                 if isinstance(result, Committed):
                     record(request, kind, namespace, name, verb, result.revision)
                     if step.is_charged:
                         await self._chain.limits.publish(namespace)
                     is_repeated = verb == "delete" and 0 < result.revision <= stored.read_revision
-                    if is_repeated and (deleted := await self._as_deleted(kind, target.metadata, result)):
-                        return WriteResult(deleted, True)
+                    if is_repeated and (deleted := await self._as_deleted(kind, meta, result)):
+                        return WriteResult(deleted)
                     if announced is None:  # as in Kubernetes, removing the last finalizer keeps the version
                         versions.retire(kind, key)
                         revision = result.revision if verb == "delete" else expected
-                        return WriteResult(Stored(kind, key, step.raw, revision), True)
-                    written = await self._written(announced, target.metadata, result, stored.read_revision, options)
-                    return WriteResult(written, True)
+                        return WriteResult(Stored(kind, key, step.raw, revision))
+                    return WriteResult(await self._written(announced, meta, result, stored.read_revision, options))
                 step.plan.refuse_taken(result.found)
                 if wanted_revision and result.found.get(key) != wanted_revision:
                     raise lifecycle.conflict(kind, name)
@@ -355,7 +354,7 @@ class Writes:
         if options.dry_run:
             return
         compare = {found.key: found.mod_revision}
-        result = await self._store.commit(compare, [delete_op(found.key)], fence=_fence(options))
+        result = await self._store.commit(compare, [delete_op(found.key)], fence=options.fence)
         if not isinstance(result, Committed):
             raise lifecycle.conflict(kind, name)
         record(request, kind, namespace, name, "delete", result.revision)
@@ -450,7 +449,7 @@ class Writes:
         commit_ids: Iterable[bytes],
         options: api_pb2.WriteOptions,
         verb: str = "create",
-    ) -> WriteResult:
+    ) -> Stored:
         """Return the result of the first attempt if this is a retry of a committed write. Otherwise, raise ``error``.
 
         A webhook may deny a retry although it allowed the first attempt, and the retry of a deletion finds no object.
@@ -470,9 +469,9 @@ class Writes:
             )
             if isinstance(first, Committed):
                 if verb == "delete" and (deleted := await self._as_deleted(kind, meta, first)):
-                    return WriteResult(deleted, True)
+                    return deleted
                 if stored := await self._as_committed(kind, meta, first):  # None: the write removed the last finalizer
-                    return WriteResult(stored, True)
+                    return stored
                 break
             if first.revision >= revision:  # an older failure is a lost race, after which the write used the next id
                 break
@@ -536,10 +535,6 @@ def _patient(request: Request, kind: Kind, namespace: str, verb: str, value: byt
         return None
     name = f"{resource} {request.caller.user.name}"  # several programs may share a user, so the address counts too
     return PatientCaller((name, f"{name} {request.address}"), request.free_seats)
-
-
-def _fence(options: api_pb2.WriteOptions) -> api_pb2.Fence | None:
-    return options.fence if options.HasField("fence") and options.fence.key else None
 
 
 def _contended(kind: Kind, name: str) -> ConflictError:

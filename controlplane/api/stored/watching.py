@@ -3,38 +3,33 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
-from functools import partial
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
 from typing import Final
 
 from controlplane.api.registry import Kind
 from controlplane.api.stored.changes import BATCH_BYTES, BOOKMARK, EVENT_BYTES, ObjectChange, ObjectEvent
 from controlplane.api.stored.conversion import Converter
-from controlplane.api.stored.listing import Page, list_page
+from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import kv_errors
 from controlplane.api.stored.places import ObjectKeys, moved_at
-from controlplane.api.stored.selectors import Predicate
-from controlplane.base.clock import Clock, SystemClock
+from controlplane.api.stored.selector_index import SelectorIndexes
+from controlplane.api.stored.selectors import Predicate, Term, parse_selectors, required_term
+from controlplane.api.stored.shared_watches import SharedWatches
+from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError, ExpiredError, UnavailableError, bad_request
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
+from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, WatchEvent, WatchRequest
 from controlplane.store.kv import KVStore
 
-__all__ = ["open_watch", "parse_resource_version"]
+__all__ = ["Watches", "parse_resource_version"]
 
 #: A watch that covers old and new keys also gets the events of keys between them. After this many events it is opened
 #: again, because the objects may have moved by then, and the new keys are enough.
 _WIDE_EVENTS: Final = 1_000
-
-#: Opens a watch of these keys, as ``SharedWatches.watch`` does.
-_Source = Callable[
-    [ObjectKeys, etcd.WatchCreateRequest],
-    AbstractAsyncContextManager[AsyncIterator[etcd.WatchResponse | list[ObjectChange]]],
-]
 
 
 def parse_resource_version(text: str) -> int:
@@ -52,108 +47,106 @@ def parse_resource_version(text: str) -> int:
     return int(text)
 
 
-@asynccontextmanager
-async def open_watch(
-    kv: KVStore,
-    kind: Kind,
-    namespace: str,
-    *,
-    matches: Predicate | None,
-    resource_version: str,
-    bookmarks: bool,
-    clock: Clock | None = None,
-    converter: Converter | None = None,
-    source: _Source | None = None,
-    first_page: Callable[[], Awaitable[Page]] | None = None,
-) -> AsyncIterator[AsyncIterator[list[ObjectEvent]]]:
-    """Watch the changes after ``resource_version``. If it is empty or "0", the watch starts with the existing objects
-    as ADDED events and a bookmark. Custom kinds need a ``converter``. ``source`` replaces the store's watch, and may
-    leave out events of objects that do not match. ``first_page`` replaces the list of the existing objects.
+class Watches:
+    """Opens the watches of one replica. Watches of the same objects share a watch of the store where they can."""
 
-    The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
-    """
-    since = parse_resource_version(resource_version)
-    clock = clock or SystemClock()
-    await CooperativeLoop(clock).give()  # after a restart, thousands of clients open their watches at the same time
-    first_page = first_page or partial(list_page, kv, kind, namespace, matches=matches, converter=converter)
-    events = _events(kv, source, first_page, kind, namespace, matches, since, bookmarks, clock, converter)
-    async with aclosing(events):
-        yield events
+    def __init__(self, kv: KVStore, indexes: SelectorIndexes, converter: Converter, clock: Clock) -> None:
+        self._kv = kv
+        self._indexes = indexes
+        self._converter = converter
+        self._clock = clock
+        self._shared = SharedWatches(kv, clock)
 
+    @asynccontextmanager
+    async def open(
+        self, kind: Kind, request: WatchRequest, listed: Callable[[Page], None] | None = None
+    ) -> AsyncIterator[AsyncIterator[list[ObjectEvent]]]:
+        """Watch the changes after the request's resource version. If it is empty or "0", the watch starts with the
+        existing objects as ADDED events and a bookmark. ``listed`` gets these objects first.
 
-async def _events(
-    kv: KVStore,
-    source: _Source | None,
-    first_page: Callable[[], Awaitable[Page]],
-    kind: Kind,
-    namespace: str,
-    matches: Predicate | None,
-    since: int,
-    bookmarks: bool,
-    clock: Clock,
-    converter: Converter | None,
-) -> AsyncGenerator[list[ObjectEvent], None]:
-    turns = CooperativeLoop(clock)
-    if not since:
-        page = await first_page()
-        since, unsent = page.revision, deque(page.items)
-        del page  # or the watch would keep the objects that it has sent, and their encodings
-        batch, size_bytes = [], 0
-        while unsent:
-            item = unsent.popleft()
-            batch.append(ObjectEvent(WatchEvent.ADDED, item.mod_revision, item))
-            size_bytes += EVENT_BYTES + item.size_bytes
-            if size_bytes >= BATCH_BYTES or turns.are_over or not unsent:
-                await turns.give()
-                yield batch
-                batch, size_bytes = [], 0
-        yield [ObjectEvent(BOOKMARK, since)]
-    while True:
-        places, events = await _places_from(kv, kind, namespace, since), 0
-        request = places.watch_request(since, progress_notify=bookmarks)
-        is_plain = not places.both and kind.conversion is None
-        with kv_errors():
-            async with source(places, request) if source and is_plain else kv.watch(request) as responses:
-                async for response in responses:
-                    if isinstance(response, list):
-                        since = response[-1].revision
-                        if batch := [seen for change in response if (seen := change.event(matches))]:
-                            yield batch
-                        continue
-                    if response.canceled:
-                        raise _ended(since, response)
-                    if len(response.events) > 1:
-                        await turns.give()
+        The iterator raises ExpiredError if the revision is compacted, and UnavailableError if the store ends the watch.
+        """
+        term = required_term(request.label_selector, request.field_selector)
+        matches = parse_selectors(kind, request.label_selector, request.field_selector)
+        since = parse_resource_version(request.resource_version)
+        await CooperativeLoop(self._clock).give()  # after a restart, thousands of clients open their watches at once
+        async with aclosing(self._events(kind, request, matches, term, since, listed)) as events:
+            yield events
+
+    async def _events(
+        self,
+        kind: Kind,
+        request: WatchRequest,
+        matches: Predicate | None,
+        term: Term | None,
+        since: int,
+        listed: Callable[[Page], None] | None,
+    ) -> AsyncGenerator[list[ObjectEvent], None]:
+        kv, bookmarks, turns = self._kv, request.bookmarks, CooperativeLoop(self._clock)
+        if not since:
+            labels, fields = request.label_selector, request.field_selector
+            existing = ListRequest(namespace=request.namespace, label_selector=labels, field_selector=fields)
+            page = await self._indexes.page(kind, existing)
+            if listed is not None:
+                listed(page)
+            since, unsent = page.revision, deque(page.items)
+            del page  # or the watch would keep the objects that it has sent, and their encodings
+            batch, size_bytes = [], 0
+            while unsent:
+                item = unsent.popleft()
+                batch.append(ObjectEvent(WatchEvent.ADDED, item.mod_revision, item))
+                size_bytes += EVENT_BYTES + item.size_bytes
+                if size_bytes >= BATCH_BYTES or turns.are_over or not unsent:
+                    await turns.give()
+                    yield batch
                     batch, size_bytes = [], 0
-                    for event in places.changes(response.events):
-                        if size_bytes >= BATCH_BYTES or (size_bytes and turns.are_over):
-                            if batch:
-                                yield batch
-                            batch, size_bytes = [], 0
-                            await turns.give()
-                        if kind.conversion is not None and converter is not None:
-                            event, size_bytes = await _converted(kind, event, matches, converter), BATCH_BYTES
-                        change = await call_cooperatively(len(event.kv.value), ObjectChange, kind, event)
-                        size_bytes += change.size_bytes
-                        if seen := change.event(matches):
-                            batch.append(seen)
-                    if batch:
-                        yield batch
-                    if response.events:
-                        since = response.events[-1].kv.mod_revision
-                        events += len(response.events)
-                    elif bookmarks and not response.created:
-                        yield [ObjectEvent(BOOKMARK, response.header.revision)]
-                    if places.both and events >= _WIDE_EVENTS:
-                        break
-                else:
-                    raise UnavailableError(
-                        Code.UNAVAILABLE,
-                        "the watch ended: start a new watch at the last resourceVersion",
-                        reason="ServiceUnavailable",
-                    )
-        if bookmarks:  # report the position, because most of the recent events may have been for other kinds
             yield [ObjectEvent(BOOKMARK, since)]
+        while True:
+            places, events = await _places_from(kv, kind, request.namespace, since), 0
+            asked = places.watch_request(since, progress_notify=bookmarks)
+            is_plain = not places.both and kind.conversion is None
+            with kv_errors():
+                async with self._shared.watch(term, places, asked) if is_plain else kv.watch(asked) as responses:
+                    async for response in responses:
+                        if isinstance(response, list):
+                            since = response[-1].revision
+                            if batch := [seen for change in response if (seen := change.event(matches))]:
+                                yield batch
+                            continue
+                        if response.canceled:
+                            raise _ended(since, response)
+                        if len(response.events) > 1:
+                            await turns.give()
+                        batch, size_bytes = [], 0
+                        for event in places.changes(response.events):
+                            if size_bytes >= BATCH_BYTES or (size_bytes and turns.are_over):
+                                if batch:
+                                    yield batch
+                                batch, size_bytes = [], 0
+                                await turns.give()
+                            if kind.conversion is not None:
+                                event, size_bytes = await _converted(kind, event, matches, self._converter), BATCH_BYTES
+                            change = await call_cooperatively(len(event.kv.value), ObjectChange, kind, event)
+                            size_bytes += change.size_bytes
+                            if seen := change.event(matches):
+                                batch.append(seen)
+                        if batch:
+                            yield batch
+                        if response.events:
+                            since = response.events[-1].kv.mod_revision
+                            events += len(response.events)
+                        elif bookmarks and not response.created:
+                            yield [ObjectEvent(BOOKMARK, response.header.revision)]
+                        if places.both and events >= _WIDE_EVENTS:
+                            break
+                    else:
+                        raise UnavailableError(
+                            Code.UNAVAILABLE,
+                            "the watch ended: start a new watch at the last resourceVersion",
+                            reason="ServiceUnavailable",
+                        )
+            if bookmarks:  # report the position, because most of the recent events may have been for other kinds
+                yield [ObjectEvent(BOOKMARK, since)]
 
 
 async def _places_from(kv: KVStore, kind: Kind, namespace: str, since: int) -> ObjectKeys:

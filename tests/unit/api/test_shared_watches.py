@@ -13,12 +13,11 @@ from controlplane.api.stored import shared_watches, storage, versions
 from controlplane.api.stored.changes import ObjectEvent
 from controlplane.api.stored.objects import put_op
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
-from controlplane.api.stored.selectors import parse_selectors
-from controlplane.api.stored.watching import open_watch
 from controlplane.base.rand import SeededRand
 from controlplane.kube.errors import ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from tests.unit.api.stored.watch_support import unshared_watch
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 PODS = kind_of_resource("pods")
@@ -80,10 +79,7 @@ class Rig:
         )
         watches, kind, cluster = [self.cluster.api.watch_batches(request)], kind_of_resource(resource), self.cluster
         if with_own:
-            options = {"resource_version": str(since), "bookmarks": bookmarks, "clock": cluster.clock}
-            watches.append(
-                open_watch(cluster.kv, kind, namespace, matches=parse_selectors(kind, labels, fields), **options)
-            )
+            watches.append(unshared_watch(cluster.kv, cluster.clock, kind, request))
         self.clients += map(Client, watches)
         return self.clients[-len(watches) :]
 
@@ -213,7 +209,7 @@ async def test_readers_continue_after_the_shared_watch_has_ended() -> None:
     async with rig() as r:
         client = r.shared("n1", r.cluster.kv.revision)
         await settle()
-        (shared,) = r.cluster.api._shared_watches._watches.values()
+        (shared,) = r.cluster.api._watches._shared._watches.values()
         shared.task.cancel()
         for name in ("a", "b"):
             await r.cluster.create(pod(name, node="n1"))
@@ -228,7 +224,7 @@ async def test_a_reader_that_does_not_read_holds_a_limited_number_of_events(monk
         _, slow, fast = (r.pair("pods", "", "", "", r.cluster.kv.revision, with_own=False)[0] for _ in range(3))
         slow.reading.clear()
         await settle()
-        (shared,) = r.cluster.api._shared_watches._watches.values()
+        (shared,) = r.cluster.api._watches._shared._watches.values()
         names = [f"pod-{number}" for number in range(30)]
         for name in names:
             await r.cluster.create(pod(name))
@@ -250,7 +246,7 @@ async def test_a_reader_that_is_dropped_within_a_large_transaction_gets_all_its_
         puts = [put_op(key, storage.encode(PODS, obj)[0]) for key, obj in values.items()]
         await r.cluster.kv.txn(etcd.TxnRequest(success=puts))
         await settle()
-        (shared,) = r.cluster.api._shared_watches._watches.values()
+        (shared,) = r.cluster.api._watches._shared._watches.values()
         shared.task.cancel()
         await settle()
         client.reading.set()

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from controlplane.api.rules import apiextensions
-from controlplane.api.stored.watching import open_watch
 from controlplane.base import cooperative
 from controlplane.base.process import uncollected
 from controlplane.base.rand import SeededRand
@@ -22,6 +21,7 @@ from controlplane.client.shared import SharedInformers
 from controlplane.kube.kinds import DEFINITIONS
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.server.custom_kinds import CustomKinds
+from tests.unit.api.stored.watch_support import unshared_watch
 from tests.unit.api.support import Cluster
 from tests.unit.controllers.real_api_support import replica
 from tools.bench.definitions import GROUP, definition
@@ -133,7 +133,9 @@ async def test_watches_begin_a_few_at_a_time_and_send_missed_events_in_slices() 
     iteration = 0
 
     async def watch(since: str, events: int) -> None:
-        async with open_watch(cluster.kv, kind, "", matches=None, resource_version=since, bookmarks=False) as seen:
+        async with unshared_watch(
+            cluster.kv, cluster.clock, kind, api_pb2.WatchRequest(resource_version=since)
+        ) as seen:
             begun.append(iteration)
             while events > 0:
                 events -= len(await anext(seen))

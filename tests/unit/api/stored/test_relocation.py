@@ -19,7 +19,6 @@ from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.objects import ObjectStore, Stale, put_op
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED
 from controlplane.api.stored.relocation import Relocation
-from controlplane.api.stored.watching import open_watch
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import OBJECT_BYTES_MAX
 from controlplane.client.fence import acquire_fence
@@ -28,9 +27,10 @@ from controlplane.kube.errors import AlreadyExistsError, ExpiredError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Service
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
+from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent, WatchRequest
 from controlplane.store.kv import KVStore
 from tests.unit.api.stored.encryption_at_rest_support import IDENTITY, KEY, OTHER, encryption, provider, rule
+from tests.unit.api.stored.watch_support import unshared_watch
 from tests.unit.api.support import Cluster, node, service
 from tests.unit.etcd.fakes import settle
 
@@ -498,6 +498,6 @@ async def test_a_replica_that_missed_a_restore_sees_every_deletion_after_it() ->
     since = str(cluster.kv.revision)
     await cluster.delete("nodes", "n1")
     kind = kind_of_resource("nodes")
-    async with open_watch(kv, kind, "", matches=None, resource_version=since, bookmarks=False) as events:
+    async with unshared_watch(kv, cluster.clock, kind, WatchRequest(resource_version=since)) as events:
         event = WatchEvent.FromString((await asyncio.wait_for(anext(events), 60))[0].SerializeToString())
     assert (event.type, event.object.node.metadata.name) == (WatchEvent.DELETED, "n1")
