@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from controlplane.api import writes
 from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
@@ -55,6 +56,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "writes that wait on a replica": limits.PROPOSALS_PENDING_MAX,
         "the wait of an Event or a node's Lease renewal for other writes": (
             f"{1000 * core._WAIT_S:g} ms, or until {core._WAITING_MAX} writes wait"
+        ),
+        "such writes on a replica; further ones do not wait": (
+            f"{kv._WAITING_MAX}, each under {_size(writes._PATIENT_BYTES_MAX)}"
         ),
         "the wait of concurrent writes for the next log entry of a busy leader": (
             f"{1000 * spacing._PAUSE_S_MAX:g} ms, or until {core._SPACED_MAX} writes wait"
