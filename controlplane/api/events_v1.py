@@ -6,15 +6,14 @@ objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from operator import attrgetter
+from collections.abc import Mapping
 from typing import Any, Final
 
 from controlplane.kube.encoding.jsonpb import MessageReader, to_json
 from controlplane.kube.encoding.originals import without_metadata
 from controlplane.pb.k8s import core_v1_pb2, events_v1_pb2
 
-__all__ = ["CORE_FIELDS", "SELECTABLE", "from_core", "to_core"]
+__all__ = ["CORE_FIELDS", "from_core", "to_core"]
 
 #: Field of this group -> field of the core Event. All other fields have the same name in both.
 CORE_FIELDS: Final = {
@@ -46,11 +45,3 @@ def _renamed(event: Any, message: type[Any], names: Mapping[str, str]) -> Any:
     made, values = message(metadata=event.metadata), to_json(without_metadata(event))
     MessageReader().read({names.get(name, name): value for name, value in values.items()}, made)
     return made
-
-
-_REGARDING: Final = ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
-#: The fields for field selectors.
-SELECTABLE: Final[dict[str, Callable[[Any], str]]] = {
-    path: attrgetter(path)
-    for path in ("reason", "reportingController", "type", *(f"regarding.{name}" for name in _REGARDING))
-}

@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from operator import attrgetter
 from typing import Any, Final
 
 from controlplane.api.columns import AGE, Column
@@ -37,6 +38,7 @@ __all__ = [
     "Subresource",
     "invalid",
     "no_rule",
+    "text_fields",
 ]
 
 #: Metadata fields that a write of the status may change too.
@@ -66,6 +68,11 @@ Warn = Callable[[Iterable[str]], None]
 def no_rule(*_: Any) -> Any:
     """The default rule of a kind: change nothing, and find no error and no warning."""
     return ()
+
+
+def text_fields(*paths: str) -> dict[str, Callable[[Any], str]]:
+    """The entries of ``Kind.selectable`` for string fields of a message."""
+    return {path: attrgetter(path) for path in paths}
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +190,7 @@ class Kind:
         is_terminating: whether the definition of a custom kind is being deleted. New objects are refused then.
         stored_kind: the typed kind in which objects are stored, such as the core Event for the Event of
             ``events.k8s.io``. ``to_stored`` and ``from_stored`` then convert to and from its message.
-        with_status: whether status is a subresource.
+        with_status: whether status is a subresource. None: it is one if the message of a typed kind has a status.
         acted_on: whether objects of this kind have any effect here.
         validate_applied: adds the errors of the plain values that a server-side apply has merged, with their nulls.
         schema: returns the schema of its fields; None: any fields are accepted.
@@ -239,7 +246,7 @@ class Kind:
     deprecation: str = ""
     is_terminating: bool = False
     stored_kind: Kind | None = None
-    with_status: bool = False
+    with_status: bool | None = None
     scale: ScalePaths | None = None
     acted_on: bool = True
     validate_applied: Callable[[Mapping[str, Any], FieldErrors], None] | None = None
@@ -284,7 +291,7 @@ class Kind:
     @cached_property
     def has_status(self) -> bool:
         """Whether status is a subresource."""
-        return self.with_status if self.is_json else "status" in self.message.DESCRIPTOR.fields_by_name
+        return self.is_typed and hasattr(self.message(), "status") if self.with_status is None else self.with_status
 
     @cached_property
     def has_generation(self) -> bool:

@@ -41,6 +41,6 @@ def _columns(kind: Kind) -> tuple[Column, ...]:
 
     def name(obj: Any) -> str:
         meta = obj.metadata
-        return f"{meta.name} (default)" if meta.annotations.get(mark) == "true" else str(meta.name)
+        return f"{meta.name} (default)" if kind.is_json and meta.annotations.get(mark) == "true" else str(meta.name)
 
     return Column("Name", name), *kind.columns

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sized
+from operator import attrgetter
 from typing import Any, Final, cast
 
 from google.protobuf.message import Message
@@ -17,6 +18,7 @@ from controlplane.pb.k8s.meta_v1_pb2 import Condition, LabelSelector, ObjectMeta
 __all__ = [
     "forgive_stored",
     "immutable",
+    "immutable_fields",
     "validate_annotations",
     "validate_conditions",
     "validate_finalizer_domains",
@@ -144,6 +146,16 @@ def immutable(path: str, new: Any, old: Any, faults: FieldErrors) -> None:
     """Add an error if a field has changed. Messages and lists of messages are compared by meaning."""
     if not _equal(new, old):
         faults.invalid(path, new if isinstance(new, str | int) else "(changed)", "field is immutable")
+
+
+def immutable_fields(*paths: str) -> Callable[[Any, Any, FieldErrors], None]:
+    """Return a rule for updates that refuses changes of the fields at these paths, such as ``spec.selector``."""
+
+    def validate_update(new: Any, old: Any, faults: FieldErrors) -> None:
+        for path in paths:
+            immutable(path, attrgetter(path)(new), attrgetter(path)(old), faults)
+
+    return validate_update
 
 
 def _equal(new: Any, old: Any) -> bool:

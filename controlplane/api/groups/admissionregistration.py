@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final
 
 from controlplane.api.columns import AGE, Column, count, field
@@ -22,61 +23,40 @@ def _param(obj: Any) -> str:
     return f"{found.namespace or '*'}/{found.name}" if found.name else "<unset>"
 
 
+def _kind(name: str, **declared: Any) -> Kind:
+    names = names_of("admissionregistration.k8s.io/v1", name)
+    return Kind(*names, any_finalizers=True, versioned_updates=True, **declared)
+
+
+_policy: Final = partial(_kind, default=rules.default_policy, validate=rules.validate_policy, desired=("spec",))
+_binding: Final = partial(
+    _kind,
+    default=rules.default_binding,
+    validate=rules.validate_binding,
+    desired=("spec",),
+    columns=(field("PolicyName", "spec", "policyName"), Column("ParamRef", _param), AGE),
+)
+_configuration: Final = partial(
+    _kind,
+    default=rules.default_configuration,
+    validate=rules.validate_configuration,
+    desired=("Webhooks",),
+    columns=(count("Webhooks", "Webhooks"), AGE),
+)
+
 KINDS: Final = (
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicy"),
-        any_finalizers=True,
-        default=rules.default_policy,
-        validate=rules.validate_policy,
-        desired=("spec",),
-        versioned_updates=True,
+    _policy(
+        "MutatingAdmissionPolicy",
         columns=(count("Mutations", "spec", "mutations"), Column("ParamKind", _param_kind), AGE),
     ),
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "MutatingAdmissionPolicyBinding"),
-        any_finalizers=True,
-        default=rules.default_binding,
-        validate=rules.validate_binding,
-        desired=("spec",),
-        versioned_updates=True,
-        columns=(field("PolicyName", "spec", "policyName"), Column("ParamRef", _param), AGE),
-    ),
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration"),
-        any_finalizers=True,
-        default=rules.default_configuration,
-        validate=rules.validate_configuration,
-        desired=("Webhooks",),
-        versioned_updates=True,
-        columns=(count("Webhooks", "Webhooks"), AGE),
-    ),
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicy"),
-        any_finalizers=True,
-        default=rules.default_policy,
-        validate=rules.validate_policy,
+    _binding("MutatingAdmissionPolicyBinding"),
+    _configuration("MutatingWebhookConfiguration"),
+    _policy(
+        "ValidatingAdmissionPolicy",
         validate_status=rules.validate_policy_status,
-        desired=("spec",),
-        with_status=True, versioned_updates=True,
         status_metadata=(),
         columns=(count("Validations", "spec", "validations"), Column("ParamKind", _param_kind), AGE),
     ),
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "ValidatingAdmissionPolicyBinding"),
-        any_finalizers=True,
-        default=rules.default_binding,
-        validate=rules.validate_binding,
-        desired=("spec",),
-        versioned_updates=True,
-        columns=(field("PolicyName", "spec", "policyName"), Column("ParamRef", _param), AGE),
-    ),
-    Kind(
-        *names_of("admissionregistration.k8s.io/v1", "ValidatingWebhookConfiguration"),
-        any_finalizers=True,
-        default=rules.default_configuration,
-        validate=rules.validate_configuration,
-        desired=("Webhooks",),
-        versioned_updates=True,
-        columns=(count("Webhooks", "Webhooks"), AGE),
-    ),
-)  # fmt: skip
+    _binding("ValidatingAdmissionPolicyBinding"),
+    _configuration("ValidatingWebhookConfiguration"),
+)

@@ -33,7 +33,7 @@ KINDS: Final = (
         on_create=rules.on_create,
         validate=rules.validate,
         validate_status=rules.validate_status,
-        with_status=True, check_name=check_path_segment,
+        check_name=check_path_segment,
         prefix="apiregistration.k8s.io/apiservices",
         status_metadata=(),
         columns=(Column("Service", _api_server), Column("Available", _available), AGE),

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from controlplane.api.columns import AGE, NAME, TEMPLATE, Column, containers, field, selector, selector_text, wide
+from controlplane.api.columns import AGE, TEMPLATE, Column, containers, field, selector, selector_text, wide
 from controlplane.api.kind import Kind, ScalePaths
 from controlplane.api.rules import apps as rules
 from controlplane.api.rules.template_requests import carry_over_requests
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_name_label
+from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s import apps_v1_pb2 as apps
 
 __all__ = ["KINDS"]
@@ -36,20 +37,20 @@ KINDS: Final = (
         *names_of("apps/v1", "ControllerRevision"),
         validate=rules.validate_revision,
         validate_create=rules.validate_new_revision,
-        validate_update=rules.validate_revision_update,
+        validate_update=immutable_fields("data"),
         readers="view",
         columns=(Column("Controller", _controller), field("Revision", "revision", absent=0), AGE),
     ),
     Kind(
         *names_of("apps/v1", "DaemonSet"),
         desired=("spec",),
-        with_status=True, categories=("all",),
+        categories=("all",),
         default=rules.default_daemon_set,
         on_create=rules.prepare_new_daemon_set,
         on_update=rules.prepare_daemon_set_update,
         on_status=rules.keep_template_generation,
         validate=rules.validate_daemon_set,
-        validate_update=rules.validate_selector_update,
+        validate_update=immutable_fields("spec.selector"),
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
         warnings=rules.daemon_set_warnings,
@@ -74,7 +75,7 @@ KINDS: Final = (
         carry_over=carry_over_requests,
         on_update=rules.keep_stored_template,
         validate=rules.validate_deployment,
-        validate_update=rules.validate_selector_update,
+        validate_update=immutable_fields("spec.selector"),
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
         warnings=rules.deployment_warnings,
@@ -82,7 +83,6 @@ KINDS: Final = (
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
-            NAME,
             Column("Ready", lambda o: f"{o.status.readyReplicas}/{o.spec.replicas}"),
             Column("Up-to-date", lambda o: o.status.updatedReplicas),
             Column("Available", lambda o: o.status.availableReplicas),
@@ -98,13 +98,12 @@ KINDS: Final = (
         carry_over=carry_over_requests,
         on_update=rules.keep_stored_template,
         validate=rules.validate_replica_set,
-        validate_update=rules.validate_selector_update,
+        validate_update=immutable_fields("spec.selector"),
         validate_status=rules.validate_status,
         warnings=rules.replica_set_warnings,
         template=("spec", "template"),
         readers="view", writers="edit",
         columns=(
-            NAME,
             Column("Desired", lambda o: o.spec.replicas, type="integer"),
             Column("Current", lambda o: o.status.replicas, type="integer"),
             Column("Ready", lambda o: o.status.readyReplicas, type="integer"),
@@ -115,7 +114,7 @@ KINDS: Final = (
     Kind(
         *names_of("apps/v1", "StatefulSet"),
         desired=("spec",),
-        with_status=True, scale=_SELECTED, categories=("all",),
+        scale=_SELECTED, categories=("all",),
         check_name=check_name_label,  # the name is a part of the host names of the pods
         default=rules.default_stateful_set,
         carry_over=rules.carry_over_stateful_set,

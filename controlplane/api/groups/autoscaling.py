@@ -68,7 +68,7 @@ _V2: Final = stored_as_json(
     Kind(
         *names_of("autoscaling/v2", "HorizontalPodAutoscaler"),
         desired=("spec",),
-        with_status=True, categories=("all",),
+        categories=("all",),
         # An absent list of policies gets the default, but an empty one is invalid.
         empty_lists=(("spec", "behavior", "scaleUp", "policies"), ("spec", "behavior", "scaleDown", "policies")),
         default=rules.default_pod_autoscaler,

@@ -36,7 +36,7 @@ KINDS: Final = (
     Kind(
         *names_of("batch/v1", "CronJob"),
         desired=("spec",),
-        with_status=True, categories=("all",),
+        categories=("all",),
         default=rules.default_cron_job,
         on_create=rules.prepare_cron_job,
         on_update=rules.prepare_cron_job,
@@ -60,7 +60,7 @@ KINDS: Final = (
     Kind(
         *names_of("batch/v1", "Job"),
         desired=("spec",),
-        with_status=True, categories=("all",), orphans_by_default=True,
+        categories=("all",), orphans_by_default=True,
         default=rules.default_job,
         on_create=rules.prepare_job,
         on_update=rules.prepare_job,

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
 from typing import Final
 
 from controlplane.api.columns import AGE, Column, age, field, selector_text, wide
-from controlplane.api.kind import Kind, Subresource
+from controlplane.api.kind import Kind, Subresource, text_fields
 from controlplane.api.rules import certificates as rules
 from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_path_segment
+from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest
 
 __all__ = ["KINDS"]
@@ -37,8 +37,8 @@ KINDS: Final = (
         validate_create=rules.validate_request,
         validate_status=rules.validate_request_status,
         validate_status_update=rules.validate_decision,
-        with_status=True, check_name=check_path_segment,
-        selectable={"spec.signerName": lambda o: o.spec.signerName},
+        check_name=check_path_segment,
+        selectable=text_fields("spec.signerName"),
         subresources=(Subresource("approval", ("get", "patch", "update")),),
         columns=(
             AGE,
@@ -51,21 +51,21 @@ KINDS: Final = (
     Kind(
         *names_of("certificates.k8s.io/v1", "ClusterTrustBundle"),
         validate=rules.validate_trust_bundle,
-        validate_update=rules.validate_trust_bundle_update,
+        validate_update=immutable_fields("spec.signerName"),
         check_name=check_path_segment, versioned_updates=True,
-        selectable={"spec.signerName": lambda o: o.spec.signerName},
+        selectable=text_fields("spec.signerName"),
         columns=(Column("SignerName", lambda o: o.spec.signerName or "<none>"),),
     ),
     Kind(
         *names_of("certificates.k8s.io/v1", "PodCertificateRequest"),
         default=rules.default_pod_request,
         validate_create=rules.validate_pod_request,
-        validate_update=rules.validate_pod_request_update,
+        validate_update=immutable_fields("spec"),
         validate_status=rules.validate_pod_request_status,
         validate_status_update=rules.validate_outcome,
-        with_status=True, versioned_updates=True,
+        versioned_updates=True,
         status_metadata=(),
-        selectable={path: attrgetter(path) for path in ("spec.nodeName", "spec.podName", "spec.signerName")},
+        selectable=text_fields("spec.nodeName", "spec.podName", "spec.signerName"),
         columns=(
             field("PodName", "spec", "podName"),
             field("ServiceAccountName", "spec", "serviceAccountName"),

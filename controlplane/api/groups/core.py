@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from operator import attrgetter
 from typing import Any, Final
 
 from controlplane.api import columns
 from controlplane.api.columns import AGE, CREATED, NAME, Column, ago, count, field, some_of, wide
-from controlplane.api.kind import PROXY_VERBS, Kind, Subresource
+from controlplane.api.kind import PROXY_VERBS, Kind, Subresource, text_fields
 from controlplane.api.rules.core import (
     claim,
     config_map,
@@ -28,13 +27,11 @@ from controlplane.kube.kinds import names_of
 from controlplane.kube.names import check_name_label, check_path_segment
 from controlplane.pb.k8s import core_v1_pb2 as core
 
-__all__ = ["KINDS"]
+__all__ = ["KINDS", "REFERENCE_FIELDS"]
 
 
-_INVOLVED: Final = {
-    f"involvedObject.{name}": attrgetter(f"involvedObject.{name}")
-    for name in ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
-}
+#: The fields of the object that an Event is about, by which Events can be selected.
+REFERENCE_FIELDS: Final = ("kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath")
 
 
 def _endpoints(obj: core.Endpoints) -> str:
@@ -130,10 +127,10 @@ KINDS: Final = (
         validate_create=namespace.validate_new_namespace,
         validate_status=namespace.validate_namespace_status,
         returns_deleted=True,
-        selectable={"status.phase": lambda o: o.status.phase},
+        selectable=text_fields("status.phase"),
         subresources=(Subresource("finalize", ("update",)),),
         readers="view",
-        columns=(NAME, Column("Status", lambda o: o.status.phase or "Active"), AGE),
+        columns=(Column("Status", lambda o: o.status.phase or "Active"), AGE),
     ),
     Kind(
         *names_of("v1", "Node"),
@@ -152,7 +149,6 @@ KINDS: Final = (
         selectable={"spec.unschedulable": lambda o: str(o.spec.unschedulable).lower()},
         subresources=(Subresource("proxy", PROXY_VERBS, kind="NodeProxyOptions"),),
         columns=(
-            NAME,
             Column("Status", columns.node_status),
             Column("Roles", _roles),
             AGE,
@@ -179,11 +175,10 @@ KINDS: Final = (
         returns_deleted=True, creates_on_update=True,
         categories=("all",),
         prefix="services/specs", old_prefix="services",
-        selectable={"spec.clusterIP": lambda o: o.spec.clusterIP, "spec.type": lambda o: o.spec.type},
+        selectable=text_fields("spec.clusterIP", "spec.type"),
         subresources=(Subresource("proxy", PROXY_VERBS, kind="ServiceProxyOptions"),),
         readers="view", writers="edit",
         columns=(
-            NAME,
             Column("Type", lambda o: o.spec.type or "ClusterIP"),
             Column("Cluster-IP", lambda o: o.spec.clusterIP or "<none>"),
             Column("External-IP", _external),
@@ -197,7 +192,7 @@ KINDS: Final = (
         validate=config_map.validate_config_map,
         validate_update=config_map.validate_config_map_update,
         readers="view", writers="edit",
-        columns=(NAME, Column("Data", lambda o: len(o.data) + len(o.binaryData)), AGE),
+        columns=(Column("Data", lambda o: len(o.data) + len(o.binaryData)), AGE),
     ),
     Kind(
         *names_of("v1", "Event"),
@@ -206,9 +201,7 @@ KINDS: Final = (
         validate=event.validate_event,
         creates_on_update=True,
         selectable={
-            **_INVOLVED,
-            "reason": lambda o: o.reason,
-            "reportingComponent": lambda o: o.reportingComponent,
+            **text_fields(*(f"involvedObject.{name}" for name in REFERENCE_FIELDS), "reason", "reportingComponent"),
             "source": lambda o: o.source.component or o.reportingComponent,
             "type": lambda o: o.type,
         },
@@ -255,7 +248,6 @@ KINDS: Final = (
         validate_update=persistent_volume.validate_volume_update,
         warnings=persistent_volume.volume_warnings,
         returns_deleted=True,
-        with_status=True,
         columns=(
             Column("Capacity", lambda o: _storage(o.spec.capacity)),
             Column("Access Modes", lambda o: _modes(o.spec.accessModes)),
@@ -280,7 +272,6 @@ KINDS: Final = (
         validate_status=claim.validate_claim_status,
         warnings=claim.claim_warnings,
         returns_deleted=True,
-        with_status=True,
         readers="view", writers="edit",
         columns=(
             Column("Status", _phase),
@@ -301,7 +292,6 @@ KINDS: Final = (
         validate_update=resource_quota.validate_resource_quota_update,
         validate_status=resource_quota.validate_resource_quota_status,
         returns_deleted=True,
-        with_status=True,
         readers="view",
         columns=(_amounts("Request", limits=False), _amounts("Limit", limits=True), AGE),
     ),

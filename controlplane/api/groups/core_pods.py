@@ -6,8 +6,8 @@ import dataclasses
 from typing import Final
 
 from controlplane.api import columns
-from controlplane.api.columns import AGE, NAME, TEMPLATE, Column, containers, field, wide
-from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource
+from controlplane.api.columns import AGE, TEMPLATE, Column, containers, field, wide
+from controlplane.api.kind import PROXY_VERBS, Kind, ScalePaths, Subresource, text_fields
 from controlplane.api.rules.core import (
     pod,
     pod_annotations,
@@ -52,13 +52,8 @@ KINDS: Final = (
         warnings=pod_warnings.pod_warnings,
         selectable={
             "spec.hostNetwork": lambda o: str(o.spec.hostNetwork).lower(),
-            "spec.nodeName": lambda o: o.spec.nodeName,
-            "spec.restartPolicy": lambda o: o.spec.restartPolicy,
-            "spec.schedulerName": lambda o: o.spec.schedulerName,
-            "spec.serviceAccountName": lambda o: o.spec.serviceAccountName,
-            "status.nominatedNodeName": lambda o: o.status.nominatedNodeName,
-            "status.phase": lambda o: o.status.phase,
-            "status.podIP": lambda o: o.status.podIP,
+            **text_fields("spec.nodeName", "spec.restartPolicy", "spec.schedulerName", "spec.serviceAccountName"),
+            **text_fields("status.nominatedNodeName", "status.phase", "status.podIP"),
         },
         status_metadata=("labels", "annotations", "finalizers"),
         subresources=(
@@ -74,7 +69,6 @@ KINDS: Final = (
         ),
         readers="view", writers="edit",
         columns=(
-            NAME,
             Column("Ready", columns.pod_ready),
             Column("Status", columns.pod_status),
             Column("Restarts", columns.pod_restarts),
@@ -102,7 +96,6 @@ KINDS: Final = (
     Kind(
         *names_of("v1", "ReplicationController"),
         desired=("spec",),
-        with_status=True,
         scale=ScalePaths(selector=("spec", "selector")),
         categories=("all",), prefix="controllers", orphans_by_default=True,
         default=replication_controller.default_replication_controller,

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from controlplane.api.columns import AGE, NAME, Column, some_of
+from controlplane.api.columns import AGE, Column, field, some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import discovery as rules
 from controlplane.kube.kinds import names_of
+from controlplane.kube.validation import immutable_fields
 
 __all__ = ["KINDS"]
 
@@ -28,13 +29,10 @@ KINDS: Final = (
         on_create=rules.prepare_new_endpoint_slice,
         on_update=rules.prepare_endpoint_slice_update,
         validate=rules.validate_endpoint_slice,
-        validate_update=rules.validate_endpoint_slice_update,
+        validate_update=immutable_fields("addressType"),
         warnings=rules.endpoint_slice_warnings,
         desired=("endpoints", "ports", "metadata.labels"),
         readers="view",
-        columns=(
-            NAME, Column("AddressType", lambda o: o.addressType), Column("Ports", _ports),
-            Column("Endpoints", _addresses), AGE,
-        ),
+        columns=(field("AddressType", "addressType"), Column("Ports", _ports), Column("Endpoints", _addresses), AGE),
     ),
 )  # fmt: skip

@@ -6,11 +6,13 @@ from typing import Final
 
 from controlplane.api import events_v1
 from controlplane.api.groups import core
-from controlplane.api.kind import Kind
+from controlplane.api.kind import Kind, text_fields
 from controlplane.api.rules import events as rules
 from controlplane.kube.kinds import names_of
 
 __all__ = ["KINDS"]
+
+_REGARDING: Final = tuple(f"regarding.{name}" for name in core.REFERENCE_FIELDS)
 
 KINDS: Final = (
     Kind(
@@ -21,7 +23,7 @@ KINDS: Final = (
         validate_update=rules.validate_event_update,
         creates_on_update=True,
         readers="view",
-        selectable=events_v1.SELECTABLE,
+        selectable=text_fields("reason", "reportingController", "type", *_REGARDING),
         stored_version="v1",
         stored_kind=next(kind for kind in core.KINDS if kind.kind == "Event"),
         to_stored=events_v1.to_core,

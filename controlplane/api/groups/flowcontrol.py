@@ -27,7 +27,6 @@ KINDS: Final = (
         validate=rules.validate_schema,
         validate_status=rules.validate_status,
         desired=("spec",),
-        with_status=True,
         status_metadata=(),
         columns=(
             field("PriorityLevel", "spec", "priorityLevelConfiguration", "name"),
@@ -43,7 +42,6 @@ KINDS: Final = (
         validate=rules.validate_level,
         validate_status=rules.validate_status,
         desired=("spec",),
-        with_status=True,
         status_metadata=(),
         columns=(
             field("Type", "spec", "type"),

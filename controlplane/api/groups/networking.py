@@ -8,6 +8,7 @@ from controlplane.api.columns import AGE, Column, field, selector, some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import networking as rules
 from controlplane.kube.kinds import names_of
+from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress
 
 __all__ = ["KINDS"]
@@ -33,7 +34,7 @@ KINDS: Final = (
         *names_of("networking.k8s.io/v1", "IPAddress"),
         check_name=rules.check_address_name,
         validate=rules.validate_ip_address,
-        validate_update=rules.validate_ip_address_update,
+        validate_update=immutable_fields("spec.parentRef"),
         acted_on=False,
         columns=(Column("ParentRef", _parent),),
     ),
@@ -45,7 +46,7 @@ KINDS: Final = (
         warnings=rules.ingress_warnings,
         status_warnings=rules.ingress_status_warnings,
         desired=("spec",),
-        with_status=True, prefix="ingress",
+        prefix="ingress",
         readers="view", writers="edit",
         columns=(
             field("Class", "spec", "ingressClassName", absent="<none>"),
@@ -60,7 +61,7 @@ KINDS: Final = (
         default=rules.default_ingress_class,
         fill=rules.default_ingress_class,
         validate=rules.validate_ingress_class,
-        validate_update=rules.validate_ingress_class_update,
+        validate_update=immutable_fields("spec.controller"),
         desired=("spec",),
         columns=(field("Controller", "spec", "controller"), Column("Parameters", _parameters), AGE),
     ),
@@ -79,7 +80,6 @@ KINDS: Final = (
         *names_of("networking.k8s.io/v1", "ServiceCIDR"),
         validate_create=rules.validate_service_cidr,
         validate_update=rules.validate_service_cidr_update,
-        with_status=True,
         status_metadata=(),
         acted_on=False,
         columns=(Column("CIDRs", lambda o: ",".join(o.spec.cidrs)), AGE),

@@ -18,7 +18,7 @@ KINDS: Final = (
     Kind(
         *names_of("policy/v1", "PodDisruptionBudget"),
         desired=("spec",),
-        with_status=True, versioned_updates=True,
+        versioned_updates=True,
         check_name=check_path_segment, any_finalizers=True,
         validate=rules.validate_disruption_budget,
         validate_status=rules.validate_disruption_budget_status,

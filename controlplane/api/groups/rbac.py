@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from controlplane.api.columns import AGE, CREATED, Column, wide
 from controlplane.api.kind import Kind
@@ -24,41 +25,24 @@ def _subjects(name: str, kind: str) -> Column:
 _SUBJECTS: Final = (
     _subjects("Users", "User"), _subjects("Groups", "Group"), _subjects("ServiceAccounts", "ServiceAccount"),
 )  # fmt: skip
-_BINDING: Final = (Column("Role", lambda o: f"{o.roleRef.kind}/{o.roleRef.name}"), AGE, *_SUBJECTS)
+
+
+def _kind(name: str, **declared: Any) -> Kind:
+    names = names_of("rbac.authorization.k8s.io/v1", name)
+    return Kind(*names, creates_on_update=True, check_name=check_path_segment, **declared)
+
+
+_binding: Final = partial(
+    _kind,
+    fill=roles.fill_binding,
+    validate=roles.validate_binding,
+    validate_update=roles.validate_binding_update,
+    columns=(Column("Role", lambda o: f"{o.roleRef.kind}/{o.roleRef.name}"), AGE, *_SUBJECTS),
+)
 
 KINDS: Final = (
-    Kind(
-        *names_of("rbac.authorization.k8s.io/v1", "ClusterRole"),
-        validate=roles.validate_cluster_role,
-        creates_on_update=True,
-        check_name=check_path_segment,
-        columns=(CREATED,),
-    ),
-    Kind(
-        *names_of("rbac.authorization.k8s.io/v1", "ClusterRoleBinding"),
-        fill=roles.fill_binding,
-        validate=roles.validate_binding,
-        validate_update=roles.validate_binding_update,
-        creates_on_update=True,
-        check_name=check_path_segment,
-        columns=_BINDING,
-    ),
-    Kind(
-        *names_of("rbac.authorization.k8s.io/v1", "Role"),
-        validate=roles.validate_role,
-        creates_on_update=True,
-        check_name=check_path_segment,
-        readers="admin", writers="admin",
-        columns=(CREATED,),
-    ),
-    Kind(
-        *names_of("rbac.authorization.k8s.io/v1", "RoleBinding"),
-        fill=roles.fill_binding,
-        validate=roles.validate_binding,
-        validate_update=roles.validate_binding_update,
-        creates_on_update=True,
-        check_name=check_path_segment,
-        readers="admin", writers="admin",
-        columns=_BINDING,
-    ),
-)  # fmt: skip
+    _kind("ClusterRole", validate=roles.validate_cluster_role, columns=(CREATED,)),
+    _binding("ClusterRoleBinding"),
+    _kind("Role", validate=roles.validate_role, readers="admin", writers="admin", columns=(CREATED,)),
+    _binding("RoleBinding", readers="admin", writers="admin"),
+)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
 from typing import Final
 
 from controlplane.api.columns import AGE, Column, ago, field
-from controlplane.api.kind import Kind
+from controlplane.api.kind import Kind, text_fields
 from controlplane.api.rules.resource import claim_status, claims, slices
 from controlplane.kube.kinds import names_of
-from controlplane.pb.k8s.resource_v1_pb2 import (
-    ResourceClaim,
-)
+from controlplane.kube.validation import immutable_fields
+from controlplane.pb.k8s.resource_v1_pb2 import ResourceClaim
 
 __all__ = ["KINDS"]
 
@@ -38,7 +36,7 @@ KINDS: Final = (
         validate=slices.validate_rule,
         validate_status=slices.validate_rule_status,
         desired=("spec",), returns_deleted=True,
-        with_status=True, versioned_updates=True,
+        versioned_updates=True,
         status_metadata=(),
         acted_on=False,
         columns=(
@@ -54,11 +52,10 @@ KINDS: Final = (
         default=claims.default_claim,
         on_status=claim_status.on_status,
         validate_create=claims.validate_claim,
-        validate_update=claims.validate_update,
+        validate_update=immutable_fields("spec"),
         validate_status=claim_status.validate_status,
         validate_status_update=claim_status.validate_status_update,
         returns_deleted=True,
-        with_status=True,
         status_metadata=(),
         acted_on=False,
         columns=(Column("State", _claim_state), AGE),
@@ -67,7 +64,7 @@ KINDS: Final = (
         *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
         default=claims.default_template,
         validate_create=claims.validate_template,
-        validate_update=claims.validate_update,
+        validate_update=immutable_fields("spec"),
         returns_deleted=True,
         acted_on=False,
     ),
@@ -77,10 +74,10 @@ KINDS: Final = (
         on_create=slices.new_slice,
         set_times=slices.set_slice_times,
         validate=slices.validate_slice,
-        validate_update=slices.validate_slice_update,
+        validate_update=immutable_fields("spec.driver", "spec.pool.name", "spec.nodeName"),
         warnings=slices.slice_warnings,
         desired=("spec",), returns_deleted=True,
-        selectable={path: attrgetter(path) for path in ("spec.driver", "spec.nodeName", "spec.pool.name")},
+        selectable=text_fields("spec.driver", "spec.nodeName", "spec.pool.name"),
         acted_on=False,
         columns=(
             field("Node", "spec", "nodeName"),

@@ -9,6 +9,7 @@ from controlplane.api.kind import Kind
 from controlplane.api.rules import storage as rules
 from controlplane.kube import volumes
 from controlplane.kube.kinds import names_of
+from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s import storage_v1_pb2 as storage
 
 __all__ = ["KINDS"]
@@ -41,6 +42,7 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSINode"),
+        with_status=False,  # the feature gate CSIVolumeHealth is off
         on_create=rules.prepare_csi_node,
         on_update=rules.prepare_csi_node,
         validate=rules.validate_csi_node,
@@ -63,7 +65,7 @@ KINDS: Final = (
         *names_of("storage.k8s.io/v1", "StorageClass"),
         default=volumes.default_storage_class,
         validate=rules.validate_storage_class,
-        validate_update=rules.validate_storage_class_update,
+        validate_update=immutable_fields("provisioner", "parameters", "reclaimPolicy", "volumeBindingMode"),
         warnings=rules.storage_class_warnings,
         returns_deleted=True,
         columns=(
@@ -78,10 +80,10 @@ KINDS: Final = (
         *names_of("storage.k8s.io/v1", "VolumeAttachment"),
         default=rules.default_attachment,
         validate=rules.validate_attachment,
-        validate_update=rules.validate_attachment_update,
+        validate_update=immutable_fields("spec"),
         validate_status=rules.validate_attachment_status,
         returns_deleted=True,
-        with_status=True, versioned_updates=True,
+        versioned_updates=True,
         status_metadata=(),
         acted_on=False,
         columns=(

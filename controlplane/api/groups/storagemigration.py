@@ -8,6 +8,7 @@ from controlplane.api.columns import Column
 from controlplane.api.kind import Kind
 from controlplane.api.rules import storagemigration as rules
 from controlplane.kube.kinds import names_of
+from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 
 __all__ = ["KINDS"]
@@ -26,10 +27,10 @@ KINDS: Final = (
     Kind(
         *names_of("storagemigration.k8s.io/v1", "StorageVersionMigration"),
         validate=rules.validate,
-        validate_update=rules.validate_update,
+        validate_update=immutable_fields("spec"),
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_status_update,
-        with_status=True, versioned_updates=True,
+        versioned_updates=True,
         status_metadata=(),
         columns=(Column("Resource", _resource), Column("Status", _state)),
     ),

@@ -61,8 +61,6 @@ __all__ = [
     "validate_new_stateful_set",
     "validate_replica_set",
     "validate_revision",
-    "validate_revision_update",
-    "validate_selector_update",
     "validate_stateful_set",
     "validate_stateful_set_update",
     "validate_status",
@@ -109,11 +107,6 @@ def keep_stored_template(new: Any, old: Any) -> None:
     keep_undefaulted(new.spec.template, old.spec.template, default_pod_template)
 
 
-def validate_selector_update(new: Any, old: Any, faults: FieldErrors) -> None:
-    """The selector is immutable, because it determines which pods belong to the object."""
-    immutable("spec.selector", new.spec.selector, old.spec.selector, faults)
-
-
 def validate_status(workload: Any, faults: FieldErrors) -> None:
     """Validate the counts in the status of a workload."""
     status = workload.status
@@ -152,10 +145,6 @@ def validate_revision(revision: ControllerRevision, faults: FieldErrors) -> None
 
 def validate_new_revision(revision: ControllerRevision, faults: FieldErrors) -> None:
     faults.present("data", revision.data.raw.lstrip().startswith(b"{"), "data must be a JSON object")
-
-
-def validate_revision_update(new: ControllerRevision, old: ControllerRevision, faults: FieldErrors) -> None:
-    immutable("data", new.data, old.data, faults)
 
 
 # -- DaemonSet -------------------------------------------------------------------------------------------------------

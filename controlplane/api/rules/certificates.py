@@ -12,7 +12,7 @@ from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain, check_signer_name
-from controlplane.kube.validation import immutable, validate_conditions
+from controlplane.kube.validation import validate_conditions
 from controlplane.pb.k8s.certificates_v1_pb2 import CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest
 
 __all__ = [
@@ -25,11 +25,9 @@ __all__ = [
     "validate_outcome",
     "validate_pod_request",
     "validate_pod_request_status",
-    "validate_pod_request_update",
     "validate_request",
     "validate_request_status",
     "validate_trust_bundle",
-    "validate_trust_bundle_update",
 ]
 
 #: The condition types of a PodCertificateRequest. A request gets at most one of them, and then never changes.
@@ -166,12 +164,6 @@ def validate_trust_bundle(bundle: ClusterTrustBundle, faults: FieldErrors) -> No
         faults.invalid("spec.trustBundle", _OMITTED, str(error))
 
 
-def validate_trust_bundle_update(new: ClusterTrustBundle, old: ClusterTrustBundle, faults: FieldErrors) -> None:
-    """Refuse a change of the signer."""
-    if new.spec.signerName != old.spec.signerName:
-        faults.invalid("spec.signerName", new.spec.signerName, "field is immutable")
-
-
 # -- PodCertificateRequests -----------------------------------------------------------------------------------------
 
 
@@ -195,10 +187,6 @@ def validate_pod_request(request: PodCertificateRequest, faults: FieldErrors) ->
         faults.invalid("spec.maxExpirationSeconds", spec.maxExpirationSeconds, why)
     _key_request(spec.stubPKCS10Request, faults)
     _user_annotations(spec.unverifiedUserAnnotations, faults)
-
-
-def validate_pod_request_update(new: PodCertificateRequest, old: PodCertificateRequest, faults: FieldErrors) -> None:
-    immutable("spec", new.spec, old.spec, faults)
 
 
 def _user_annotations(annotations: Mapping[str, str], faults: FieldErrors) -> None:

@@ -9,7 +9,6 @@ from controlplane.api.rules.addresses import check_ip
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_endpoint_ip
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
-from controlplane.kube.validation import immutable
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice, ForNode, ForZone
 
 __all__ = [
@@ -18,7 +17,6 @@ __all__ = [
     "prepare_endpoint_slice_update",
     "prepare_new_endpoint_slice",
     "validate_endpoint_slice",
-    "validate_endpoint_slice_update",
 ]
 
 _ENDPOINTS_MAX: Final = 1_000
@@ -105,10 +103,6 @@ def _validate_hints(
         for index, hint in enumerate(hints):
             faults.unique(f"{path}[{index}].name", hint.name, names)
             faults.check(f"{path}[{index}].name", hint.name, check(hint.name))
-
-
-def validate_endpoint_slice_update(new: EndpointSlice, old: EndpointSlice, faults: FieldErrors) -> None:
-    immutable("addressType", new.addressType, old.addressType, faults)
 
 
 def endpoint_slice_warnings(new: EndpointSlice, old: EndpointSlice | None) -> Iterator[str]:

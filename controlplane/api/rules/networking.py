@@ -35,10 +35,8 @@ __all__ = [
     "network_policy_warnings",
     "validate_ingress",
     "validate_ingress_class",
-    "validate_ingress_class_update",
     "validate_ingress_status",
     "validate_ip_address",
-    "validate_ip_address_update",
     "validate_network_policy",
     "validate_new_ingress",
     "validate_service_cidr",
@@ -192,10 +190,6 @@ def _check_controller(name: str) -> str | None:
     return check_name_subdomain(domain)
 
 
-def validate_ingress_class_update(new: IngressClass, old: IngressClass, faults: FieldErrors) -> None:
-    immutable("spec.controller", new.spec.controller, old.spec.controller, faults)
-
-
 # -- NetworkPolicy ----------------------------------------------------------------------------------------------------
 
 
@@ -289,10 +283,6 @@ def validate_ip_address(address: IPAddress, faults: FieldErrors) -> None:
     if parent.namespace:
         faults.check("spec.parentRef.namespace", parent.namespace, check_path_segment(parent.namespace))
     faults.required_name("spec.parentRef.name", parent.name, check_path_segment)
-
-
-def validate_ip_address_update(new: IPAddress, old: IPAddress, faults: FieldErrors) -> None:
-    immutable("spec.parentRef", new.spec.parentRef, old.spec.parentRef, faults)
 
 
 def validate_service_cidr(service_cidr: ServiceCIDR, faults: FieldErrors) -> None:

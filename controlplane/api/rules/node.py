@@ -14,7 +14,7 @@ from controlplane.kube.validation import validate_labels
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 from controlplane.pb.k8s.node_v1_pb2 import RuntimeClass
 
-__all__ = ["complete_spec", "runtime_class_warnings", "validate_runtime_class", "validate_runtime_class_update"]
+__all__ = ["complete_spec", "runtime_class_warnings", "validate_runtime_class"]
 
 
 def validate_runtime_class(runtime: RuntimeClass, faults: FieldErrors) -> None:
@@ -31,12 +31,6 @@ def runtime_class_warnings(runtime: RuntimeClass, _old: RuntimeClass | None) -> 
     for key in sorted(runtime.scheduling.nodeSelector):
         if warning := node_label_warning(key):
             yield f"scheduling.nodeSelector: {key} is {warning}"
-
-
-def validate_runtime_class_update(new: RuntimeClass, old: RuntimeClass, faults: FieldErrors) -> None:
-    """The handler is immutable, because pods already run with it."""
-    if new.handler != old.handler:
-        faults.invalid("handler", new.handler, "field is immutable")
 
 
 def complete_spec(spec: PodSpec, runtime: RuntimeClass) -> str:

@@ -32,7 +32,6 @@ __all__ = [
     "storage_class_warnings",
     "validate_attachment",
     "validate_attachment_status",
-    "validate_attachment_update",
     "validate_attributes_class",
     "validate_attributes_class_update",
     "validate_capacity",
@@ -42,7 +41,6 @@ __all__ = [
     "validate_csi_node",
     "validate_csi_node_update",
     "validate_storage_class",
-    "validate_storage_class_update",
 ]
 
 _MAP_BYTES_MAX: Final = 256 * 1024
@@ -104,11 +102,6 @@ def _validate_topology(term: TopologySelectorTerm, path: str, faults: FieldError
             faults.unique(f"{at}.values[{number}]", value, values)
 
 
-def validate_storage_class_update(new: StorageClass, old: StorageClass, faults: FieldErrors) -> None:
-    for name in ("provisioner", "parameters", "reclaimPolicy", "volumeBindingMode"):
-        immutable(name, getattr(new, name), getattr(old, name), faults)
-
-
 def storage_class_warnings(storage_class: StorageClass, _old: StorageClass | None) -> Iterator[str]:
     for index, term in enumerate(storage_class.allowedTopologies):
         for number, one in enumerate(term.matchLabelExpressions):
@@ -151,10 +144,6 @@ def validate_attachment(attachment: VolumeAttachment, faults: FieldErrors) -> No
     elif faults.present("spec.source", source.HasField("inlineVolumeSpec"), one_source):
         validate_inline_volume(source.inlineVolumeSpec, "spec.source.inlineVolumeSpec", faults)
     faults.check("spec.nodeName", spec.nodeName, check_name_subdomain(spec.nodeName))
-
-
-def validate_attachment_update(new: VolumeAttachment, old: VolumeAttachment, faults: FieldErrors) -> None:
-    immutable("spec", new.spec, old.spec, faults)
 
 
 def validate_attachment_status(attachment: VolumeAttachment, faults: FieldErrors) -> None:

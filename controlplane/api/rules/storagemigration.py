@@ -10,7 +10,7 @@ from controlplane.kube.names import check_name_service, check_name_subdomain
 from controlplane.kube.validation import immutable, validate_conditions
 from controlplane.pb.k8s.storagemigration_v1_pb2 import StorageVersionMigration
 
-__all__ = ["validate", "validate_status", "validate_status_update", "validate_update"]
+__all__ = ["validate", "validate_status", "validate_status_update"]
 
 _RESULTS: Final = frozenset({"Succeeded", "Failed"})
 _REVISION: Final = re.compile(r"[1-9][0-9]{0,18}")
@@ -21,10 +21,6 @@ def validate(migration: StorageVersionMigration, faults: FieldErrors) -> None:
     faults.required_name("spec.resource.resource", target.resource, check_name_service)
     if target.group:
         faults.check("spec.resource.group", target.group, check_name_subdomain(target.group))
-
-
-def validate_update(new: StorageVersionMigration, old: StorageVersionMigration, faults: FieldErrors) -> None:
-    immutable("spec", new.spec, old.spec, faults)
 
 
 def validate_status(migration: StorageVersionMigration, faults: FieldErrors) -> None:

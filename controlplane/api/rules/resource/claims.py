@@ -16,7 +16,7 @@ from controlplane.api.rules.resource.parts import (
 from controlplane.base.regex import Steps
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain
-from controlplane.kube.validation import immutable, validate_annotations, validate_labels
+from controlplane.kube.validation import validate_annotations, validate_labels
 from controlplane.pb.k8s.resource_v1_pb2 import (
     DeviceClaim,
     DeviceClass,
@@ -40,7 +40,6 @@ __all__ = [
     "validate_class",
     "validate_request_name",
     "validate_template",
-    "validate_update",
 ]
 
 #: Maximum number of requests, constraints, configurations, selectors and allocated devices.
@@ -99,12 +98,6 @@ def validate_template(template: ResourceClaimTemplate, faults: FieldErrors) -> N
         if field.name not in ("labels", "annotations") and value:
             faults.forbidden(f"spec.metadata.{field.name}", "cannot be set")
     _devices(template.spec.spec.devices, "spec.spec.devices", faults)
-
-
-def validate_update(
-    new: ResourceClaim | ResourceClaimTemplate, old: ResourceClaim | ResourceClaimTemplate, faults: FieldErrors
-) -> None:
-    immutable("spec", new.spec, old.spec, faults)
 
 
 def _devices(devices: DeviceClaim, path: str, faults: FieldErrors) -> None:

@@ -20,7 +20,7 @@ from controlplane.api.rules.resource.parts import (
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.kube.quantity import to_nano
-from controlplane.kube.validation import immutable, validate_conditions
+from controlplane.kube.validation import validate_conditions
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from controlplane.pb.k8s.resource_v1_pb2 import (
     CapacityRequestPolicy,
@@ -43,7 +43,6 @@ __all__ = [
     "validate_rule",
     "validate_rule_status",
     "validate_slice",
-    "validate_slice_update",
 ]
 
 _DEVICES_MAX: Final = 128
@@ -113,12 +112,6 @@ def validate_slice(published: ResourceSlice, faults: FieldErrors) -> None:
     for at, shared in items_of(spec.sharedCounters, "spec.sharedCounters", faults, _COUNTER_SETS_MAX, _NAME):
         faults.required_name(f"{at}.name", shared.name, check_name_label)
         _counters(shared.counters, f"{at}.counters", faults)
-
-
-def validate_slice_update(new: ResourceSlice, old: ResourceSlice, faults: FieldErrors) -> None:
-    immutable("spec.driver", new.spec.driver, old.spec.driver, faults)
-    immutable("spec.pool.name", new.spec.pool.name, old.spec.pool.name, faults)
-    immutable("spec.nodeName", new.spec.nodeName, old.spec.nodeName, faults)
 
 
 def slice_warnings(new: ResourceSlice, _old: ResourceSlice | None) -> Iterator[str]:
