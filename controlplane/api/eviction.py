@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from controlplane.api.kinds import BUILT_IN
 from controlplane.api.lifecycle import merge_status
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_update
@@ -29,7 +28,7 @@ __all__ = ["take_from_budget"]
 log = logging.getLogger("quarterdeck.eviction")
 
 _PODS = kind_of_resource("pods")
-_BUDGETS = next(row for row in BUILT_IN if row.kind == "PodDisruptionBudget")
+_BUDGETS = kind_of_resource("poddisruptionbudgets")
 
 
 async def take_from_budget(

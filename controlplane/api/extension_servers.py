@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from controlplane.api.registry import BUILT_IN
+from controlplane.api.registry import BUILT_IN, kind_of_resource
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -19,7 +19,7 @@ __all__ = [
     "is_automanaged",
 ]
 
-API_SERVICES: Final = next(kind for kind in BUILT_IN if kind.kind == "APIService")
+API_SERVICES: Final = kind_of_resource("apiservices")
 #: The label of APIServices that the control plane creates and deletes.
 AUTOMANAGED: Final = "kube-aggregator.kubernetes.io/automanaged"
 #: The namespace and name of the ConfigMap that tells extension servers how to authenticate their callers.

@@ -118,10 +118,10 @@ class KindTable:
 
 _BY_MANIFEST: Final = {(kind.api_version, kind.kind): kind for kind in BUILT_IN}
 _BY_MESSAGE: Final = {row.message: row for row in BUILT_IN if row.is_typed}
-_TYPED: Final = KindTable(KINDS)
-#: Lookup functions for the kinds of :data:`KINDS`.
-kind_of_resource: Final = _TYPED.of_resource
-kind_of_manifest: Final = _TYPED.of_manifest
+#: Finds a kind of :data:`BUILT_IN`.
+kind_of_resource: Final = KindTable(BUILT_IN).of_resource
+#: Finds a kind of :data:`KINDS`.
+kind_of_manifest: Final = KindTable(KINDS).of_manifest
 
 
 def kind_of(obj: Message) -> Kind:

@@ -18,7 +18,7 @@ from controlplane.api import lifecycle
 from controlplane.api.access.default_roles import DEFAULTS, OPEN_BINDING
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.registry import Kind
+from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.rules.rbac import Binding, RbacPolicy, RbacRole, parse_binding, parse_role
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op, read_or_skip
@@ -108,7 +108,7 @@ class Permissions:
         self._always_allow = always_allow
         self._kv = kv
         self._clock = clock
-        self._kinds = [ServedKinds().of_resource(name) for name in (*_ROLES, *_BINDINGS)]
+        self._kinds = [kind_of_resource(name) for name in (*_ROLES, *_BINDINGS)]
         #: Key -> mod revision and parsed object. None stands for an object that cannot be read; it grants nothing.
         self._known: dict[bytes, tuple[int, RbacRole | Binding | None]] = {}
         self.policy = RbacPolicy()

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.access.token_keys import LIFE_S_MAX, SigningKeys, base64url
-from controlplane.api.kinds import ServedKinds
+from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
@@ -59,10 +59,9 @@ class ServiceAccountTokens:
         self._clock = clock
         self._rand = rand
         self.keys = SigningKeys(store, rand)
-        kinds = ServedKinds()
-        self._accounts, self._secrets = kinds.of_resource("serviceaccounts"), kinds.of_resource("secrets")
+        self._accounts, self._secrets = kind_of_resource("serviceaccounts"), kind_of_resource("secrets")
         #: The kinds of the objects that a token can be bound to, by the names of their claims.
-        self._holders = {"pod": kinds.of_resource("pods"), "node": kinds.of_resource("nodes"), "secret": self._secrets}
+        self._holders = {"pod": kind_of_resource("pods"), "node": kind_of_resource("nodes"), "secret": self._secrets}
 
     def now_s(self) -> int:
         return self._clock.wall_ms() // 1000

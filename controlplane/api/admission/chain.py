@@ -14,8 +14,14 @@ from typing import Any, Final
 
 from controlplane.api.access.gate import Access
 from controlplane.api.admission import device_access, simple_steps
-from controlplane.api.admission.claims import PROTECTION_FINALIZERS, ClaimClasses, grows, protect_storage
-from controlplane.api.admission.definition_names import check_kind_is_free
+from controlplane.api.admission.claims import (
+    PROTECTION_FINALIZERS,
+    check_growth,
+    grows,
+    protect_storage,
+    set_default_class,
+)
+from controlplane.api.admission.definition_names import DEFINITIONS, check_kind_is_free
 from controlplane.api.admission.earlier_rules import EarlierRules
 from controlplane.api.admission.ingress_classes import IngressClasses, refuse_restricted_by_default
 from controlplane.api.admission.namespace_lifecycle import require_open_namespace
@@ -59,7 +65,6 @@ class AdmissionChain:
         self.earlier_rules = EarlierRules(store, kinds)
         self.limits = NamespaceLimits(store, kinds.of_resource("limitranges"), kinds.of_resource("resourcequotas"))
         self.priorities = PodPriorities(store, kinds.of_resource("priorityclasses"), self.earlier_rules)
-        self.claim_classes = ClaimClasses(store, kinds.of_resource("storageclasses"))
         self.ingress_classes = IngressClasses(store, kinds.of_resource("ingressclasses"))
         self.steps = tuple(step for step in self._all_steps(clock, rand) if step.plugin not in disabled)
         self._has_quotas = "ResourceQuota" not in disabled
@@ -98,12 +103,12 @@ class AdmissionChain:
                 validate={"CREATE,UPDATE priorityclasses.scheduling.k8s.io": self.priorities.check_single_default},
             ),
             Step("DefaultTolerationSeconds", mutate={"CREATE pods": simple_steps.tolerate_failed_nodes}),
-            Step("DefaultStorageClass", mutate={f"CREATE {_CLAIMS}": lambda w: self.claim_classes.complete(w.new)}),
+            Step("DefaultStorageClass", mutate={f"CREATE {_CLAIMS}": partial(set_default_class, store)}),
             Step(
                 "StorageObjectInUseProtection",
                 mutate={f"CREATE {resource}": protect_storage for resource in PROTECTION_FINALIZERS},
             ),
-            Step("PersistentVolumeClaimResize", validate={f"UPDATE {_CLAIMS}": self._check_growth}),
+            Step("PersistentVolumeClaimResize", validate={f"UPDATE {_CLAIMS}": partial(check_growth, store)}),
             Step("RuntimeClass", mutate={"CREATE pods": runtimes.complete}),
             Step("CertificateApproval", validate=permission("approve", f"UPDATE {SIGNING_REQUESTS}/*")),
             Step(
@@ -135,7 +140,7 @@ class AdmissionChain:
                 validate={"CREATE,UPDATE ingresses.networking.k8s.io": self.ingress_classes.warn_of_restriction},
             ),
             Step("", validate=dict.fromkeys(device_access.WRITES, partial(device_access.check_admin_access, store))),
-            Step("", validate={"CREATE customresourcedefinitions.apiextensions.k8s.io": self._check_kind_is_free}),
+            Step("", validate={f"CREATE {DEFINITIONS.qualified}": partial(check_kind_is_free, store, self._kinds)}),
             Step("", validate={"CREATE,UPDATE */*": lambda w: access.admit(w.request, w.kind, w.new, w.old)}),
             # ValidatingAdmissionPolicy and ValidatingAdmissionWebhook.
             Step("", validate={"CREATE,UPDATE,DELETE */*": _ask_validating_reviewers}),
@@ -169,7 +174,7 @@ class AdmissionChain:
         )
         if not is_charged or not self._has_quotas:
             return QuotaCharge()
-        return await self.limits.charge(write.kind, write.new, write.old, write.subresource)
+        return await self.limits.charge(write)
 
     def _actions_of(self, write: Write) -> tuple[tuple[Action, ...], tuple[Action, ...]]:
         key = write.operation, write.kind.qualified, write.subresource
@@ -195,15 +200,8 @@ class AdmissionChain:
         write.new = await write.review.mutated(write.new, write.old, complete if write.old is None else None)
 
     async def _check_limit_ranges(self, write: Write) -> None:
-        if write.old is None or write.subresource or grows(write.kind, write.new, write.old):
-            await self.limits.check(write.kind, write.new)
-
-    async def _check_growth(self, write: Write) -> None:
-        if grows(write.kind, write.new, write.old):
-            await self.claim_classes.check_growth(write.new)
-
-    async def _check_kind_is_free(self, write: Write) -> None:
-        await check_kind_is_free(write.new, self._kinds, self._store)
+        if write.old is None or write.subresource or grows(write):
+            await self.limits.check(write)
 
     async def _restrict_node(self, write: Write) -> None:
         self._access.restrict_node(write.request, write.kind, write.new, write.old)

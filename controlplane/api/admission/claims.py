@@ -9,13 +9,12 @@ from controlplane.api import lifecycle
 from controlplane.api.admission.step import Write
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_create
-from controlplane.api.registry import Kind
+from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
-from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
-from controlplane.kube.errors import ApiError, UnreadableError
+from controlplane.kube.errors import UnreadableError
 from controlplane.kube.volumes import (
     ATTRIBUTES_FINALIZER,
     CLAIM_FINALIZER,
@@ -28,19 +27,20 @@ from controlplane.kube.volumes import (
     requested,
 )
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.pb.k8s.core_v1_pb2 import PersistentVolumeClaim
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
 __all__ = [
     "PROTECTION_FINALIZERS",
-    "ClaimClasses",
+    "check_growth",
     "grows",
     "make_local_class",
     "make_once",
     "newest_default",
     "protect_storage",
+    "set_default_class",
 ]
 
+_CLASSES: Final = kind_of_resource("storageclasses")
 PROTECTION_FINALIZERS: Final = {
     "persistentvolumeclaims": CLAIM_FINALIZER,
     "persistentvolumes": VOLUME_FINALIZER,
@@ -50,31 +50,23 @@ PROTECTION_FINALIZERS: Final = {
 _MADE_KEY: Final = b"/quarterdeck/storage-class"
 
 
-class ClaimClasses:
-    """Sets the StorageClass of new claims, and checks whether the class of a claim allows expansion."""
+async def set_default_class(store: ObjectStore, write: Write) -> None:
+    """Set the default class in a new claim that specifies none. Of several defaults, the newest counts."""
+    if not names_class(write.new) and (default := await newest_default(store, _CLASSES, *DEFAULT_CLASS_MARKS)):
+        write.new.spec.storageClassName = default
 
-    def __init__(self, store: ObjectStore, classes: Kind) -> None:
-        self._store = store
-        self._classes = classes
 
-    async def complete(self, claim: PersistentVolumeClaim) -> None:
-        """Set the default class in a new claim that specifies none. Of several defaults, the newest counts."""
-        if names_class(claim):
-            return
-        if default := await newest_default(self._store, self._classes, *DEFAULT_CLASS_MARKS):
-            claim.spec.storageClassName = default
-
-    async def check_growth(self, claim: PersistentVolumeClaim) -> None:
-        """Check that the StorageClass of a claim allows expansion. Raises ApiError: Forbidden."""
-        name = class_of(claim)
-        found = await self._store.get(self._classes, "", name) if name else None
-        if found is None or not found.message().allowVolumeExpansion:
-            why = (
-                "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must "
-                "support resize"
-            )
-            text = f'persistentvolumeclaims "{claim.metadata.name}" is forbidden: {why}'
-            raise ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")
+async def check_growth(store: ObjectStore, write: Write) -> None:
+    """Check that the StorageClass of a claim that grows allows expansion. Raises ApiError: Forbidden."""
+    if not grows(write):
+        return
+    name = class_of(write.new)
+    found = await store.get(_CLASSES, "", name) if name else None
+    if found is None or not found.message().allowVolumeExpansion:
+        raise write.forbidden(
+            "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must "
+            "support resize"
+        )
 
 
 async def newest_default(store: ObjectStore, classes: Kind, *marks: str) -> str:
@@ -91,9 +83,9 @@ async def protect_storage(write: Write) -> None:
         write.new.metadata.finalizers.append(finalizer)
 
 
-def grows(kind: Kind, new: Any, old: Any) -> bool:
-    """Return whether an object is a claim that requests more storage than the stored claim."""
-    return kind.qualified == "persistentvolumeclaims" and requested(new) > requested(old)
+def grows(write: Write) -> bool:
+    """Return whether an update of a claim requests more storage."""
+    return requested(write.new) > requested(write.old)
 
 
 async def make_local_class(store: ObjectStore, classes: Kind, *, now_s: int, rand: Rand) -> None:

@@ -8,26 +8,26 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.api.admission.step import Write
 from controlplane.api.kinds import ServedKinds
-from controlplane.api.registry import invalid
+from controlplane.api.registry import invalid, kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = ["DEFINITIONS", "check_kind_is_free"]
 
-DEFINITIONS: Final = ServedKinds().of_resource("customresourcedefinitions")
+DEFINITIONS: Final = kind_of_resource("customresourcedefinitions")
 
 
-async def check_kind_is_free(definition: Unstructured, served: ServedKinds, store: ObjectStore) -> None:
+async def check_kind_is_free(store: ObjectStore, served: ServedKinds, write: Write) -> None:
     """Raise InvalidError if the kind of a new definition is taken. Definitions that this replica does not serve yet are
     not considered."""
-    name = definition.metadata.name
+    name = write.new.metadata.name
     group = name.partition(".")[2]
     others = {row.qualified: row.kind for row in served if row.group == group and row.qualified != name}
-    wanted = at(fields_of(definition), "spec", "names", "kind") if others else ""
+    wanted = at(fields_of(write.new), "spec", "names", "kind") if others else ""
     for other, kind in others.items():
         # The other definition may have been deleted a moment ago.
         if kind == wanted and (await store.find(DEFINITIONS, "", other))[0] is not None:

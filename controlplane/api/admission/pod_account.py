@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.access.node_access import names_in
 from controlplane.api.admission.step import Write
-from controlplane.api.kinds import ServedKinds
+from controlplane.api.registry import kind_of_resource
 from controlplane.api.rules.core.pod_defaults import TOKEN_VOLUME
 from controlplane.api.stored.objects import ObjectStore, Stored
 from controlplane.base.clock import Clock
@@ -46,7 +46,7 @@ class PodAccounts:
         self._tls = tls
         self._store = store
         self._clock = clock
-        self._accounts = ServedKinds().of_resource("serviceaccounts")
+        self._accounts = kind_of_resource("serviceaccounts")
 
     async def admit(self, write: Write) -> None:
         """Set the service account of a new pod and mount its token.

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from controlplane.api.admission.step import Write
 from controlplane.api.ownership.managers import API_SERVER
 from controlplane.api.ownership.recording import FieldWriter, record_update
 from controlplane.api.registry import Kind
@@ -29,7 +30,6 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.errors import Code
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.encoding.originals import copy_of
 from controlplane.kube.errors import ApiError
@@ -78,17 +78,16 @@ class NamespaceLimits:
         if ranges := await self._all(self._ranges, pod.metadata.namespace):
             complete_pod(pod, ranges)
 
-    async def check(self, kind: Kind, obj: Any) -> None:
-        """Check a new or resized object against the LimitRanges. Raises ApiError: Forbidden."""
-        if kind.qualified not in ("pods", "persistentvolumeclaims"):
-            return
+    async def check(self, write: Write) -> None:
+        """Check a new or resized pod or claim against the LimitRanges. Raises ApiError: Forbidden."""
+        kind, obj = write.kind, write.new
         ranges = await self._all(self._ranges, obj.metadata.namespace)
         if not ranges:
             return
         wanted = obj if kind.qualified == "pods" else amounts(obj.spec.resources.requests)
         said = problems(kind.kind, wanted, ranges)
         if said:
-            raise _forbidden(kind, obj, said[0] if len(said) == 1 else f"[{', '.join(said)}]")
+            raise write.forbidden(said[0] if len(said) == 1 else f"[{', '.join(said)}]")
 
     @asynccontextmanager
     async def turn(self, kind: Kind, namespace: str) -> AsyncIterator[None]:
@@ -103,16 +102,16 @@ class NamespaceLimits:
             yield
             await self.publish(namespace)
 
-    async def charge(self, kind: Kind, new: Any, old: Any = None, subresource: str = "") -> QuotaCharge:
-        """Charge a new object to its quotas, or a changed object its increase over ``old``. As in Kubernetes, a quota
-        limits what its status lists, and never refuses a write of a status.
+    async def charge(self, write: Write) -> QuotaCharge:
+        """Charge a new object to its quotas, or a changed object its increase. As in Kubernetes, a quota limits what
+        its status lists, and never refuses a write of a status.
 
         Raises:
             ApiError: Forbidden, the amount exceeds a quota.
         """
-        if not kind.namespaced:
+        if not write.kind.namespaced:
             return _NOTHING
-        namespace, resource = new.metadata.namespace, kind.qualified
+        new, old, namespace, resource = write.new, write.old, write.new.metadata.namespace, write.kind.qualified
         quotas = await self._all(self._quotas, namespace)
         if not quotas or _is_same_pod(new, old):
             return _NOTHING
@@ -128,8 +127,8 @@ class NamespaceLimits:
             if not names or not in_scope(quota, wanted):
                 continue
             taken = _increase(quota, resource, names, wanted, stored)
-            if subresource != "status" and (why := _refusal(quota, names, wanted, taken)):
-                raise _forbidden(kind, new, why)
+            if write.subresource != "status" and (why := _refusal(quota, names, wanted, taken)):
+                raise write.forbidden(why)
             if taken:
                 charge.compare[self._key(quota)] = revision
                 charged.append((quota, taken))
@@ -237,8 +236,3 @@ def _missing_resources(pod: Pod, names: Collection[str]) -> str:
         if lacking := sorted({one.name for one in containers if resource not in getattr(one.resources, part)}):
             found.append(f"{name} for: {','.join(lacking)}")
     return "; ".join(found)
-
-
-def _forbidden(kind: Kind, obj: Any, why: str) -> ApiError:
-    text = f'{kind.qualified} "{obj.metadata.name}" is forbidden: {why}'
-    return ApiError(Code.PERMISSION_DENIED, text, reason="Forbidden")

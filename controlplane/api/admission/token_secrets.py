@@ -10,7 +10,6 @@ from typing import Final
 
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.admission.pod_account import ROOT_CERTIFICATES
-from controlplane.api.kinds import ServedKinds
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.pb.k8s.core_v1_pb2 import Secret
@@ -31,7 +30,7 @@ class TokenSecrets:
     def __init__(self, store: ObjectStore, tokens: ServiceAccountTokens) -> None:
         self._store = store
         self._tokens = tokens
-        self._accounts = ServedKinds().of_resource("serviceaccounts")
+        self._accounts = kind_of_resource("serviceaccounts")
 
     async def complete(self, secret: Secret, old: Secret | None) -> None:
         """Add the token, the namespace and the CA certificate to a Secret, if its service account exists.

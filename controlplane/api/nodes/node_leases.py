@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.api import lifecycle, registry
+from controlplane.api import lifecycle
 from controlplane.api.ownership.recording import FieldWriter, record_create
+from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import storage
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
@@ -31,7 +32,7 @@ __all__ = ["LEASES_PER_WRITE", "NodeLeases", "SeenLease"]
 #: The number of Leases in one transaction. etcd allows 128 comparisons by default, and the fence needs one.
 LEASES_PER_WRITE: Final = 100
 _LEASES_PER_READ: Final = 100
-_LEASE: Final = next(kind for kind in registry.BUILT_IN if kind.kind == "Lease")
+_LEASE: Final = kind_of_resource("leases")
 _PREFIX: Final = storage.prefix_of(_LEASE, lifecycle.NODE_LEASE_NAMESPACE)
 _DURATION_S: Final = 40
 #: This annotation repeats the ``renewTime`` that the control plane wrote. If they differ, another program has renewed
