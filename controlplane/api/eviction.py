@@ -19,6 +19,7 @@ from controlplane.kube.encoding.jsonpb import VALUES_MAX
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.encoding.presence import leave_out_empty
 from controlplane.kube.errors import ApiError
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -62,9 +63,7 @@ async def take_from_budget(
     if len(guarding) > 1:
         text = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
         raise ApiError(Code.INTERNAL, text, http_code=500)
-    if not any(one.type == "Ready" and one.status == "True" for one in pod.status.conditions) and may_go_unready(
-        guarding[0]
-    ):
+    if not pod_is_ready(pod) and may_go_unready(guarding[0]):
         return pod.metadata.resourceVersion
 
     def take(old: PodDisruptionBudget) -> Any:

@@ -146,11 +146,9 @@ class Kind:
         on_create, on_update, on_status: set and drop fields after ``default``, in place, as the strategy of the kind
             does in Kubernetes. The last two get the stored object too. ``on_create`` sets the first status, and
             may return warnings. ``on_update`` gets the stored object without the defaults of newer releases.
-        validate: adds the errors of an object, whether it is new or changed.
+        validate: adds the errors of an object, whether it is new or changed. An update may keep the stored errors.
         validate_create, validate_update: add the errors that only a new object can have, and those of a change from
             the stored object.
-        forgive: removes from the errors of ``validate`` those in parts that the update does not change. None: removes
-            the errors that the stored object has too.
         validate_status, validate_status_update: add the errors of a status, and those of its change.
         ask_rules: adds the errors of rules that apply to every write, of the status too. It gets the new object and
             the stored one, or None.
@@ -210,7 +208,6 @@ class Kind:
     carry_over: Callable[[Any, Any], None] = no_rule
     validate: Callable[[Any, FieldErrors], None] = no_rule
     validate_update: Callable[[Any, Any, FieldErrors], None] = no_rule
-    forgive: Callable[[Any, Any, FieldErrors], None] | None = None
     validate_status: Callable[[Any, FieldErrors], None] = no_rule
     on_create: Callable[[Any], Iterable[str] | None] = no_rule
     set_times: Callable[[Any, Any, int], None] = no_rule
@@ -387,10 +384,7 @@ class Kind:
         # Many updates change only finalizers or owners. The rest was validated when it was written.
         if self._content(new) != self._content(old):
             self.validate(new, own)
-            if own.causes and self.forgive is not None:
-                self.forgive(new, old, own)
-            else:
-                forgive_stored(own, lambda before: self.validate(old, before))
+            forgive_stored(own, lambda before: self.validate(old, before))
             self.validate_update(new, old, own)
         self.ask_rules(new, old, own)
         self._report(new, FieldErrors(faults.causes + own.causes, own.warnings), warn)

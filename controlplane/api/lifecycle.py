@@ -57,6 +57,7 @@ __all__ = [
     "merge_subresource",
     "merge_update",
     "prepare_create",
+    "random_suffix",
     "tell_disruption",
 ]
 
@@ -94,10 +95,7 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
     if meta.resourceVersion not in ("", ANY_VERSION):
         raise bad_request("resourceVersion should not be set on objects to be created")
     if not meta.name and meta.generateName:
-        suffix = "".join(
-            _SUFFIX_ALPHABET[rand.randint(0, len(_SUFFIX_ALPHABET) - 1)] for _ in range(GENERATED_SUFFIX_CHARS)
-        )
-        meta.name = meta.generateName[: _GENERATED_NAME_MAX - GENERATED_SUFFIX_CHARS] + suffix
+        meta.name = meta.generateName[: _GENERATED_NAME_MAX - GENERATED_SUFFIX_CHARS] + random_suffix(rand)
     if kind.namespaced and not meta.namespace:
         faults.required("metadata.namespace", f"a {kind.kind} lives in a namespace")
         raise invalid(kind, meta.name, faults)
@@ -111,6 +109,11 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
     if kind.has_generation:
         meta.generation = 1
     _begin(kind, obj)
+
+
+def random_suffix(rand: Rand) -> str:
+    """The random part of a generated name."""
+    return "".join(_SUFFIX_ALPHABET[rand.randint(0, len(_SUFFIX_ALPHABET) - 1)] for _ in range(GENERATED_SUFFIX_CHARS))
 
 
 def _begin(kind: Kind, obj: Any) -> None:

@@ -7,9 +7,10 @@ field.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Protocol
+from collections.abc import Callable, Mapping
+from typing import Final
 
+from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorRequirement
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector, LabelSelectorRequirement
 
 __all__ = [
@@ -27,19 +28,7 @@ _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 
 Labels = Mapping[str, str]
 Predicate = Callable[[Labels], bool]
-
-
-class Requirement(Protocol):
-    """The fields that LabelSelectorRequirement and NodeSelectorRequirement have in common."""
-
-    @property
-    def key(self) -> str: ...
-
-    @property
-    def operator(self) -> str: ...
-
-    @property
-    def values(self) -> Iterable[str]: ...
+Requirement = LabelSelectorRequirement | NodeSelectorRequirement
 
 
 def _as_int(text: str | None) -> int | None:
@@ -95,20 +84,8 @@ def selector_text(labels: Labels) -> str:
 
 
 def selector_matches_labels(selector: LabelSelector, labels: Mapping[str, str]) -> bool:
-    """Whether the labels meet all requirements of the selector. An empty selector matches everything."""
+    """Whether the labels meet all requirements of the selector. Gt and Lt, which only node selectors may use, match
+    nothing."""
     return all(labels.get(key) == value for key, value in selector.matchLabels.items()) and all(
-        _holds(requirement, labels.get(requirement.key)) for requirement in selector.matchExpressions
+        one.operator not in ("Gt", "Lt") and compile_requirement(one)(labels) for one in selector.matchExpressions
     )
-
-
-def _holds(requirement: LabelSelectorRequirement, value: str | None) -> bool:
-    match requirement.operator:
-        case "In":
-            return value is not None and value in requirement.values
-        case "NotIn":
-            return value is None or value not in requirement.values
-        case "Exists":
-            return value is not None
-        case "DoesNotExist":
-            return value is None
-    return False  # an unknown operator, which a client wrote directly to the store

@@ -21,6 +21,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 from controlplane.pb.k8s.resource_v1_pb2 import ResourceClaim
 
 __all__ = [
+    "OBJECT_COUNTS",
     "add_used",
     "counted_form",
     "counted_resource",
@@ -30,7 +31,7 @@ __all__ = [
 
 _CLAIMS: Final = "persistentvolumeclaims"
 #: Names that count the objects of the resource with that name. They are older than the form ``count/RESOURCE``.
-_OBJECT_COUNTS: Final = frozenset(
+OBJECT_COUNTS: Final = frozenset(
     {"configmaps", _CLAIMS, "pods", "replicationcontrollers", "resourcequotas", "secrets", "services"}
 )
 _DEVICE_CLAIMS: Final = "resourceclaims.resource.k8s.io"
@@ -47,7 +48,7 @@ def counted_resource(name: str) -> str:
     anything of that name."""
     if name.startswith("count/"):
         return name.removeprefix("count/")
-    if name in _OBJECT_COUNTS:
+    if name in OBJECT_COUNTS:
         return name
     if name in ("services.loadbalancers", "services.nodeports"):
         return "services"
@@ -86,7 +87,7 @@ def usage_of(resource: str, obj: Any, now_s: int = 0) -> Amounts:
             taken.update(_of_claim(obj))
         case ResourceClaim():
             taken.update(_of_device_claim(obj))
-    if resource in _OBJECT_COUNTS:
+    if resource in OBJECT_COUNTS:
         taken[resource] = _ONE
     return taken
 

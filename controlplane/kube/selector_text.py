@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from controlplane.kube.errors import bad_request
+from controlplane.kube.labels import Predicate, compile_requirement
 from controlplane.kube.names import check_label_key, check_label_value
+from controlplane.pb.k8s.core_v1_pb2 import NodeSelectorRequirement
 
 __all__ = ["LabelRequirement", "label_requirements", "label_test", "parse_label_selector", "quoted_selector"]
 
-LabelTest = Callable[[Mapping[str, str]], bool]
+LabelTest = Predicate
 #: One requirement of a label selector, and what follows it. The quantifiers never go back, so the time is linear.
 _REQUIREMENT: Final = re.compile(
     r"\s*+(?:!\s*+(?P<absent>[^\s=!(),<>]++)|(?P<key>[^\s=!(),<>]++)\s*+"
     r"(?:(?P<operator>==|=|!=|<|>)\s*+(?P<value>[^\s=!(),<>]*+)|(?P<set>in|notin)\s*+\((?P<values>[^()]*+)\))?)"
     r"\s*+(?P<end>,|\Z)"
 )
+_OPERATORS: Final = {"=": "In", "in": "In", "notin": "NotIn", "<": "Lt", ">": "Gt", "!": "DoesNotExist", "": "Exists"}
 _NUMBER: Final = re.compile(r"[+-]?[0-9]{1,18}")
 
 
@@ -61,16 +64,7 @@ def label_requirements(text: str) -> Iterator[LabelRequirement]:
 
 def label_test(requirement: LabelRequirement) -> LabelTest:
     key, operator, values = requirement
-    if operator in ("=", "in"):
-        return lambda labels: key in labels and labels[key] in values
-    if operator == "notin":
-        return lambda labels: key not in labels or labels[key] not in values
-    if operator in ("<", ">"):
-        sign, bound = (1 if operator == ">" else -1), int(min(values))
-        return lambda labels: (
-            _NUMBER.fullmatch(text := labels.get(key, "")) is not None and sign * (int(text) - bound) > 0
-        )
-    return (lambda labels: key not in labels) if operator == "!" else (lambda labels: key in labels)
+    return compile_requirement(NodeSelectorRequirement(key=key, operator=_OPERATORS[operator], values=values))
 
 
 def quoted_selector(text: str) -> str:

@@ -23,14 +23,10 @@ def signer_permissions(kind: Kind, new: Any, old: Any) -> Iterator[tuple[Attribu
 
     The user needs one permission of each pair: the first is for the signer, the second for all signers of its domain.
     """
-    if kind.group != _GROUP or kind.is_custom:
-        return
-    values = fields_of(new)
-    signer = (values.get("spec") or {}).get("signerName")
-    if not signer:
+    if kind.group != _GROUP or kind.is_custom or not (signer := new.spec.signerName):
         return
     domain = signer.partition("/")[0]
-    for verb in _verbs(kind, values, None if old is None else fields_of(old)):
+    for verb in _verbs(kind, fields_of(new), None if old is None else fields_of(old)):
         yield (
             Attributes(verb, _GROUP, "signers", "", "", signer),
             Attributes(verb, _GROUP, "signers", "", "", f"{domain}/*"),

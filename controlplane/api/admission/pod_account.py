@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.access.node_access import names_in
 from controlplane.api.admission.step import Write
+from controlplane.api.lifecycle import random_suffix
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.rules.core.pod_defaults import TOKEN_VOLUME
 from controlplane.api.stored.objects import ObjectStore, Stored
@@ -35,7 +36,6 @@ _TOKEN_S: Final = 3_607
 #: How long a pod waits for the default account of a new namespace, and the polling interval.
 _WAIT_S: Final = 2.0
 _STEP_S: Final = 0.05
-_SUFFIX_ALPHABET: Final = "bcdfghjklmnpqrstvwxz2456789"
 
 
 class PodAccounts:
@@ -128,7 +128,7 @@ def _check_secrets(write: Write, account: ServiceAccount) -> None:
 
 
 def _mount_token(pod: Pod, rand: Rand, *, tls: bool) -> None:
-    name = TOKEN_VOLUME + "".join(_letter(rand) for _ in range(5))
+    name = TOKEN_VOLUME + random_suffix(rand)
     # A pod has the volume already if it is admitted again after a mutation.
     present = next((one.name for one in pod.spec.volumes if one.name.startswith(TOKEN_VOLUME)), None)
     added = False
@@ -138,10 +138,6 @@ def _mount_token(pod: Pod, rand: Rand, *, tls: bool) -> None:
             added = True
     if added and present is None:
         pod.spec.volumes.add(name=name, volumeSource=_token_source(tls=tls))
-
-
-def _letter(rand: Rand) -> str:
-    return _SUFFIX_ALPHABET[rand.randint(0, len(_SUFFIX_ALPHABET) - 1)]
 
 
 @cache

@@ -30,6 +30,8 @@ def _ready(obj: apps.StatefulSet) -> str:
 
 #: The scale paths of kinds whose selector is a LabelSelector, which has ``matchLabels``.
 _SELECTED: Final = ScalePaths(selector=("spec", "selector"))
+#: The selector determines which pods belong to a workload.
+_SAME_SELECTOR: Final = immutable_fields("spec.selector")
 _OF_TEMPLATES: Final = (*containers(*TEMPLATE), wide("Selector", selector("spec", "selector")))
 
 KINDS: Final = (
@@ -50,7 +52,7 @@ KINDS: Final = (
         on_update=rules.prepare_daemon_set_update,
         on_status=rules.keep_template_generation,
         validate=rules.validate_daemon_set,
-        validate_update=immutable_fields("spec.selector"),
+        validate_update=_SAME_SELECTOR,
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
         warnings=rules.daemon_set_warnings,
@@ -75,7 +77,7 @@ KINDS: Final = (
         carry_over=carry_over_requests,
         on_update=rules.keep_stored_template,
         validate=rules.validate_deployment,
-        validate_update=immutable_fields("spec.selector"),
+        validate_update=_SAME_SELECTOR,
         validate_status=rules.validate_status,
         validate_status_update=rules.validate_collision_count,
         warnings=rules.deployment_warnings,
@@ -98,7 +100,7 @@ KINDS: Final = (
         carry_over=carry_over_requests,
         on_update=rules.keep_stored_template,
         validate=rules.validate_replica_set,
-        validate_update=immutable_fields("spec.selector"),
+        validate_update=_SAME_SELECTOR,
         validate_status=rules.validate_status,
         warnings=rules.replica_set_warnings,
         template=("spec", "template"),

@@ -9,6 +9,7 @@ from typing import Any, Final
 from controlplane.api import columns
 from controlplane.api.columns import AGE, CREATED, NAME, Column, ago, count, field, some_of, wide
 from controlplane.api.kind import PROXY_VERBS, Kind, Subresource, text_fields
+from controlplane.api.rules.addresses import load_balancer_warnings
 from controlplane.api.rules.core import (
     claim,
     config_map,
@@ -171,7 +172,7 @@ KINDS: Final = (
         validate_update=service.validate_service_update,
         validate_status=service.validate_service_status,
         warnings=service.service_warnings,
-        status_warnings=service.service_status_warnings,
+        status_warnings=load_balancer_warnings,
         returns_deleted=True, creates_on_update=True,
         categories=("all",),
         prefix="services/specs", old_prefix="services",

@@ -7,6 +7,7 @@ from typing import Final
 from controlplane.api.columns import AGE, Column, field, selector, some_of
 from controlplane.api.kind import Kind
 from controlplane.api.rules import networking as rules
+from controlplane.api.rules.addresses import load_balancer_warnings
 from controlplane.kube.kinds import names_of
 from controlplane.kube.validation import immutable_fields
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress, IngressClass, IPAddress
@@ -44,7 +45,7 @@ KINDS: Final = (
         validate_create=rules.validate_new_ingress,
         validate_status=rules.validate_ingress_status,
         warnings=rules.ingress_warnings,
-        status_warnings=rules.ingress_status_warnings,
+        status_warnings=load_balancer_warnings,
         desired=("spec",),
         prefix="ingress",
         readers="view", writers="edit",

@@ -99,13 +99,17 @@ class NodeRegistration:
         except UnreadableError:
             return True  # the value is unreadable, but the node may still be running
 
+    async def _give_range(self, node: core_v1_pb2.Node) -> None:
+        node.spec.podCIDR = await self._cidrs.claim(node.metadata.name, self._exists)
+        node.spec.podCIDRs[:] = [node.spec.podCIDR]
+
     async def _create(self, name: str, said: core_v1_pb2.Node) -> core_v1_pb2.Node:
         node = core_v1_pb2.Node()
         node.metadata.name = name
         _describe(node, said)
         node.spec.taints.extend(said.spec.taints)
         set_pressure_taints(node.spec, pressures_of(said))
-        _give_range(node, await self._cidrs.claim(name, self._exists))
+        await self._give_range(node)
         created = await self._api.create(api_pb2.CreateRequest(object=api_pb2.Object(node=node)))
         return created.node
 
@@ -115,7 +119,7 @@ class NodeRegistration:
         _describe(wanted, said)
         set_pressure_taints(wanted.spec, pressures_of(said))
         if not wanted.spec.podCIDR:
-            _give_range(wanted, await self._cidrs.claim(stored.metadata.name, self._exists))
+            await self._give_range(wanted)
         if wanted == stored:
             return stored
         return (await self._api.update(api_pb2.UpdateRequest(object=api_pb2.Object(node=wanted)))).node
@@ -177,17 +181,7 @@ def _describe(node: core_v1_pb2.Node, said: core_v1_pb2.Node) -> None:
             node.metadata.annotations[key] = value
 
 
-def _give_range(node: core_v1_pb2.Node, cidr: str) -> None:
-    node.spec.podCIDR = cidr
-    del node.spec.podCIDRs[:]
-    node.spec.podCIDRs.append(cidr)
-
-
 def _add_ready(status: core_v1_pb2.NodeStatus, wall_ms: int) -> None:
-    condition = status.conditions.add()
-    condition.type = "Ready"
-    condition.status = "True"
-    condition.reason = "SessionOpen"
-    condition.message = "the node agent has an open session"
-    for time in (condition.lastHeartbeatTime, condition.lastTransitionTime):
-        time.seconds = wall_ms // 1000
+    message = "the node agent has an open session"
+    ready = status.conditions.add(type="Ready", status="True", reason="SessionOpen", message=message)
+    ready.lastHeartbeatTime.seconds = ready.lastTransitionTime.seconds = wall_ms // 1000

@@ -9,8 +9,17 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Iterator
 from functools import lru_cache
+from typing import Any
 
-__all__ = ["check_cidr", "check_interface", "check_ip", "form_warnings", "parse_cidr", "parse_ip"]
+__all__ = [
+    "check_cidr",
+    "check_interface",
+    "check_ip",
+    "form_warnings",
+    "load_balancer_warnings",
+    "parse_cidr",
+    "parse_ip",
+]
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -76,3 +85,9 @@ def form_warnings(path: str, text: str) -> Iterator[str]:
     parsed = parse_cidr(text) if "/" in text else parse_ip(text)
     if parsed is not None and str(parsed) != text:
         yield f'{path}: "{text}" should be written as "{parsed}"'
+
+
+def load_balancer_warnings(new: Any, _old: Any) -> Iterator[str]:
+    """Warn about the addresses in the status of a Service or an Ingress."""
+    for index, entry in enumerate(new.status.loadBalancer.ingress):
+        yield from form_warnings(f"status.loadBalancer.ingress[{index}]", entry.ip)

@@ -9,6 +9,7 @@ from typing import Final
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.api.rules.webhook_clients import validate_review_versions, validate_service, validate_url
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_service, check_name_subdomain, check_path_segment
 from controlplane.kube.validation import validate_conditions, validate_label_selector
@@ -72,21 +73,17 @@ def default_configuration(configuration: _Configuration) -> None:
     webhooks: Sequence[_Webhook] = configuration.Webhooks
     for webhook in webhooks:
         _default_matching(webhook)
-        if not webhook.HasField("failurePolicy"):
-            webhook.failurePolicy = "Fail"
-        if not webhook.HasField("timeoutSeconds"):
-            webhook.timeoutSeconds = 10
+        set_absent(webhook, failurePolicy="Fail", timeoutSeconds=10)
         if isinstance(webhook, MutatingWebhook) and not webhook.HasField("reinvocationPolicy"):
             webhook.reinvocationPolicy = "Never"
         if webhook.clientConfig.HasField("service") and not webhook.clientConfig.service.HasField("port"):
             webhook.clientConfig.service.port = 443
         for rule in webhook.rules:
-            _default_rule(rule)
+            set_absent(rule.rule, scope="*")
 
 
 def default_policy(policy: _Policy) -> None:
-    if not policy.spec.HasField("failurePolicy"):
-        policy.spec.failurePolicy = "Fail"
+    set_absent(policy.spec, failurePolicy="Fail")
     if policy.spec.HasField("matchConstraints"):
         _default_resources(policy.spec.matchConstraints)
 
@@ -99,19 +96,13 @@ def default_binding(binding: _Binding) -> None:
 def _default_resources(resources: MatchResources) -> None:
     _default_matching(resources)
     for named in (*resources.resourceRules, *resources.excludeResourceRules):
-        _default_rule(named.ruleWithOperations)
+        set_absent(named.ruleWithOperations.rule, scope="*")
 
 
 def _default_matching(matching: _Webhook | MatchResources) -> None:
-    if not matching.HasField("matchPolicy"):
-        matching.matchPolicy = "Equivalent"
+    set_absent(matching, matchPolicy="Equivalent")
     matching.namespaceSelector.SetInParent()
     matching.objectSelector.SetInParent()
-
-
-def _default_rule(rule: RuleWithOperations) -> None:
-    if not rule.rule.HasField("scope"):
-        rule.rule.scope = "*"
 
 
 # -- webhooks -------------------------------------------------------------------------------------------------------

@@ -33,10 +33,10 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
 __all__ = [
     "FINALIZER",
+    "accept",
     "begin_deletion",
     "default",
     "fill",
-    "new_definition",
     "on_status",
     "on_update",
     "validate",
@@ -103,18 +103,13 @@ def _read(values: Json) -> CustomResourceDefinition:
     return message
 
 
-def new_definition(definition: Unstructured) -> None:
-    """Set the initial status of a definition."""
-    _accept(definition)
-
-
 def on_update(new: Unstructured, old: Unstructured) -> None:
     """Update the status after a change of a definition.
 
     New names are accepted immediately. ``storedVersions`` keeps every version that was ever the storage version.
     """
     if new.fields != old.fields or not old.HasField("status"):
-        _accept(new)
+        accept(new)
 
 
 def on_status(new: Unstructured, _old: Unstructured) -> None:
@@ -146,7 +141,8 @@ def _storage_versions(spec: Json) -> list[str]:
     return [version["name"] for version in spec["versions"] if version["storage"]][:1]
 
 
-def _accept(definition: Unstructured) -> None:
+def accept(definition: Unstructured) -> None:
+    """Accept the names and the storage version in the status. A new definition gets its conditions too."""
     spec, status = _spec(definition.fields.text), _status(definition)
     since_s = definition.metadata.creationTimestamp.seconds
     status["acceptedNames"] = spec["names"]

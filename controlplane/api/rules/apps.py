@@ -18,7 +18,7 @@ from controlplane.api.rules.workloads import (
     validate_selects_template,
 )
 from controlplane.base.errors import Code
-from controlplane.kube.encoding.presence import same
+from controlplane.kube.encoding.presence import same, set_absent
 from controlplane.kube.errors import DecodingError
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label
@@ -161,8 +161,7 @@ def default_daemon_set(daemon_set: DaemonSet) -> None:
     if is_rolling or strategy.HasField("rollingUpdate"):  # Kubernetes shows absent counts as 0 if they are not used
         unavailable, surge = IntOrString(type=0, intVal=int(is_rolling)), IntOrString(type=0, intVal=0)
         _default_rolling_update(strategy.rollingUpdate, unavailable, surge)
-    if not spec.HasField("revisionHistoryLimit"):
-        spec.revisionHistoryLimit = _HISTORY
+    set_absent(spec, revisionHistoryLimit=_HISTORY)
 
 
 def _default_rolling_update(
@@ -237,16 +236,12 @@ def default_deployment(deployment: Deployment) -> None:
     if spec.strategy.type == "RollingUpdate":
         quarter = IntOrString(type=1, strVal="25%")
         _default_rolling_update(spec.strategy.rollingUpdate, quarter, quarter)
-    if not spec.HasField("revisionHistoryLimit"):
-        spec.revisionHistoryLimit = _HISTORY
-    if not spec.HasField("progressDeadlineSeconds"):
-        spec.progressDeadlineSeconds = 600
+    set_absent(spec, revisionHistoryLimit=_HISTORY, progressDeadlineSeconds=600)
 
 
 def default_replicated(workload: Deployment | ReplicaSet | StatefulSet) -> None:
     """Defaults: one replica, and those of the pod template."""
-    if not workload.spec.HasField("replicas"):
-        workload.spec.replicas = 1
+    set_absent(workload.spec, replicas=1)
     default_pod_template(workload.spec.template)
 
 
@@ -310,8 +305,7 @@ def default_stateful_set(stateful_set: StatefulSet) -> None:
     rolling = strategy.rollingUpdate
     if strategy.type == "RollingUpdate" and strategy.HasField("rollingUpdate") and not rolling.HasField("partition"):
         rolling.partition = 0
-    if not spec.HasField("revisionHistoryLimit"):
-        spec.revisionHistoryLimit = _HISTORY
+    set_absent(spec, revisionHistoryLimit=_HISTORY)
     kept = spec.persistentVolumeClaimRetentionPolicy
     kept.whenDeleted = kept.whenDeleted or "Retain"
     kept.whenScaled = kept.whenScaled or "Retain"

@@ -8,6 +8,7 @@ from typing import Any, Final
 from controlplane.api.autoscaling_v1 import SPEC_ANNOTATIONS, STATUS_ANNOTATIONS
 from controlplane.api.rules.core.quantities import check_container_resource
 from controlplane.api.rules.workloads import validate_not_negative
+from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_path_segment
 from controlplane.kube.quantity import QuantityError, to_nano
@@ -40,19 +41,16 @@ def default_pod_autoscaler(autoscaler: HorizontalPodAutoscaler) -> None:
     for name in (*SPEC_ANNOTATIONS, *STATUS_ANNOTATIONS):
         autoscaler.metadata.annotations.pop(name, None)
     spec = autoscaler.spec
-    if not spec.HasField("minReplicas"):
-        spec.minReplicas = 1
+    set_absent(spec, minReplicas=1)
     if not spec.metrics:
         metric = spec.metrics.add(type="Resource")
         metric.resource.name = "cpu"
         metric.resource.target.type, metric.resource.target.averageUtilization = "Utilization", _CPU_PERCENT
     if spec.HasField("behavior"):
-        if not spec.behavior.scaleUp.HasField("stabilizationWindowSeconds"):
-            spec.behavior.scaleUp.stabilizationWindowSeconds = 0
+        set_absent(spec.behavior.scaleUp, stabilizationWindowSeconds=0)
         for direction, policies in _POLICIES.items():
             rules = getattr(spec.behavior, direction)
-            if not rules.HasField("selectPolicy"):
-                rules.selectPolicy = "Max"
+            set_absent(rules, selectPolicy="Max")
             if not rules.policies:
                 for kind, value in policies.items():
                     rules.policies.add(type=kind, value=value, periodSeconds=15)

@@ -21,7 +21,7 @@ from controlplane.api.rules.workloads import (
     validate_selects_template,
 )
 from controlplane.kube import cron
-from controlplane.kube.encoding.presence import same
+from controlplane.kube.encoding.presence import same, set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.job_indexes import IndexSet, problem_of_indexes
 from controlplane.kube.labels import compile_selector
@@ -88,24 +88,12 @@ def default_job(job: Job) -> None:
     spec = job.spec
     if not spec.HasField("completions") and not spec.HasField("parallelism"):
         spec.completions = 1
-    defaults = {
-        "parallelism": 1,
-        "backoffLimit": _NO_BACKOFF_LIMIT if spec.HasField("backoffLimitPerIndex") else _BACKOFF_LIMIT,
-        "manualSelector": False,
-        "completionMode": "NonIndexed",
-        "suspend": False,
-        "podReplacementPolicy": "Failed" if spec.HasField("podFailurePolicy") else "TerminatingOrFailed",
-    }
-    _default_fields(spec, defaults)
+    set_absent(spec, parallelism=1, manualSelector=False, completionMode="NonIndexed", suspend=False)
+    set_absent(spec, backoffLimit=_NO_BACKOFF_LIMIT if spec.HasField("backoffLimitPerIndex") else _BACKOFF_LIMIT)
+    set_absent(spec, podReplacementPolicy="Failed" if spec.HasField("podFailurePolicy") else "TerminatingOrFailed")
     _default_job_spec(spec)
     if not job.metadata.labels:
         job.metadata.labels.update(spec.template.metadata.labels)
-
-
-def _default_fields(message: Any, defaults: dict[str, Any]) -> None:
-    for name, value in defaults.items():
-        if not message.HasField(name):
-            setattr(message, name, value)
 
 
 def _default_job_spec(spec: JobSpec) -> None:
@@ -348,7 +336,7 @@ def default_cron_job(cron_job: CronJob) -> None:
     """Defaults: Jobs may run concurrently, and the history keeps three successful Jobs and one failed Job."""
     spec = cron_job.spec
     spec.concurrencyPolicy = spec.concurrencyPolicy or "Allow"
-    _default_fields(spec, {"suspend": False, "successfulJobsHistoryLimit": 3, "failedJobsHistoryLimit": 1})
+    set_absent(spec, suspend=False, successfulJobsHistoryLimit=3, failedJobsHistoryLimit=1)
     _default_job_spec(spec.jobTemplate.spec)
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from controlplane.api.rules.addresses import check_ip
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_endpoint_ip
+from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice, ForNode, ForZone
@@ -28,10 +29,7 @@ _HINTS_MAX: Final = 8
 def default_endpoint_slice(endpoint_slice: EndpointSlice) -> None:
     """Give unnamed ports an empty name, because kube-proxy ignores ports without that field."""
     for port in endpoint_slice.ports:
-        if not port.HasField("name"):
-            port.name = ""
-        if not port.HasField("protocol"):
-            port.protocol = "TCP"
+        set_absent(port, name="", protocol="TCP")
 
 
 def prepare_new_endpoint_slice(endpoint_slice: EndpointSlice) -> None:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from controlplane.kube.encoding.presence import same
+from controlplane.kube.encoding.presence import same, set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_name_subdomain
 from controlplane.pb.k8s.flowcontrol_v1_pb2 import (
@@ -156,13 +156,10 @@ def _check_url(url: str) -> str | None:
 def default_level(level: PriorityLevelConfiguration) -> None:
     spec = level.spec
     if spec.HasField("exempt"):
-        spec.exempt.nominalConcurrencyShares += 0  # makes an absent field present
-        spec.exempt.lendablePercent += 0
+        set_absent(spec.exempt, nominalConcurrencyShares=0, lendablePercent=0)
     if not spec.HasField("limited"):
         return
-    if not spec.limited.HasField("nominalConcurrencyShares"):
-        spec.limited.nominalConcurrencyShares = 30
-    spec.limited.lendablePercent += 0
+    set_absent(spec.limited, nominalConcurrencyShares=30, lendablePercent=0)
     if spec.limited.limitResponse.HasField("queuing"):
         queuing = spec.limited.limitResponse.queuing
         queuing.queues = queuing.queues or 64

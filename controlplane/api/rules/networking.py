@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.addresses import check_cidr, check_ip, form_warnings, parse_cidr
 from controlplane.api.rules.core.endpoints import PROTOCOLS, validate_host_name
+from controlplane.kube.encoding.presence import set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.ingress_annotations import REDIRECT, REFUSE, RESTRICTED, SERVE, TRUSTED_PROXIES, parse_proxies
 from controlplane.kube.ingresses import OLD_CLASS
@@ -30,7 +31,6 @@ __all__ = [
     "check_address_name",
     "default_ingress_class",
     "default_network_policy",
-    "ingress_status_warnings",
     "ingress_warnings",
     "network_policy_warnings",
     "validate_ingress",
@@ -141,11 +141,6 @@ def ingress_warnings(new: Ingress, old: Ingress | None) -> Iterator[str]:
         yield f"annotation \"{OLD_CLASS}\" is deprecated, please use 'spec.ingressClassName' instead"
 
 
-def ingress_status_warnings(new: Ingress, _old: Ingress | None) -> Iterator[str]:
-    for index, entry in enumerate(new.status.loadBalancer.ingress):
-        yield from form_warnings(f"status.loadBalancer.ingress[{index}]", entry.ip)
-
-
 # -- IngressClass -----------------------------------------------------------------------------------------------------
 
 
@@ -197,8 +192,7 @@ def default_network_policy(policy: NetworkPolicy) -> None:
     spec = policy.spec
     spec.podSelector.SetInParent()
     for _, port in _rule_parts(policy, "ports", "ports"):
-        if not port.HasField("protocol"):
-            port.protocol = "TCP"
+        set_absent(port, protocol="TCP")
     if not spec.policyTypes:
         spec.policyTypes[:] = ["Ingress", "Egress"] if spec.egress else ["Ingress"]
 

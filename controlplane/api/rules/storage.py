@@ -9,7 +9,7 @@ from controlplane.api.rules.core.persistent_volume import default_volume_source,
 from controlplane.api.rules.core.pod_volume_sources import validate_driver_name
 from controlplane.api.rules.core.pod_warnings import node_label_warning
 from controlplane.api.rules.core.quantities import validate_amount
-from controlplane.kube.encoding.presence import same
+from controlplane.kube.encoding.presence import same, set_absent
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key, check_name_subdomain
 from controlplane.kube.validation import immutable, validate_label_selector
@@ -158,9 +158,7 @@ def validate_attachment_status(attachment: VolumeAttachment, faults: FieldErrors
 
 
 def default_csi_driver(driver: CSIDriver) -> None:
-    present = {field.name for field, _ in driver.spec.ListFields()}
-    for name in _DRIVER_DEFAULTS.keys() - present:
-        setattr(driver.spec, name, _DRIVER_DEFAULTS[name])
+    set_absent(driver.spec, **_DRIVER_DEFAULTS)
     if not driver.spec.volumeLifecycleModes:
         driver.spec.volumeLifecycleModes.append("Persistent")
 

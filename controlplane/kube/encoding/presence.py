@@ -28,7 +28,7 @@ from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = [
     "fill_implied", "has_presence", "implied", "is_inlined", "is_kept_empty", "is_written_empty", "keep_form",
-    "leave_out_empty", "same",
+    "leave_out_empty", "same", "set_absent",
 ]  # fmt: skip
 
 #: Pointers that Kubernetes' defaults always set. Programs written in Go use them without a check.
@@ -80,6 +80,13 @@ def _says_nothing(field: FieldDescriptor, value: Any) -> bool:
     if field.message_type is not None:
         return not has_presence(field) and same(value, type(value)())
     return value == implied(field) or (not has_presence(field) and not value)
+
+
+def set_absent(message: Any, **defaults: Any) -> None:
+    """Give each named field its default if the field is absent. A field that is present and empty stays empty."""
+    for name, value in defaults.items():
+        if not message.HasField(name):
+            setattr(message, name, value)
 
 
 def leave_out_empty(message: Any, values_max: int) -> int:

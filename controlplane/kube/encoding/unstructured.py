@@ -13,10 +13,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from functools import cache
 from typing import Any, Final
-
-from google.protobuf.descriptor import Descriptor
 
 from controlplane.base.cooperative import let_others_run
 from controlplane.kube.encoding.documents import load_json, sorted_json
@@ -26,7 +23,7 @@ from controlplane.kube.encoding.originals import message_fields, message_from
 from controlplane.kube.encoding.schema import Schema, published
 from controlplane.kube.encoding.structural import with_defaults
 from controlplane.kube.errors import ApiError, bad_request
-from controlplane.pb.k8s import go_pb2
+from controlplane.kube.kinds import info_of
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
@@ -93,15 +90,8 @@ def check_text(obj: api_pb2.Unstructured) -> None:
 
 def to_values(obj: Any) -> dict[str, Any]:
     """Return the whole object as plain values."""
-    api_version, kind = (
-        (obj.api_version, obj.kind) if isinstance(obj, api_pb2.Unstructured) else _type_of(obj.DESCRIPTOR)
-    )
-    return {"apiVersion": api_version, "kind": kind, "metadata": to_json(obj.metadata), **fields_of(obj)}
-
-
-@cache
-def _type_of(message: Descriptor) -> tuple[str, str]:
-    return str(message.file.GetOptions().Extensions[go_pb2.api_version]), message.name
+    named = obj if isinstance(obj, api_pb2.Unstructured) else info_of(type(obj))
+    return {"apiVersion": named.api_version, "kind": named.kind, "metadata": to_json(obj.metadata), **fields_of(obj)}
 
 
 def fill(obj: api_pb2.Unstructured, values: Mapping[str, Any], reader: MessageReader) -> None:

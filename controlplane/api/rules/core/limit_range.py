@@ -114,7 +114,7 @@ def complete_pod(pod: Pod, ranges: Iterable[LimitRange]) -> None:
 
 def problems(kind: str, obj: Any, ranges: Iterable[LimitRange]) -> list[str]:
     """Explain why the limits do not allow a new Pod or PersistentVolumeClaim, worded as in Kubernetes. A claim is given
-    as plain values."""
+    as its requested amounts."""
     return [said for limits in ranges for item in limits.spec.limits for said in _of_item(kind, obj, item)]
 
 

@@ -9,6 +9,7 @@ from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_label_key
 from controlplane.kube.pod_amounts import amounts
 from controlplane.kube.quantity import QuantityError, canonical, to_nano
+from controlplane.kube.quota_usage import OBJECT_COUNTS
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = [
@@ -24,10 +25,7 @@ __all__ = [
 
 _OF_CONTAINERS: Final = ("cpu", "ephemeral-storage", "memory")
 #: The names under which quotas count objects.
-_COUNTS: Final = (
-    "configmaps", "persistentvolumeclaims", "pods", "replicationcontrollers", "resourcequotas", "secrets", "services",
-    "services.loadbalancers", "services.nodeports",
-)  # fmt: skip
+_COUNTS: Final = OBJECT_COUNTS | {"services.loadbalancers", "services.nodeports"}
 _OF_QUOTAS: Final = frozenset(
     {*_COUNTS, "requests.storage"}
     | {f"{prefix}{name}" for prefix in ("", "limits.", "requests.") for name in _OF_CONTAINERS}

@@ -23,7 +23,6 @@ __all__ = [
     "prepare_new_service",
     "prepare_service_status",
     "prepare_service_update",
-    "service_status_warnings",
     "service_warnings",
     "validate_service",
     "validate_service_status",
@@ -305,8 +304,3 @@ def service_warnings(service: Service, _old: Service | None) -> Iterator[str]:
         yield 'spec.externalName is ignored when spec.type is not "ExternalName"'
     if spec.trafficDistribution == "PreferClose":
         yield 'spec.trafficDistribution: "PreferClose" is deprecated; use "PreferSameZone"'
-
-
-def service_status_warnings(service: Service, _old: Service | None) -> Iterator[str]:
-    for index, ingress in enumerate(service.status.loadBalancer.ingress):
-        yield from form_warnings(f"status.loadBalancer.ingress[{index}]", ingress.ip)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import Final
 
+from controlplane.api.rules.core.quantities import is_extended
 from controlplane.api.rules.resource.parts import (
     EFFECTS,
     items_of,
@@ -81,8 +82,7 @@ def validate_class(device_class: DeviceClass, faults: FieldErrors) -> None:
     for at, config in items_of(spec.config, "spec.config", faults, ITEMS_MAX):
         validate_configuration(config.deviceConfiguration, at, faults)
     name = spec.extendedResourceName
-    is_native = "/" not in name or "kubernetes.io/" in name or name.startswith("requests.")
-    if spec.HasField("extendedResourceName") and (is_native or check_label_key(f"requests.{name}")):
+    if spec.HasField("extendedResourceName") and not is_extended(name):
         faults.invalid("spec.extendedResourceName", name, "must be a valid extended resource name")
 
 
