@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, Final
 
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -112,7 +113,7 @@ def has_original(obj: Any) -> bool:
 
 def fits(obj: Any) -> bool:
     """Return whether all values in the JSON of a message have the types of their fields."""
-    return _MISTYPED not in [field.field_number for field in _originals(obj)]
+    return _MISTYPED not in map(attrgetter("field_number"), _originals(obj))
 
 
 def type_errors(obj: Any) -> list[FieldCause]:
