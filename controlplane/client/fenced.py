@@ -7,12 +7,13 @@ writes with an outdated fence.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.client.interface import ApiClient, FencedError, ListResult
+from controlplane.client.interface import ApiClient, ConflictError, FencedError, ListResult, NotFoundError
 from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["LEADER_KEY", "MANAGER_KEY", "FencedClient", "NotLeadingError"]
@@ -54,19 +55,16 @@ class FencedClient:
         """Refuse all writes from now on."""
         self._fence = None
 
-    def _held(self) -> api_pb2.Fence:
-        if self._fence is None:
-            raise NotLeadingError("the write was not sent, because this replica is not the leader")
-        return self._fence
-
-    def _fenced_off(self, fence: api_pb2.Fence) -> None:
-        if self._fence is fence:
-            self._fence = None
-            self._on_fenced()
-
     async def get(self, kind: type[ObjT], name: str, *, namespace: str = "") -> ObjT:
         """Read an object linearizably. Raises NotFoundError."""
         return await self._client.get(kind, name, namespace=namespace)
+
+    async def find(self, kind: type[ObjT], name: str, *, namespace: str = "") -> ObjT | None:
+        """Like :meth:`get`, but return None if the object does not exist."""
+        try:
+            return await self._client.get(kind, name, namespace=namespace)
+        except NotFoundError:
+            return None
 
     async def list(
         self,
@@ -89,53 +87,39 @@ class FencedClient:
         )
 
     async def write(self, send: Callable[[api_pb2.Fence], Awaitable[ResultT]]) -> ResultT:
-        """Call ``send`` with the fence. This is for writes that the resource API does not have."""
-        fence = self._held()
+        """Call ``send`` with the fence. All writes pass here, also those that the resource API does not have."""
+        fence = self._fence
+        if fence is None:
+            raise NotLeadingError("the write was not sent, because this replica is not the leader")
         try:
             return await send(fence)
         except FencedError:
-            self._fenced_off(fence)
+            if self._fence is fence:
+                self._fence = None
+                self._on_fenced()
             raise
 
     async def create(self, obj: ObjT) -> ObjT:
         """Create an object. Raises AlreadyExistsError, InvalidError."""
-        fence = self._held()
-        try:
-            return await self._client.create(obj, fence=fence)
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        return await self.write(lambda fence: self._client.create(obj, fence=fence))
 
     async def update(self, obj: ObjT) -> ObjT:
         """Update an object that still has the resource version of ``obj``. Raises ConflictError, NotFoundError."""
-        fence = self._held()
-        try:
-            return await self._client.update(obj, fence=fence)
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        return await self.write(lambda fence: self._client.update(obj, fence=fence))
 
     async def update_status(self, obj: ObjT) -> ObjT:
         """Like :meth:`update`, but change only the status."""
-        fence = self._held()
-        try:
-            return await self._client.update_status(obj, fence=fence)
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        return await self.write(lambda fence: self._client.update_status(obj, fence=fence))
 
     async def patch(
         self, kind: type[ObjT], name: str, patch: object, *, namespace: str = "", subresource: str = ""
     ) -> ObjT:
         """Apply a merge patch. To make it conditional, include ``metadata.resourceVersion``."""
-        fence = self._held()
-        try:
-            return await self._client.patch(
+        return await self.write(
+            lambda fence: self._client.patch(
                 kind, name, patch, namespace=namespace, subresource=subresource, fence=fence
             )
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        )
 
     async def delete(
         self,
@@ -151,9 +135,8 @@ class FencedClient:
     ) -> ObjT:
         """Delete an object. If ``uid`` or ``resource_version`` is given, it must match. Raises NotFoundError,
         ConflictError."""
-        fence = self._held()
-        try:
-            return await self._client.delete(
+        return await self.write(
+            lambda fence: self._client.delete(
                 kind,
                 name,
                 namespace=namespace,
@@ -164,9 +147,23 @@ class FencedClient:
                 disruption=disruption,
                 fence=fence,
             )
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        )
+
+    async def discard(self, kind: type[ObjT], meta: ObjectMeta, *, unchanged: bool = False, **options: Any) -> bool:
+        """Delete the object with this metadata. Returns False if it is gone, or if another object has its name now.
+
+        With ``unchanged``, any other version raises ConflictError. ``options`` are those of :meth:`delete`.
+        """
+        version = meta.resourceVersion if unchanged else ""
+        try:
+            await self.delete(
+                kind, meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=version, **options
+            )
+        except (NotFoundError, ConflictError) as error:
+            if unchanged and isinstance(error, ConflictError):
+                raise
+            return False
+        return True
 
     async def evict(self, name: str, *, namespace: str, uid: str = "") -> Pod:
         """Delete a pod if its disruption budget allows it. Raises NotFoundError, ConflictError, ApiError."""
@@ -174,9 +171,4 @@ class FencedClient:
 
     async def bind(self, bindings: Sequence[api_pb2.Binding]) -> Sequence[api_pb2.BindResult]:
         """Bind pods to nodes in one transaction. Each binding succeeds or fails on its own."""
-        fence = self._held()
-        try:
-            return await self._client.bind(bindings, fence=fence)
-        except FencedError:
-            self._fenced_off(fence)
-            raise
+        return await self.write(lambda fence: self._client.bind(bindings, fence=fence))

@@ -17,7 +17,7 @@ from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
-from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.client.interface import ApiError, ConflictError, FencedError
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import MIRROR_ANNOTATION, queue_key
@@ -310,9 +310,8 @@ class Preemptor:
         said = f"{self._name}: preempting to accommodate a higher priority pod"
         disruption = Disruption(reason="PreemptionByScheduler", message=said)
         try:
-            await self._client.delete(Pod, meta.name, namespace=meta.namespace, uid=meta.uid, disruption=disruption)
-        except (NotFoundError, ConflictError):
-            return  # it is gone, or another pod has its name now
+            if not await self._client.discard(Pod, meta, disruption=disruption):
+                return
         except ApiError as error:
             if isinstance(error, FencedError):
                 raise

@@ -104,11 +104,8 @@ class TokenSecretController(Controller):
         if found is None or _TYPE not in found.fields.text or not (owner := found.metadata.annotations.get(_NAME)):
             return None
         meta = found.metadata
-        try:
-            account = await self.env.client.get(_ACCOUNTS.as_type, owner, namespace=namespace)
-            uid = account.metadata.uid
-        except NotFoundError:
-            uid = ""
+        account = await self.env.client.find(_ACCOUNTS.as_type, owner, namespace=namespace)
+        uid = "" if account is None else account.metadata.uid
         try:
             if meta.annotations.get(_UID, uid) != uid:
                 await self.env.client.delete(_SECRETS.as_type, name, namespace=namespace, uid=meta.uid)

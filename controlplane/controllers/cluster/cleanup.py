@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Sequence
 
-from controlplane.client.interface import ApiError, ConflictError, NotFoundError, UnavailableError
+from controlplane.client.interface import NotFoundError, UnavailableError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cluster.cleanup_decide import (
     expired_events,
@@ -81,18 +81,11 @@ class PodSweeper(Controller):
                 await self.env.client.update_status(failed)
             except NotFoundError:
                 return
-        await self._remove_one(pod)
+        await self.env.client.discard(Pod, pod.metadata, grace_period_s=0)
         log.info("event=pod_removed pod=%s node=%s reason=out-of-service", queue_key(pod), pod.spec.nodeName)
 
     async def _remove(self, pods: Sequence[Pod]) -> None:
-        await asyncio.gather(*(self._remove_one(p) for p in pods))
-
-    async def _remove_one(self, pod: Pod) -> None:
-        meta = pod.metadata
-        try:
-            await self.env.client.delete(Pod, meta.name, namespace=meta.namespace, uid=meta.uid, grace_period_s=0)
-        except (NotFoundError, ConflictError):
-            log.debug("pod is already deleted key=%s/%s", meta.namespace, meta.name)
+        await asyncio.gather(*(self.env.client.discard(Pod, pod.metadata, grace_period_s=0) for pod in pods))
 
 
 class EventSweeper(Controller):
@@ -114,16 +107,10 @@ class EventSweeper(Controller):
         return 1.0 if len(old) > _EVENTS_PER_SWEEP else _EVENT_SWEEP_S
 
     async def _remove(self, event: Event) -> None:
-        meta = event.metadata
         try:
-            await self.env.client.delete(Event, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except NotFoundError:
-            return
-        except ApiError as error:
-            if isinstance(error, ConflictError | UnavailableError):
-                log.debug("Event not deleted, trying again later name=%s reason=%s", meta.name, error)
-                return
-            raise
+            await self.env.client.discard(Event, event.metadata)
+        except UnavailableError as error:
+            log.debug("Event not deleted, trying again later name=%s reason=%s", event.metadata.name, error)
 
 
 class CertificateRequestSweeper(Controller):
@@ -150,8 +137,5 @@ class CertificateRequestSweeper(Controller):
         )
         if left_s > 0:
             return left_s
-        try:
-            await self.env.client.delete(self._kind, name, namespace=namespace, uid=request.metadata.uid)
-        except (NotFoundError, ConflictError):
-            log.debug("PodCertificateRequest is already deleted key=%s", key)
+        await self.env.client.discard(self._kind, request.metadata)
         return None

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from typing import Final
 
 from controlplane.api.rules.apiextensions import FINALIZER
-from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.kinds import DEFINITIONS, KindInfo
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -38,11 +37,8 @@ class CustomResourceCleanup(Controller):
             self.enqueue(new.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
-        try:
-            definition = await self.env.client.get(DEFINITIONS.as_type, key)
-        except NotFoundError:
-            return None
-        if not _ending(definition):
+        definition = await self.env.client.find(DEFINITIONS.as_type, key)
+        if definition is None or not _ending(definition):
             return None
         plural, _, group = key.partition(".")
         for row in self.env.kinds.all():
@@ -61,13 +57,8 @@ class CustomResourceCleanup(Controller):
         """Delete one page of the objects. Returns whether there were any."""
         page = await self.env.client.list(row.as_type, limit=_PAGE)
         for obj in page.items:
-            meta = obj.metadata
-            if meta.HasField("deletionTimestamp"):
-                continue
-            try:
-                await self.env.client.delete(row.as_type, meta.name, namespace=meta.namespace, uid=meta.uid)
-            except (ConflictError, NotFoundError):
-                log.debug("event=gone kind=%s key=%s/%s", row.kind, meta.namespace, meta.name)
+            if not obj.metadata.HasField("deletionTimestamp"):
+                await self.env.client.discard(row.as_type, obj.metadata)
         return bool(page.items)
 
 

@@ -158,7 +158,10 @@ class GarbageCollector(Controller):
         owners = [(ref, await self._state_of(meta, ref)) for ref in meta.ownerReferences]
         verdict = decide_dependent(meta, owners, has_dependents=any(True for _ in self._dependents(meta.uid)))
         if isinstance(verdict, Delete):
-            await self._delete(row, meta, verdict.propagation_policy)
+            log.info("garbage collector deletes kind=%s namespace=%s name=%s", row.kind, meta.namespace, meta.name)
+            await self.env.client.discard(
+                row.as_type, meta, unchanged=True, propagation_policy=verdict.propagation_policy
+            )
         elif isinstance(verdict, DropOwners):
             await self._drop_owners(row, obj, verdict.uids)
         return None
@@ -170,11 +173,8 @@ class GarbageCollector(Controller):
         row = self._kind_of(meta, ref)
         if state is not OwnerState.GONE or row is None:
             return state
-        try:
-            owner = await self.env.client.get(row.as_type, ref.name, namespace=meta.namespace if row.namespaced else "")
-        except NotFoundError:
-            return OwnerState.GONE
-        return _state(owner) if owner.metadata.uid == ref.uid else OwnerState.GONE
+        owner = await self.env.client.find(row.as_type, ref.name, namespace=meta.namespace if row.namespaced else "")
+        return _state(owner) if owner is not None and owner.metadata.uid == ref.uid else OwnerState.GONE
 
     async def _settle_owner(self, row: KindInfo, owner: Any) -> None:
         meta = owner.metadata
@@ -201,20 +201,6 @@ class GarbageCollector(Controller):
             for ref in changed.metadata.ownerReferences:
                 ref.blockOwnerDeletion = False
         await self._update(row, changed)
-
-    async def _delete(self, row: KindInfo, meta: ObjectMeta, propagation_policy: str) -> None:
-        log.info("garbage collector deletes kind=%s namespace=%s name=%s", row.kind, meta.namespace, meta.name)
-        try:
-            await self.env.client.delete(
-                row.as_type,
-                meta.name,
-                namespace=meta.namespace,
-                uid=meta.uid,
-                resource_version=meta.resourceVersion,
-                propagation_policy=propagation_policy,
-            )
-        except NotFoundError:
-            log.debug("object is already deleted kind=%s name=%s", row.kind, meta.name)
 
     async def _drop_owners(self, row: KindInfo, obj: Any, uids: frozenset[str]) -> None:
         changed = row.message()

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
-from typing import Any
 
-from controlplane.client.interface import ApiError, ConflictError, NotFoundError
+from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.cluster.namespace_decide import RemainingContent, report_content
 from controlplane.kube.encoding.presence import same
@@ -55,11 +54,8 @@ class NamespaceController(Controller):
             self.enqueue(new.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
-        try:
-            namespace = await self.env.client.get(Namespace, key)
-        except NotFoundError:
-            return None
-        if not _terminating(namespace):
+        namespace = await self.env.client.find(Namespace, key)
+        if namespace is None or not _terminating(namespace):
             return None
         content = RemainingContent()
         try:
@@ -98,21 +94,11 @@ class NamespaceController(Controller):
             for obj in page.items:
                 content.objects[row.qualified] += 1
                 content.finalizers.update(obj.metadata.finalizers)
-                await self._delete(row, obj)
+                if not obj.metadata.HasField("deletionTimestamp"):
+                    await self.env.client.discard(row.as_type, obj.metadata)
             token = page.continue_token
             if not token:
                 return
-
-    async def _delete(self, row: KindInfo, obj: Any) -> None:
-        meta = obj.metadata
-        if meta.HasField("deletionTimestamp"):
-            return
-        try:
-            await self.env.client.delete(row.as_type, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except (NotFoundError, ConflictError):
-            log.debug(
-                "object was deleted or replaced in the meantime kind=%s key=%s/%s", row.kind, meta.namespace, meta.name
-            )
 
     async def _remove_finalizer(self, namespace: Namespace) -> None:
         """Remove our finalizer. When no finalizers are left, the API deletes the namespace."""

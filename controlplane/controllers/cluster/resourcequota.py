@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.client.interface import NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.workload_objects import WorkloadObjects
 from controlplane.kube.kinds import KindInfo, info_of
@@ -73,11 +72,8 @@ class ResourceQuotaController(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         namespace, name = split_key(key)
-        try:
-            found = await self.env.client.get(self._kind, name, namespace=namespace)
-        except NotFoundError:
-            return None
-        quota = self._objects.read(found)
+        found = await self.env.client.find(self._kind, name, namespace=namespace)
+        quota = None if found is None else self._objects.read(found)
         if quota is None:
             return None
         resources = {one: counted_resource(one) for one in quota.spec.hard}

@@ -83,9 +83,8 @@ class StorageMigrator(Controller):
             self.enqueue(one.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
-        try:
-            migration = await self.env.client.get(MIGRATIONS.as_type, key)
-        except NotFoundError:
+        migration = await self.env.client.find(MIGRATIONS.as_type, key)
+        if migration is None:
             self._progress.pop(key, None)
             for marked in [one for one in self._definitions.list() if _mark(one, key)]:
                 await self._release(marked.metadata.name, key, succeeded=False)
@@ -94,7 +93,7 @@ class StorageMigrator(Controller):
         if {"Succeeded", "Failed"} & set(true_conditions(values)):
             return None
         group, resource = (at(values, "spec", "resource", name) or "" for name in ("group", "resource"))
-        definition = await self._definition(f"{resource}.{group}") if group else None
+        definition = await self.env.client.find(DEFINITIONS.as_type, f"{resource}.{group}") if group else None
         kind = _built_in(group, resource) or (_custom(definition) if definition is not None else None)
         if kind is None:
             if self._now_s() < migration.metadata.creationTimestamp.seconds + _MISSING_S:
@@ -165,7 +164,7 @@ class StorageMigrator(Controller):
 
     async def _release(self, definition_name: str, migration_name: str, *, succeeded: bool) -> None:
         """Record the end of a migration in a definition, unless another migration has started since."""
-        definition = await self._definition(definition_name)
+        definition = await self.env.client.find(DEFINITIONS.as_type, definition_name)
         if definition is None or (mark := _mark(definition, migration_name)) is None:
             return
         values = fields_of(definition)
@@ -180,13 +179,6 @@ class StorageMigrator(Controller):
             reason, message = "MigrationFailed", f"Migration {migration_name} failed or was deleted"
         self._set(values, _MIGRATING, False, reason, message)["observedGeneration"] = definition.metadata.generation
         await self._write_status(definition, values)
-
-    async def _definition(self, name: str) -> Unstructured | None:
-        try:
-            found: Unstructured = await self.env.client.get(DEFINITIONS.as_type, name)
-        except NotFoundError:
-            return None
-        return found
 
     def _set(self, values: dict[str, Any], type: str, is_true: bool, reason: str, message: str) -> dict[str, Any]:
         """Set a condition in the fields of an object, and return it."""

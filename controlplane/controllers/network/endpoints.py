@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from controlplane.client.interface import NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.network.endpoints_decide import subsets_of
@@ -60,7 +59,7 @@ class EndpointsController(Controller):
         stored = self._endpoints.get(key)
         if service is None or service.metadata.HasField("deletionTimestamp"):
             if stored is not None and stored.metadata.labels.get(_MANAGED_BY) == _MANAGER:
-                await self._delete(stored)
+                await self.env.client.discard(_ROW, stored.metadata)
             return None
         slices = [one for one in self._slices.by_index(BY_SERVICE, key) if is_managed(one)]
         # Skip Services whose Endpoints are written by users, and Services whose first slice does not exist yet.
@@ -79,10 +78,3 @@ class EndpointsController(Controller):
         elif not same(wanted, stored):
             await self.env.client.update(as_unstructured(wanted, "v1"))
         return None
-
-    async def _delete(self, endpoints: Endpoints) -> None:
-        meta = endpoints.metadata
-        try:
-            await self.env.client.delete(_ROW, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except NotFoundError:
-            return

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from controlplane.base.cooperative import run_cooperatively
-from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.client.interface import ApiError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.expectations import Expectations
 from controlplane.controllers.gathering import Gathering, delay_for_size_s
@@ -138,7 +138,7 @@ class EndpointSliceController(Controller):
         writes = [
             *(self._create(key, s) for s in creations),
             *(self.env.client.update(s) for s in plan.update),
-            *(self._delete(s) for s in plan.delete),
+            *(self.env.client.discard(EndpointSlice, s.metadata) for s in plan.delete),
         ]
         for outcome in await asyncio.gather(*writes, return_exceptions=True):
             if isinstance(outcome, BaseException):
@@ -160,10 +160,3 @@ class EndpointSliceController(Controller):
             if not error.unknown_outcome:
                 self._expectations.creation_observed(key, slice_.metadata.name)
             raise
-
-    async def _delete(self, slice_: EndpointSlice) -> None:
-        meta = slice_.metadata
-        try:
-            await self.env.client.delete(EndpointSlice, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except NotFoundError:
-            return

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controlplane.client.interface import AlreadyExistsError, NotFoundError
+from controlplane.client.interface import AlreadyExistsError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_SERVICE
 from controlplane.controllers.network.endpoints_decide import MIRROR, is_mirrored, mirror
@@ -65,7 +65,7 @@ class EndpointSliceMirroring(Controller):
                 slice_.metadata.resourceVersion = old.metadata.resourceVersion
                 await self.env.client.update(slice_)
         for old in stored.values():
-            await self._delete(old)
+            await self.env.client.discard(EndpointSlice, old.metadata)
         return None
 
     def _wanted(self, key: str) -> dict[str, EndpointSlice]:
@@ -87,13 +87,6 @@ class EndpointSliceMirroring(Controller):
             await self.env.client.create(slice_)
         except AlreadyExistsError:
             return  # the cache is behind; its next event causes another reconcile
-
-    async def _delete(self, slice_: EndpointSlice) -> None:
-        meta = slice_.metadata
-        try:
-            await self.env.client.delete(EndpointSlice, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except NotFoundError:
-            return
 
 
 def _is_ours(slice_: EndpointSlice) -> bool:

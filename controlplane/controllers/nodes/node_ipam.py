@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from controlplane.api.nodes.podcidr import PodCIDRs
-from controlplane.client.interface import ApiError, NotFoundError
+from controlplane.client.interface import ApiError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.kube.objects import node_is_simulated
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -74,7 +74,4 @@ class NodeIpam(Controller):
             self._reserved[name] = cidr
 
     async def _exists(self, name: str) -> bool:
-        try:
-            return (self._nodes.get(name) or await self.env.client.get(Node, name)) is not None
-        except NotFoundError:
-            return False
+        return (self._nodes.get(name) or await self.env.client.find(Node, name)) is not None

@@ -20,7 +20,6 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from controlplane.client.interface import ConflictError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes.nodelifecycle_decide import UNREACHABLE_TAINT
@@ -96,10 +95,8 @@ class TaintEviction(Controller):
 
     async def _evict(self, pod: Pod) -> None:
         meta = pod.metadata
-        try:
-            await self.env.client.delete(Pod, meta.name, namespace=meta.namespace, uid=meta.uid, disruption=_DISRUPTION)
-        except (NotFoundError, ConflictError):
-            return  # it is gone, or another pod has its name now
+        if not await self.env.client.discard(Pod, meta, disruption=_DISRUPTION):
+            return
         log.info("event=pod_evicted pod=%s/%s node=%s reason=taint", meta.namespace, meta.name, pod.spec.nodeName)
         why = f"node {pod.spec.nodeName} has a NoExecute taint that the pod does not tolerate, or no longer tolerates"
         self.env.events.event(pod, "Normal", "TaintManagerEviction", f"Deleted pod {meta.name}: {why}")

@@ -344,11 +344,8 @@ class VolumeController(Controller):
         claim = self._stored.claims.get(f"{ref.namespace}/{ref.name}")
         if claim is not None and claim.metadata.uid == ref.uid and claim.spec.volumeName in ("", volume.metadata.name):
             return claim
-        try:
-            found = await self.env.client.get(_CLAIM_ROW, ref.name, namespace=ref.namespace)
-        except NotFoundError:
-            return None
-        if found.metadata.uid != ref.uid:
+        found = await self.env.client.find(_CLAIM_ROW, ref.name, namespace=ref.namespace)
+        if found is None or found.metadata.uid != ref.uid:
             return None
         claim = read(found, PersistentVolumeClaim)
         if claim is None:  # the claim exists, although its content is invalid

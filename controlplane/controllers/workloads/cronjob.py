@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.batch import default_cron_job, default_job
 from controlplane.api.rules.job_status import condition_of
-from controlplane.client.interface import AlreadyExistsError, ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_OWNER
 from controlplane.controllers.ownership import controller_of, is_a
@@ -130,11 +130,8 @@ class CronJobController(Controller):
         for reference in cron_job.status.active:
             if reference.uid in jobs:
                 continue
-            try:
-                found = await self.env.client.get(_JOB, reference.name, namespace=cron_job.metadata.namespace)
-            except NotFoundError:
-                continue
-            job = self._jobs.read(found)
+            found = await self.env.client.find(_JOB, reference.name, namespace=cron_job.metadata.namespace)
+            job = None if found is None else self._jobs.read(found)
             if job is not None and job.metadata.uid == reference.uid:
                 jobs[reference.uid] = job
         return list(jobs.values())
@@ -212,11 +209,5 @@ class CronJobController(Controller):
         return True
 
     async def _delete(self, cron_job: CronJob, job: Job, what: str) -> None:
-        meta = job.metadata
-        try:
-            await self.env.client.delete(
-                _JOB, meta.name, namespace=meta.namespace, uid=meta.uid, propagation_policy="Background"
-            )
-        except (NotFoundError, ConflictError):
-            return  # it is gone, or another object has its name now
-        self.env.events.event(cron_job, "Normal", "SuccessfulDelete", f"{what} {meta.name}")
+        if await self.env.client.discard(_JOB, job.metadata, propagation_policy="Background"):
+            self.env.events.event(cron_job, "Normal", "SuccessfulDelete", f"{what} {job.metadata.name}")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, NotFoundError, UnreadableError
+from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError, UnreadableError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_CONTROLLER, BY_NAMESPACE, ORPHANS
 from controlplane.controllers.ownership import controller_of, controller_reference, is_a
@@ -205,17 +205,7 @@ class DeploymentController(Controller):
             if intent.replicas != before:
                 self._report_scaling(deployment, changed.metadata.name, before, intent.replicas)
         else:
-            meta = intent.replica_set.metadata
-            try:
-                await self.env.client.delete(
-                    ReplicaSet,
-                    meta.name,
-                    namespace=meta.namespace,
-                    uid=meta.uid,
-                    resource_version=meta.resourceVersion,
-                )
-            except NotFoundError:
-                log.debug("old ReplicaSet is already deleted key=%s", queue_key(intent.replica_set))
+            await self.env.client.discard(ReplicaSet, intent.replica_set.metadata, unchanged=True)
 
     def _report_scaling(self, deployment: Deployment, name: str, before: int, after: int) -> None:
         if before == after:

@@ -192,19 +192,10 @@ class JobController(Controller):
         left_s = None if job.metadata.HasField("deletionTimestamp") else expires_in_s(job, self._now_s())
         if left_s is None or left_s > 0:
             return left_s
-        meta = job.metadata
         log.info("event=job_expired key=%s", queue_key(job))  # type: ignore[arg-type]
-        try:
-            await self.env.client.delete(
-                info_of(Job).as_type,
-                meta.name,
-                namespace=meta.namespace,
-                uid=meta.uid,
-                resource_version=meta.resourceVersion,
-                propagation_policy="Foreground",
-            )
-        except NotFoundError:
-            log.debug("Job is already deleted key=%s/%s", meta.namespace, meta.name)
+        await self.env.client.discard(
+            info_of(Job).as_type, job.metadata, unchanged=True, propagation_policy="Foreground"
+        )
         return None
 
     # -- counting ----------------------------------------------------------------------------------------------------
@@ -234,11 +225,8 @@ class JobController(Controller):
 
     async def _read(self, pod: Pod) -> Pod | None:
         """The stored pod, or None if it is gone."""
-        try:
-            found = await self.env.client.get(Pod, pod.metadata.name, namespace=pod.metadata.namespace)
-        except NotFoundError:
-            return None
-        return found if found.metadata.uid == pod.metadata.uid else None
+        found = await self.env.client.find(Pod, pod.metadata.name, namespace=pod.metadata.namespace)
+        return found if found is not None and found.metadata.uid == pod.metadata.uid else None
 
     async def _free_all(self, pods: Sequence[Pod]) -> None:
         """Remove the finalizer from all pods. If some updates fail, raise the first error after all were tried."""
@@ -275,10 +263,7 @@ class JobController(Controller):
             return
         if owner is not None and is_a(owner, Job):
             kind: Any = info_of(Job).as_type
-            try:  # ask the API, because the cache may be behind
-                job = await self.env.client.get(kind, owner.name, namespace=namespace)
-            except NotFoundError:
-                job = None
+            job = await self.env.client.find(kind, owner.name, namespace=namespace)  # the cache may be behind
             if job is not None and job.metadata.uid == owner.uid:
                 return
         await self._free(pod)

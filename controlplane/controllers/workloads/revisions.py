@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from controlplane.base.errors import Code
-from controlplane.client.interface import AlreadyExistsError, ConflictError, NotFoundError
+from controlplane.client.interface import AlreadyExistsError, ConflictError
 from controlplane.controllers.base import Environment
 from controlplane.controllers.indexes import BY_OWNER, ORPHANS
 from controlplane.controllers.ownership import controller_of, controller_reference
@@ -130,7 +130,7 @@ class Revisions:
             if fields_of(last.obj).get("data") == _data_of(template):
                 return last
             # An earlier release stored the data in another form than Kubernetes, and data is immutable.
-            await self._delete(last)
+            await self._env.client.discard(_KIND.as_type, last.obj.metadata)
             return await self._create(owner, template, last.number)
         for revision in reversed(known):
             if revision.has(template):
@@ -192,21 +192,12 @@ class Revisions:
 
     async def read(self, owner: Any, name: str) -> Revision | None:
         """Read a revision from the store, because the cache may be behind."""
-        try:
-            return _read(await self._env.client.get(_KIND.as_type, name, namespace=owner.metadata.namespace))
-        except NotFoundError:
-            return None
+        found = await self._env.client.find(_KIND.as_type, name, namespace=owner.metadata.namespace)
+        return None if found is None else _read(found)
 
     async def trim(self, owner: Any, live: Collection[str], limit: int) -> None:
         """Delete the oldest revisions beyond the limit. A negative limit keeps all. ``live`` has the names or hashes of
         revisions in use, which do not count towards the limit."""
         old = [revision for revision in self.of(owner) if revision.name not in live and revision.hash not in live]
         for revision in old[: max(0, len(old) - limit)] if limit >= 0 else ():
-            await self._delete(revision)
-
-    async def _delete(self, revision: Revision) -> None:
-        meta = revision.obj.metadata
-        try:
-            await self._env.client.delete(_KIND.as_type, meta.name, namespace=meta.namespace, uid=meta.uid)
-        except (NotFoundError, ConflictError):
-            log.debug("ControllerRevision is already deleted name=%s", meta.name)
+            await self._env.client.discard(_KIND.as_type, revision.obj.metadata)

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from controlplane.client.fenced import LEADER_KEY, FencedClient, NotLeadingError
-from controlplane.client.interface import FencedError
+from controlplane.client.interface import ConflictError, FencedError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -46,3 +46,18 @@ async def test_every_write_needs_a_fence_and_a_stale_fence_ends_the_leadership(w
     client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=2))
     await write(client)
     assert client.leading
+
+
+async def test_discard_spares_another_object_of_the_same_name_and_accepts_a_missing_one() -> None:
+    client = FencedClient(FakeApi())
+    client.grant(api_pb2.Fence(key=LEADER_KEY, mod_revision=1))
+    meta = (await client.create(pod())).metadata
+    assert not await client.discard(Pod, ObjectMeta(name="p", namespace="default", uid="earlier"))
+    changed = await client.get(Pod, "p", namespace="default")
+    changed.metadata.labels["changed"] = "yes"
+    await client.update(changed)
+    with pytest.raises(ConflictError):
+        await client.discard(Pod, meta, unchanged=True)
+    assert await client.discard(Pod, meta, grace_period_s=0)
+    assert await client.find(Pod, "p", namespace="default") is None
+    assert not await client.discard(Pod, meta, unchanged=True)
