@@ -15,7 +15,7 @@ from chaos.run.progress import RunProgress
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, settings_of
-from controlplane.cli.live_view import console_client, live_view, local_cluster_at
+from controlplane.cli.live_view import console_client, live_view
 from controlplane.console.live import LiveSections
 from controlplane.console.machine import FolderCluster
 from controlplane.console.server import ConsoleServer
@@ -66,6 +66,6 @@ async def _until(event: asyncio.Event) -> None:
 
 def machine_of(settings: CliSettings, endpoints: list[str], clock: SystemClock) -> FolderCluster | None:
     """Return the machine of the local cluster, if the endpoints belong to it."""
-    if (cluster := local_cluster_at(settings, endpoints)) is None:
+    if (cluster := settings.local_at(endpoints)) is None:
         return None
     return FolderCluster(cluster.root, clock, LinkCuts(cluster.root, SystemRand()), RunProgress(cluster.root, clock))

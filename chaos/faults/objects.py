@@ -17,11 +17,12 @@ from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, list_messages,
 from chaos.faults.fault import Fault, integer, known, nodes_only, number
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
-from controlplane.cli.eviction import NodeEviction, pod_label, pods_of_node
+from controlplane.cli.eviction import NodeEviction, pods_of_node
 from controlplane.cli.rollout import RolloutError, rollout_state
 from controlplane.client import ApiError, NotFoundError
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.objects import queue_key
 from controlplane.local.spec import NODES_MAX
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, StatefulSet
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
@@ -348,9 +349,9 @@ async def _evict(cluster: TestCluster, eviction: NodeEviction, within_s: float) 
         if not (refused := [pod for pod in left if len(await _budgets(cluster, pod)) > 1]):
             raise
     if budgets := sorted({name for pod in refused for name in await _budgets(cluster, pod)}):
-        raise BlockedError(eviction.node, list(map(pod_label, refused)), budgets, cluster.clock.monotonic() - began_s)
+        raise BlockedError(eviction.node, list(map(queue_key, refused)), budgets, cluster.clock.monotonic() - began_s)
     if left:
-        raise DeviationError(f"still on {eviction.node}: {', '.join(map(pod_label, left))}")
+        raise DeviationError(f"still on {eviction.node}: {', '.join(map(queue_key, left))}")
 
 
 async def _budgets(cluster: TestCluster, pod: Pod) -> list[str]:

@@ -37,11 +37,8 @@ _PROBE_S: Final = 0.3
 
 async def check_free(host: str, port: int, endpoints: Sequence[str], credentials: Reloader) -> None:
     """Raise ConfigError if a replica is outside the network of the address, or if a host has the address."""
-    members = MembersClient(endpoints, credentials=credentials)
-    try:
+    async with MembersClient(endpoints, credentials=credentials) as members:
         replicas = [JoinedReplica.of(one).peer for one in await members.members()]
-    finally:
-        await members.close()
     if outside := await asyncio.to_thread(cannot_hold, host, replicas):
         raise ConfigError(
             f"the replica at {', '.join(outside)} is outside the network of {host}, so its machine could not take the "

@@ -105,14 +105,11 @@ async def bring_up(
         for name in cluster.names:
             cluster.start(name)
         is_new = False  # from now on the cluster may contain data
-        client = GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials())
-        try:
+        async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as client:
             with Waiter(cluster, timeout_s) as waiter:
                 await wait_members(cluster, waiter)
                 await wait_nodes(cluster, client, waiter)
                 await _apply(client, manifests, waiter)
-        finally:
-            await client.close()
     except asyncio.CancelledError:
         _undo(cluster, before)
         raise KeyboardInterrupt from None

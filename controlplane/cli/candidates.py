@@ -42,12 +42,9 @@ def object_names(context: click.Context, info: KindInfo) -> list[str]:
         # sub-command.
         is_said = context.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
         namespace = (context.params.get("namespace") if is_said else settings.namespace) or "default"
-        client = settings.client()
-        try:
+        async with settings.connected() as client:
             found = await client.list(info.message, namespace=namespace if info.namespaced else "", limit=_NAMES_MAX)
             return [item.metadata.name for item in found.items]
-        finally:
-            await client.close()
 
     return _quickly(ask())
 

@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
@@ -169,6 +169,14 @@ class CliSettings:
             f"`{hints.start()}`, or give the addresses of one with --endpoints HOST:PORT,HOST:PORT or QD_ENDPOINTS"
         )
 
+    def local_at(self, endpoints: Sequence[str]) -> LocalCluster | None:
+        """Return the local cluster, if the endpoints belong to it."""
+        try:
+            cluster = self.local()
+        except ConfigError:
+            return None
+        return cluster if set(endpoints) <= set(cluster.spec.endpoints) else None
+
     def client(self) -> Client:
         """Return a client of the cluster. Close it when done."""
         endpoints = self.resolve_endpoints()
@@ -177,6 +185,15 @@ class CliSettings:
         credentials = self.credentials()
         self._start_looking()
         return GrpcClient(endpoints, credentials=credentials)
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[Client]:
+        """Return a context manager for a client of the cluster."""
+        client = self.client()
+        try:
+            yield client
+        finally:
+            await client.close()
 
     def http(self) -> AbstractAsyncContextManager[HttpClient]:
         """Return a client of the cluster's HTTP API, which serves discovery and Tables."""

@@ -13,9 +13,10 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.client import ApiClient, ApiError, ConflictError, NotFoundError
+from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["NodeEviction", "is_daemon", "is_replaced", "pod_label", "pods_of_node"]
+__all__ = ["NodeEviction", "is_daemon", "is_replaced", "pods_of_node"]
 
 _POLL_S: Final = 0.1
 #: Pause before repeating an eviction that was refused because of a disruption budget.
@@ -71,7 +72,7 @@ class NodeEviction:
             return
         try:
             await self.client.evict(meta.name, namespace=meta.namespace, grace_period_s=self.grace_period_s)
-            self.say(f"evicting pod {pod_label(pod)}")
+            self.say(f"evicting pod {queue_key(pod)}")
             self.evicted.add(meta.uid)
         except (NotFoundError, ConflictError):
             pass  # the pod was removed or changed meanwhile, and the next list shows it
@@ -80,7 +81,7 @@ class NodeEviction:
                 raise
             if meta.uid not in self._retry_at_s:
                 why = error.causes[0].message if error.causes else error.message
-                self.say(f"waiting to evict pod {pod_label(pod)}: {why}")
+                self.say(f"waiting to evict pod {queue_key(pod)}: {why}")
             self._retry_at_s[meta.uid] = self.clock.monotonic() + _REFUSED_S
 
 
@@ -103,8 +104,3 @@ def is_daemon(pod: Pod) -> bool:
 def is_replaced(pod: Pod) -> bool:
     """Whether evicting the pod loses nothing, because a controller replaces it or it has ended already."""
     return any(ref.controller for ref in pod.metadata.ownerReferences) or pod.status.phase in {"Succeeded", "Failed"}
-
-
-def pod_label(pod: Pod) -> str:
-    """Return ``NAMESPACE/NAME``."""
-    return f"{pod.metadata.namespace}/{pod.metadata.name}"

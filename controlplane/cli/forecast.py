@@ -15,7 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from controlplane.base.clock import SystemClock
 from controlplane.base.text import printable
 from controlplane.cli.common import EXIT_REFUSED, Client, CliSettings, coroutine, err, settings_of
-from controlplane.cli.status import ask_replicas, local_cluster
+from controlplane.cli.status import ask_replicas
 from controlplane.forecast.majority import VotingReplicas
 from controlplane.forecast.objects import read_objects
 from controlplane.forecast.predict import predict_cooperatively
@@ -47,11 +47,8 @@ async def forecast(context: click.Context, names: Sequence[str], output: str, la
     and a lost majority. It covers all namespaces. Name machines or zones to see all of their findings.
     """
     settings = settings_of(context)
-    client = settings.client()
-    try:
+    async with settings.connected() as client:
         found = await read_forecast(settings, client, names)
-    finally:
-        await client.close()
     if lasting:
         places = (replace(one, failure=_lasting(one.failure), drain=_lasting(one.drain)) for one in found.places)
         found = replace(found, places=tuple(places))
@@ -92,7 +89,7 @@ async def _control_plane(settings: CliSettings) -> VotingReplicas:
         return VotingReplicas.of([])
     endpoints = settings.resolve_endpoints()
     answers, _ = await ask_replicas(endpoints, settings.credentials())
-    local = local_cluster(settings, endpoints)
+    local = settings.local_at(endpoints)
     # In a local cluster, replica i shares zone i with some nodes.
     zones = {one.name: f"zone-{number}" for number, one in enumerate(local.spec.replicas if local else (), 1)}
     return VotingReplicas.of(list(answers.values()), zones)

@@ -15,7 +15,7 @@ from rich.text import Text
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.text import printable
 from controlplane.cli.common import CliSettings
-from controlplane.cli.live_view import live_view, local_cluster_at
+from controlplane.cli.live_view import live_view
 from controlplane.cli.tables import table
 from controlplane.console.machine import state_of
 
@@ -45,7 +45,7 @@ async def follow(settings: CliSettings) -> None:
                 display.update(Text(screen(live.sections())), refresh=True)
                 await clock.sleep(_PERIOD_S)
 
-    local = local_cluster_at(settings, settings.resolve_endpoints())
+    local = settings.local_at(settings.resolve_endpoints())
     async with live_view(settings, None if local is None else partial(state_of, local.root), forecasts=False) as live:
         with live.watched():
             await run_until_first(live.run(), show())

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings
 from controlplane.cli.reach import is_about_tls
@@ -15,9 +14,8 @@ from controlplane.client import GrpcClient
 from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
 from controlplane.console.replicas import ReplicaMonitor
-from controlplane.local.cluster import LocalCluster
 
-__all__ = ["console_client", "live_view", "local_cluster_at"]
+__all__ = ["console_client", "live_view"]
 
 
 @asynccontextmanager
@@ -47,12 +45,3 @@ async def live_view(
 def console_client(settings: CliSettings) -> GrpcClient:
     """Create a client whose changes are recorded as those of the console."""
     return GrpcClient(settings.resolve_endpoints(), credentials=settings.credentials(), field_manager="qd-console")
-
-
-def local_cluster_at(settings: CliSettings, endpoints: Sequence[str]) -> LocalCluster | None:
-    """Return the local cluster of the settings, if the endpoints belong to it."""
-    try:
-        cluster = settings.local()
-    except ConfigError:
-        return None
-    return cluster if set(endpoints) <= set(cluster.spec.endpoints) else None

@@ -43,8 +43,7 @@ async def logs(
     timestamps: bool,
 ) -> None:
     """Print the logs of a pod, or of one of the pods of a Deployment or ReplicaSet."""
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         request = api_pb2.LogsRequest(
             namespace=namespace,
             pod=await _pod(client, what, namespace),
@@ -56,8 +55,6 @@ async def logs(
         if tail >= 0:
             request.tail_lines = tail
         await _print(client, request)
-    finally:
-        await client.close()
 
 
 async def _pod(client: Client, what: str, namespace: str) -> str:

@@ -10,9 +10,10 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.move import check_movable, move_living, volumes_on
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.eviction import NodeEviction, is_daemon, is_replaced, pod_label, pods_of_node
+from controlplane.cli.eviction import NodeEviction, is_daemon, is_replaced, pods_of_node
 from controlplane.cli.options import Seconds
 from controlplane.kube.backups import claim_of
+from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
@@ -38,12 +39,9 @@ async def _mark(client: Client, name: str, *, unschedulable: bool) -> None:
 
 async def _mark_all(context: click.Context, words: Sequence[str], *, unschedulable: bool) -> None:
     names = [_node_name(word) for word in words]
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         for name in names:
             await _mark(client, name, unschedulable=unschedulable)
-    finally:
-        await client.close()
 
 
 @click.command()
@@ -104,8 +102,7 @@ async def drain(
 
     name = _node_name(node)
     grace = grace_period_s if grace_period_s is not None and grace_period_s >= 0 else None
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         if move_volumes:
             await check_movable(client, name)
         await client.get(Node, name)  # a wrong name or an unreachable cluster needs no forecast
@@ -114,20 +111,20 @@ async def drain(
             await _mark(client, name, unschedulable=True)
         state = f"node/{name} {'is unchanged (dry run)' if dry_run else 'stays cordoned'}"
         pods = await pods_of_node(client, name)
-        daemons = [pod_label(pod) for pod in pods if is_daemon(pod)]
+        daemons = [queue_key(pod) for pod in pods if is_daemon(pod)]
         if daemons and not ignore_daemonsets:
             fail(
                 f"cannot evict pods of DaemonSets (use --ignore-daemonsets to leave them): {', '.join(daemons)}; "
                 f"{state}"
             )
         pods = [pod for pod in pods if not is_daemon(pod)]
-        bare = [pod_label(pod) for pod in pods if not is_replaced(pod)]
+        bare = [queue_key(pod) for pod in pods if not is_replaced(pod)]
         if bare and not force:
             fail(
                 "cannot evict pods without a controller, because nothing replaces them (use --force to evict them "
                 f"anyway): {', '.join(bare)}; {state}"
             )
-        local = [pod_label(pod) for pod in pods if _has_local_data(pod)]
+        local = [queue_key(pod) for pod in pods if _has_local_data(pod)]
         if local and not delete_emptydir_data:
             fail(
                 "cannot evict pods with emptyDir volumes (use --delete-emptydir-data to delete their data): "
@@ -135,18 +132,16 @@ async def drain(
             )
         if dry_run:
             for pod in pods:
-                click.echo(f"would evict pod {pod_label(pod)} (dry run)")
+                click.echo(f"would evict pod {queue_key(pod)} (dry run)")
             return
         if left := await NodeEviction(client, name, SystemClock(), err.print, grace, force).run(timeout_s):
-            fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(pod_label, left))}")
+            fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(queue_key, left))}")
         if move_volumes:
             await move_living(client, name)
         elif any(map(claims_of, pods)) and (staying := await volumes_on(client, name)):
             claims = ", ".join(map(claim_of, staying))
             err.print(f"these claims stay on {name}, so their pods cannot run (use --move-volumes): {claims}")
         click.echo(f"node/{name} drained")
-    finally:
-        await client.close()
 
 
 def _has_local_data(pod: Pod) -> bool:

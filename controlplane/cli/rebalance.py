@@ -104,16 +104,13 @@ async def rebalance(
     namespace = "" if all_namespaces else namespace or settings.namespace or ("default" if deployments else "")
     scope = _Scope(namespace, frozenset(map(_deployment_name, deployments)), delete_emptydir_data)
     mode = WITH_EMPTY_DIRS if delete_emptydir_data else ENABLED
-    client = settings.client()
-    try:
+    async with settings.connected() as client:
         if auto:
             await _set_automatic(client, auto, mode)
         elif dry_run:
             _show(await _plan(client, scope), suffix=" (dry run)")
         else:
             await _spread(client, scope, mode, timeout_s)
-    finally:
-        await client.close()
 
 
 def _deployment_name(word: str) -> str:

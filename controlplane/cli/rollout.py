@@ -136,8 +136,7 @@ async def _history(client: Client, deployment: Deployment) -> list[tuple[int, Re
 @coroutine
 async def history(context: click.Context, what: Sequence[str], namespace: str) -> None:
     """List the revisions of a Deployment."""
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         rows = []
         deployment = await client.get(Deployment, _name(what), namespace=namespace)
         for revision, rs in await _history(client, deployment):
@@ -145,8 +144,6 @@ async def history(context: click.Context, what: Sequence[str], namespace: str) -
             rows.append([str(revision), rs.metadata.name, str(rs.spec.replicas), cause])
         click.echo(_label(deployment.metadata.name))
         click.echo(table(["REVISION", "REPLICASET", "PODS", "CHANGE-CAUSE"], rows))
-    finally:
-        await client.close()
 
 
 @rollout.command()
@@ -158,8 +155,7 @@ async def history(context: click.Context, what: Sequence[str], namespace: str) -
 async def undo(context: click.Context, what: Sequence[str], namespace: str, to_revision: int) -> None:
     """Return to an earlier revision of the pod template."""
     name = _name(what)
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         deployment = await client.get(Deployment, name, namespace=namespace)
         if deployment.spec.paused:
             fail(f'deployment "{name}" is paused: resume it first with "qd rollout resume deployment/{name}"')
@@ -181,8 +177,6 @@ async def undo(context: click.Context, what: Sequence[str], namespace: str, to_r
         operation = [{"op": "replace", "path": "/spec/template", "value": template}]
         await client.patch(Deployment, name, operation, namespace=namespace, json_patch=True)
         click.echo(f"{_label(name)} rolled back")
-    finally:
-        await client.close()
 
 
 def _template_of(owner: Deployment | ReplicaSet) -> dict[str, Any]:
@@ -207,26 +201,20 @@ async def restart(context: click.Context, what: Sequence[str], namespace: str) -
     # Use microseconds, so that a second restart within the same second is also a change.
     stamp = datetime.now(UTC).isoformat(timespec="microseconds")
     patch = {"spec": {"template": {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": stamp}}}}}
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         if (await client.get(Deployment, name, namespace=namespace)).spec.paused:
             fail(f'deployment "{name}" is paused: resume it first with "qd rollout resume deployment/{name}"')
         await client.patch(Deployment, name, patch, namespace=namespace)
         click.echo(f"{_label(name)} restarted")
-    finally:
-        await client.close()
 
 
 async def _set_paused(context: click.Context, what: Sequence[str], namespace: str, *, paused: bool) -> None:
     name = _name(what)
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         if (await client.get(Deployment, name, namespace=namespace)).spec.paused == paused:
             fail(f'deployments.apps "{name}" is {"already" if paused else "not"} paused')
         await client.patch(Deployment, name, {"spec": {"paused": paused or None}}, namespace=namespace)
         click.echo(f"{_label(name)} {'paused' if paused else 'resumed'}")
-    finally:
-        await client.close()
 
 
 @rollout.command()

@@ -15,7 +15,7 @@ from rich.console import Console
 
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError, StatusError
+from controlplane.base.errors import StatusError
 from controlplane.base.text import printable
 from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, settings_of
 from controlplane.cli.tables import table
@@ -35,7 +35,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.transport.channel import Credentials
 
-__all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "ask_replicas", "gather", "local_cluster", "render", "status"]
+__all__ = ["ClusterStatus", "NodeRow", "ReplicaRow", "ask_replicas", "gather", "render", "status"]
 
 _ASK_TIMEOUT_MS = 1_500
 #: The table output shows this many problems, risks, and busy callers.
@@ -149,7 +149,7 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
     heard_of, members = await ask_replicas(endpoints, credentials)
     answers = {endpoint: found.status for endpoint, found in heard_of.items()}
-    local = local_cluster(settings, endpoints)
+    local = settings.local_at(endpoints)
     if members and local is None and not settings.endpoints:
         # The saved addresses of a machine may include replicas that were removed or have moved since.
         answers = {endpoint: answer for endpoint, answer in answers.items() if answer or endpoint in members}
@@ -198,15 +198,6 @@ async def ask_replicas(
 async def _ask_all(endpoints: Sequence[str], credentials: Credentials | None) -> dict[str, ReplicaAnswer]:
     answers = await asyncio.gather(*(_ask(endpoint, credentials) for endpoint in endpoints))
     return dict(zip(endpoints, answers, strict=True))
-
-
-def local_cluster(settings: CliSettings, endpoints: list[str]) -> LocalCluster | None:
-    """The local cluster, if these are its endpoints."""
-    try:
-        cluster = settings.local()
-    except ConfigError:
-        return None
-    return cluster if set(endpoints) <= set(cluster.spec.endpoints) else None
 
 
 async def _ask(endpoint: str, credentials: Credentials | None) -> ReplicaAnswer:
@@ -422,7 +413,7 @@ async def status(context: click.Context, output: str, watch: bool, check: bool) 
         console = Console(highlight=False, soft_wrap=True)
         render(found, console)
         settings = settings_of(context)
-        cluster = local_cluster(settings, settings.resolve_endpoints())
+        cluster = settings.local_at(settings.resolve_endpoints())
         if cluster is not None:
             _print(console, f"etcdctl: {etcdctl.line(cluster)}")
     if found.leader is None:

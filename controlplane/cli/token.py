@@ -44,11 +44,8 @@ def _tokens(client: EtcdClient) -> JoinTokens:
 
 @asynccontextmanager
 async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]:
-    client = settings.client()
-    try:
+    async with settings.connected() as client:
         yield KubeletTokens(client, clock=SystemClock(), rand=SystemRand())
-    finally:
-        await client.close()
 
 
 @token.command()

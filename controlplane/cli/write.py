@@ -52,8 +52,7 @@ async def apply(
     """
     manifests = read_manifests(filenames, recursive=recursive)
     refused = list(manifests.faults)
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         for file, manifest in manifests.found:
             try:
                 response = await client.apply(manifest, default_namespace=namespace, dry_run=dry_run != "none")
@@ -67,8 +66,6 @@ async def apply(
                 err.print(f"Warning: {warning}")
             suffix = "" if dry_run == "none" else " (server dry run)"
             click.echo(f"{label_of(row_of(obj), obj.metadata.name)} {_WORD[response.outcome]}{suffix}")
-    finally:
-        await client.close()
     if refused:
         raise CommandError("\n".join(refused))
 
@@ -246,11 +243,8 @@ async def scale(context: click.Context, what: Sequence[str], replicas: int, name
     for info, name in wanted:
         if info not in scalable or not name:
             raise ConfigError(f"only deployment/NAME and replicaset/NAME can be scaled, not {info.resource}")
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         for info, name in wanted:
             # The patch contains no resource version, so the server itself tries again if another write comes first.
             await client.patch(info.message, name, {"spec": {"replicas": replicas}}, namespace=namespace)
             click.echo(f"{label_of(info, name)} scaled")
-    finally:
-        await client.close()

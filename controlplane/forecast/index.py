@@ -117,15 +117,15 @@ class ClusterIndex:
     def _count_budgets(self, pods: Iterable[Pod]) -> None:
         selectors, selected = DisruptionBudgets(), defaultdict(list)
         for given in self.objects.parse(PodDisruptionBudget):
-            budget = self.budgets[_key(given)] = PodDisruptionBudget()
+            budget = self.budgets[queue_key(given)] = PodDisruptionBudget()
             budget.CopyFrom(given)
             selectors.put(budget)
         for pod in pods if self.budgets else ():
             let_others_run()
             meta = pod.metadata
             for budget in selectors.of(Group(meta.namespace, frozenset(meta.labels.items()), "")):
-                self.budgets_of[meta.uid].append(_key(budget))
-                selected[_key(budget)].append(pod)
+                self.budgets_of[meta.uid].append(queue_key(budget))
+                selected[queue_key(budget)].append(pod)
         for key, budget in self.budgets.items():
             if not self.budget_failure(key):
                 disruption_decide.count(budget, selected[key], budget.status.expectedPods, self.now_ms // 1000)
@@ -178,10 +178,6 @@ class ClusterIndex:
             and selector_matches_labels(webhook.namespaceSelector, self._namespaces.get(meta.namespace, {}))
             and selector_matches_labels(webhook.objectSelector, meta.labels)
         )
-
-
-def _key(budget: PodDisruptionBudget) -> str:
-    return f"{budget.metadata.namespace}/{budget.metadata.name}"
 
 
 def _storage(objects: ClusterObjects) -> StorageTables:

@@ -3,7 +3,7 @@ functions are pure."""
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import (
@@ -65,7 +65,7 @@ SHUTTING_DOWN: Final = "node is shutting down"
 STOPPED_ANNOTATION: Final = "quarterdeck.dev/stopped"
 
 
-def queue_key(obj: K8sObject) -> str:
+def queue_key(obj: Any) -> str:
     """The key ``namespace/name`` of an object, or ``name`` if it is cluster-scoped."""
     meta = obj.metadata
     return f"{meta.namespace}/{meta.name}" if meta.namespace else meta.name

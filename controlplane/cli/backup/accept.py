@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup.common import POLL_S, connected, current_status
+from controlplane.cli.backup.common import POLL_S, current_status
 from controlplane.cli.backup.volume_undo import list_replaced
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.options import offer_namespaces
@@ -37,7 +37,7 @@ async def accept(context: click.Context, namespace: str | None, claim: str | Non
     namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
     if not namespace:
         raise ConfigError("give --namespace or --claim; `qd backup status` names the claims")
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         await current_status(client)
         if not (accepted := await accept_losses(client, namespace, claim or "")):
             fail(f"{f'claim {namespace}/{claim}' if claim else f'namespace {namespace}'} has no loss to accept")

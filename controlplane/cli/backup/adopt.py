@@ -10,8 +10,8 @@ from typing import Final
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup.common import connected, current_status
-from controlplane.cli.common import coroutine, fail
+from controlplane.cli.backup.common import current_status
+from controlplane.cli.common import coroutine, fail, settings_of
 from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
@@ -34,7 +34,7 @@ async def adopt(context: click.Context, cluster: str, yes: bool) -> None:
     """
     from controlplane.recovery.volume_catalog import CatalogFiles  # a slow import
 
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         is_suspended = SUSPENDED in (await current_status(client)).volumes.failures
         if (settings := await read_settings(client)) is None or not settings.cluster_id or is_suspended:
             raise ConfigError("this cluster does not write to the place; run `qd backup enable` first")

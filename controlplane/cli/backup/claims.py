@@ -24,7 +24,7 @@ from controlplane.kube.backups import (
     order_of,
 )
 from controlplane.kube.encoding.messages import as_unstructured
-from controlplane.kube.objects import node_serves, split_key
+from controlplane.kube.objects import node_serves, queue_key, split_key
 from controlplane.kube.volume_groups import groups
 from controlplane.kube.volumes import LOCAL_PROVISIONER, class_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim
@@ -51,11 +51,7 @@ class ClaimRestore:
     def __str__(self) -> str:
         what = "replace the files of" if self.volume is not None else "create"
         source = f"{self.backup.claim} as of {moment_text(self.backup.time_ms)}"
-        return f"{what} claim {_key_of(self.claim)}: {source}{self.remark}"
-
-
-def _key_of(claim: PersistentVolumeClaim) -> str:
-    return f"{claim.metadata.namespace}/{claim.metadata.name}"
+        return f"{what} claim {queue_key(self.claim)}: {source}{self.remark}"
 
 
 def newest_backup(backups: Sequence[VolumeBackup], claim: str) -> VolumeBackup:
@@ -84,7 +80,7 @@ async def _get(client: Client, kind: Any, message: type[Any], name: str, namespa
 
 
 async def _plan(client: Client, backup: VolumeBackup, wanted: PersistentVolumeClaim) -> ClaimRestore:
-    meta, name = wanted.metadata, _key_of(wanted)
+    meta, name = wanted.metadata, queue_key(wanted)
     live = await _get(client, CLAIMS, PersistentVolumeClaim, meta.name, meta.namespace)
     if live is None:
         return ClaimRestore(backup, wanted, None)
@@ -103,7 +99,7 @@ async def plan_claims(
 ) -> list[ClaimRestore]:
     """Plan the restore of claims of one namespace, and of the other claims of their pods from the same snapshots.
     Changes nothing. Raises ConfigError."""
-    plans = {_key_of(claim): await _plan(client, backup, claim) for backup, claim in wanted}
+    plans = {queue_key(claim): await _plan(client, backup, claim) for backup, claim in wanted}
     if not plans:
         return []
     backups = await list_backups(client, wanted[0][0].place_id)

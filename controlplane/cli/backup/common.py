@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.common import Client, err, fail, settings_of
+from controlplane.cli.common import Client, err, fail
 from controlplane.client.backup_objects import read_status
 from controlplane.kube.backups import BackupSettings, BackupStatus
 from controlplane.recovery.bucket import TOKEN
@@ -21,7 +20,6 @@ __all__ = [
     "POLL_S",
     "SECRET_VARIABLE",
     "ProgressLines",
-    "connected",
     "current_status",
     "given_secret",
     "warn_about_token",
@@ -29,15 +27,6 @@ __all__ = [
 
 POLL_S: Final = 0.05
 SECRET_VARIABLE: Final = "QUARTERDECK_BACKUP_KEY"  # noqa: S105 - the name of a variable
-
-
-@asynccontextmanager
-async def connected(context: click.Context) -> AsyncIterator[Client]:
-    client = settings_of(context).client()
-    try:
-        yield client
-    finally:
-        await client.close()
 
 
 async def current_status(client: Client) -> BackupStatus:

@@ -16,7 +16,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
-from controlplane.cli.backup.common import connected, current_status, given_secret, warn_about_token
+from controlplane.cli.backup.common import current_status, given_secret, warn_about_token
 from controlplane.cli.backup.requests import save_objects
 from controlplane.cli.common import Client, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.client import ApiError, OperatorClient
@@ -62,7 +62,7 @@ async def enable(
     """
     place, changes = place_named(place), _changes(every, trial_every, keep)
     repository_in(place, {})
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         before = await read_settings(client) or BackupSettings()
         cluster_id = await _cluster_id(settings_of(context))
         lineage = (await client.get(Namespace, NAMESPACE)).metadata.uid
@@ -220,7 +220,7 @@ async def _confirm(client: Client, settings: BackupSettings) -> None:
 @coroutine
 async def disable(context: click.Context) -> None:
     """Make no more backups and trials. The existing backups stay, and can still be restored."""
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         await current_status(client)
         settings = await read_settings(client) or BackupSettings()
         await write_settings(client, replace(settings, enabled=False))

@@ -9,9 +9,9 @@ import click
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.cli.backup.common import POLL_S, ProgressLines, connected, current_status
+from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.backup.orders import follow_orders
-from controlplane.cli.common import Client, coroutine, err, fail
+from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.tables import table
 from controlplane.client import NotFoundError
 from controlplane.client.backup_objects import give_order, list_backups, list_groups, list_local_volumes
@@ -81,7 +81,7 @@ async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes:
     volumes whose directories are missing, with the other volumes of their pods. To move volumes without loss, use
     `qd drain NODE --move-volumes`.
     """
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         await move_lost(client, nodes, dry_run=dry_run, yes=yes)
 
 

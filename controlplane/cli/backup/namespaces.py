@@ -39,11 +39,8 @@ _DELETIONS_MAX: Final = 3
 async def open_history(cli: CliSettings, client: Client, encryption_config: Path | None) -> ClusterHistory:
     if (settings := await read_settings(client)) is None:
         raise ConfigError("the Secret with the settings is missing; run `qd backup enable PLACE --key-file FILE`")
-    store = EtcdClient(cli.resolve_endpoints(), credentials=cli.credentials())
-    try:
+    async with EtcdClient(cli.resolve_endpoints(), credentials=cli.credentials()) as store:
         found = await store.range(RangeRequest(key=FOUNDING_KEY))
-    finally:
-        await store.close()
     cluster = RunningCluster(
         name_in(found.kvs[0].value, found.header.cluster_id) if found.kvs else None,
         (await client.get(Namespace, NAMESPACE)).metadata.uid,

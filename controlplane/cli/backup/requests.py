@@ -11,8 +11,8 @@ from typing import Final
 import click
 
 from controlplane.base.text import printable
-from controlplane.cli.backup.common import POLL_S, ProgressLines, connected, current_status
-from controlplane.cli.common import Client, coroutine, err, fail
+from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
+from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.options import Seconds
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups
@@ -95,7 +95,7 @@ def _describe(backup: VolumeBackup) -> str:
 async def now(context: click.Context, timeout_s: float) -> None:
     """Back up all volumes, then save a snapshot of the objects. The exit code is 1 if any of this fails."""
     began = time.monotonic()
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         await _check_active(client)
         place_id = (await current_status(client)).plan.place_id
         known = {one.name for one in await list_backups(client, place_id)}
@@ -122,7 +122,7 @@ async def trial(context: click.Context, timeout_s: float) -> None:
 
     The cluster also does this on a schedule. The exit code is 1 if the trial fails.
     """
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         await _check_active(client)
         number = await _request(client, "trial")
         status = await _wait(client, lambda now: all(one.request >= number for one in now.trials.values()), timeout_s)

@@ -16,7 +16,7 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.claims import ClaimRestore, claim_for, newest_backup, order_claims, plan_claims
-from controlplane.cli.backup.common import connected, current_status
+from controlplane.cli.backup.common import current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
 from controlplane.cli.common import Client, coroutine, fail, settings_of
@@ -89,7 +89,7 @@ async def restore(
     if new_name is not None and (check_name_subdomain if claim else check_name_label)(new_name):
         raise ConfigError(f"--as {new_name!r}: must be a name of lower-case letters, digits and '-'")
     time_ms = None if to_time is None else parse_time_ms(to_time)
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         target = namespace if claim else new_name or namespace
         request = "" if claim else f"restore {namespace} {time_ms}"

@@ -8,8 +8,8 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.text import printable
-from controlplane.cli.backup.common import connected, current_status
-from controlplane.cli.common import EXIT_REFUSED, coroutine
+from controlplane.cli.backup.common import current_status
+from controlplane.cli.common import EXIT_REFUSED, coroutine, settings_of
 from controlplane.cli.options import offer_namespaces, output_option
 from controlplane.cli.tables import table
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
@@ -33,7 +33,7 @@ def _consistency(backup: VolumeBackup) -> str:
 @coroutine
 async def list_(context: click.Context, namespace: str | None, output: str) -> None:
     """List the backups of volumes, and the snapshots of the objects. `kubectl get backups` shows the same."""
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         snapshots = [fields_of(one).get("spec", {}) for one in await list_objects(client, OBJECT_BACKUPS)]
     backups = sorted(
@@ -69,7 +69,7 @@ async def list_(context: click.Context, namespace: str | None, output: str) -> N
 @coroutine
 async def status(context: click.Context, output: str, check: bool) -> None:
     """Show what a disaster would lose now, the last trial, and problems (!)."""
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         state = await current_status(client)
         backups = await list_backups(client, state.plan.place_id)
         volumes = [one for one in await list_local_volumes(client) if claim_of(one)]

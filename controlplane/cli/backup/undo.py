@@ -11,7 +11,6 @@ from dataclasses import replace
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup.common import connected
 from controlplane.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.options import offer_namespaces
@@ -44,7 +43,7 @@ async def undo(
     namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
     if check_name_label(namespace):
         raise ConfigError("give the name of the namespace that was restored, with --namespace")
-    async with connected(context) as client:
+    async with settings_of(context).connected() as client:
         records = await list_records(client, namespace)
         runs, volumes = await _choose(client, namespace, claim, restore_id, records)
         if not restore_id and runs and runs[-1].request.startswith("undo ") and not runs[-1].is_complete:

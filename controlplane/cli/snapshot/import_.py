@@ -65,8 +65,7 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
     to_come: set[str] = set()
     #: The kind information, by apiVersion and kind.
     infos: dict[tuple[str, str], KindInfo | None] = {}
-    client = settings_of(context).client()
-    try:
+    async with settings_of(context).connected() as client:
         for which in contents.ordered():
             obj = contents.objects[which]
             if is_derived(obj):
@@ -103,8 +102,6 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
                 "in this cluster, every user may do everything; in the cluster of these manifests, roles decided. "
                 f"To use the roles here too, delete the ClusterRoleBinding {_OPEN}"
             )
-    finally:
-        await client.close()
     skipped = sum(is_derived(obj) for obj in contents.objects.values())
     if skipped:
         err.print(f"skipped {skipped} objects that controllers and agents create themselves")

@@ -320,8 +320,7 @@ async def _restore_part(
         raise ConfigError(f"the snapshot has no {missing[0]}; give its namespace with --namespace")
     if not named and not in_namespace(contents, namespace):
         raise ConfigError(f"the snapshot has no namespace {namespace!r}")
-    client = settings.client()
-    try:
+    async with settings.connected() as client:
         request = " ".join(["snapshot", source.words(), *sorted(map(str, named))])
         record = await begin_record(client, namespace, request, no_undo=no_undo or dry_run)
         if named:
@@ -343,8 +342,6 @@ async def _restore_part(
         async with undoable(client, plan, record, show, no_undo=no_undo) as writer:
             await writer.write(plan.steps)
             await writer.wait()
-    finally:
-        await client.close()
 
 
 def _object_id(text: str, namespace: str, others: Mapping[ObjectId, KindInfo]) -> ObjectId:

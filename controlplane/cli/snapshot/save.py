@@ -131,9 +131,6 @@ async def _name_of(settings: CliSettings, cluster_id: int) -> ClusterName:
     """Return the name of the folder that the replicas use for their own backups. Raises ApiError if no replica
     answers.
     """
-    client = EtcdClient(settings.resolve_endpoints(), credentials=settings.credentials())
-    try:
+    async with EtcdClient(settings.resolve_endpoints(), credentials=settings.credentials()) as client:
         found = await client.get(FOUNDING_KEY)
-    finally:
-        await client.close()
     return (name_in(found.value, cluster_id) if found is not None else None) or ClusterName(cluster_id)

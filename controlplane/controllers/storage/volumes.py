@@ -36,6 +36,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import REMOVAL_TAINT, node_serves, pod_is_finished, queue_key, split_key
 from controlplane.kube.tolerations import tolerates_node
+from controlplane.kube.volume_groups import claim_keys
 from controlplane.kube.volumes import (
     BOUND_BY_US,
     CLAIM_FINALIZER,
@@ -44,7 +45,6 @@ from controlplane.kube.volumes import (
     SELECTED_NODE,
     VOLUME_FINALIZER,
     claim_reference,
-    claims_of,
     class_of,
     is_bound,
     is_free,
@@ -105,7 +105,7 @@ class VolumeController(Controller):
         self._nodes.on_change(self._node_changed)
         self._pods = env.caches.of(Pod)
         self._pods.add_index(_BY_CLAIM, _claims_in_use)
-        self._pods.add_index(_WAITING, lambda pod: () if pod.spec.nodeName else _claim_keys(pod))
+        self._pods.add_index(_WAITING, lambda pod: () if pod.spec.nodeName else claim_keys(pod))
         self._pods.on_change(self._pod_changed)
 
     def keys(self) -> Iterable[str]:
@@ -446,11 +446,7 @@ def _is_resizing(claim: PersistentVolumeClaim) -> bool:
 
 def _claims_in_use(pod: Pod) -> list[str]:
     """Keys of the claims that a pod uses, or an empty list while the pod has no node."""
-    return _claim_keys(pod) if pod.spec.nodeName else []
-
-
-def _claim_keys(pod: Pod) -> list[str]:
-    return [f"{pod.metadata.namespace}/{name}" for name in claims_of(pod)]
+    return claim_keys(pod) if pod.spec.nodeName else []
 
 
 def _is_over(pod: Pod) -> bool:

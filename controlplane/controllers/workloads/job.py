@@ -192,7 +192,7 @@ class JobController(Controller):
         left_s = None if job.metadata.HasField("deletionTimestamp") else expires_in_s(job, self._now_s())
         if left_s is None or left_s > 0:
             return left_s
-        log.info("event=job_expired key=%s", queue_key(job))  # type: ignore[arg-type]
+        log.info("event=job_expired key=%s", queue_key(job))
         await self.env.client.discard(
             info_of(Job).as_type, job.metadata, unchanged=True, propagation_policy="Foreground"
         )

@@ -38,6 +38,7 @@ from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, U
 from controlplane.controllers.workloads.scales import CurrentScale, NotScalableError, Scales
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.errors import ApiError, ConflictError, FencedError
+from controlplane.kube.objects import queue_key
 from controlplane.kube.quantity import to_nano
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -108,16 +109,16 @@ class PodAutoscaler(Controller):
         self._progress.clear()
         self._led_since_s = self.env.clock.monotonic()
         for one in self._autoscalers.cache.list():
-            self._unread.setdefault(one.metadata.namespace, set()).add(_key(one))
+            self._unread.setdefault(one.metadata.namespace, set()).add(queue_key(one))
 
     def _changed(self, old: api_pb2.Unstructured | None, new: api_pb2.Unstructured | None) -> None:
         if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
             self._progress.pop(old.metadata.uid, None)
-            self._selectors.remove(_key(old))
-            self._mark_read(old.metadata.namespace, _key(old))
+            self._selectors.remove(queue_key(old))
+            self._mark_read(old.metadata.namespace, queue_key(old))
         if new is not None and (old is None or _input_of(old) != _input_of(new)):
-            self._unread.setdefault(new.metadata.namespace, set()).add(_key(new))
-            self.enqueue(_key(new))
+            self._unread.setdefault(new.metadata.namespace, set()).add(queue_key(new))
+            self.enqueue(queue_key(new))
 
     async def reconcile(self, key: str) -> float | None:
         autoscaler = self._autoscalers.get(key)
@@ -170,7 +171,7 @@ class PodAutoscaler(Controller):
         try:
             target = await self._read_target(autoscaler)
         except (NotScalableError, ApiError) as error:
-            self._selectors.remove(_key(autoscaler))
+            self._selectors.remove(queue_key(autoscaler))
             self._warn(autoscaler, "FailedGetScale", _text(error))
             message = f"the HPA controller was unable to get the target's current scale: {_text(error)}"
             self._set_conditions(status, [Condition("AbleToScale", False, "FailedGetScale", message)])
@@ -204,7 +205,7 @@ class PodAutoscaler(Controller):
     async def _decide(
         self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale, history: ScaleHistory, timers: Timers
     ) -> ScaleDecision:
-        key, clock = _key(autoscaler), self.env.clock
+        key, clock = queue_key(autoscaler), self.env.clock
         await self._read_selectors(autoscaler.metadata.namespace, but=key)
         by_range = decide_by_range(autoscaler.spec, target.replicas)
         try:
@@ -284,7 +285,7 @@ class PodAutoscaler(Controller):
 
     def _put_selector(self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale) -> None:
         """Note which pods an autoscaler controls. Raises ApiError if the selector is malformed."""
-        key = _key(autoscaler)
+        key = queue_key(autoscaler)
         self._mark_read(autoscaler.metadata.namespace, key)
         if target.selector and (target.replicas or not autoscaler.spec.minReplicas):
             self._selectors.put(key, target.selector)
@@ -305,7 +306,7 @@ class PodAutoscaler(Controller):
             try:
                 return _Progress(ScaleHistory.inherit(record, self.env.clock.monotonic(), _digest(autoscaler)))
             except ValueError as error:
-                log.warning("event=unusable_scale_history key=%s reason=%s", _key(autoscaler), error)
+                log.warning("event=unusable_scale_history key=%s reason=%s", queue_key(autoscaler), error)
         return _Progress(ScaleHistory())
 
     async def _store(
@@ -360,10 +361,6 @@ def _digest(autoscaler: HorizontalPodAutoscaler) -> str:
     counts = status.currentReplicas, status.desiredReplicas, status.lastScaleTime.seconds
     facts = autoscaler.metadata.uid, counts, conditions, [to_nano(amount) for amount in amounts]
     return hashlib.blake2s(repr(facts).encode(), digest_size=6).hexdigest()
-
-
-def _key(autoscaler: HorizontalPodAutoscaler | api_pb2.Unstructured) -> str:
-    return f"{autoscaler.metadata.namespace}/{autoscaler.metadata.name}"
 
 
 def _input_of(autoscaler: api_pb2.Unstructured) -> tuple[object, ...]:
