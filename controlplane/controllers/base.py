@@ -14,12 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
-from controlplane.client.caches import Caches, EventSink, KindSource, TypedKinds
+from controlplane.client.caches import Cache, Caches, EventSink, KindSource, TypedKinds
 from controlplane.client.fenced import FencedClient
+from controlplane.kube.objects import queue_key
 
 __all__ = ["Controller", "Environment"]
 
@@ -87,6 +88,10 @@ class Controller:
         self._recent[key] = self.env.clock.monotonic(), delay_s
         if len(self._recent) > _RECENT_KEYS_MAX:
             del self._recent[next(iter(self._recent))]
+
+    def enqueue_changes(self, cache: Cache[Any], wanted: Callable[[Any], object] = lambda _obj: True) -> None:
+        """From now on, enqueue the key of each wanted object that is created or changed in the cache."""
+        cache.on_change(lambda _old, new: self.enqueue(queue_key(new)) if new is not None and wanted(new) else None)
 
     def keys(self) -> Iterable[str]:
         """All keys that may need work when a term begins."""

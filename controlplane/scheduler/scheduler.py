@@ -23,6 +23,7 @@ from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
 from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.kube.conditions import set_condition
 from controlplane.kube.objects import pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
 from controlplane.kube.pod_moves import MOVES_TO
@@ -396,14 +397,8 @@ class Scheduler:
             return
         changed = Pod()
         changed.CopyFrom(pod)
-        condition = next((c for c in changed.status.conditions if c.type == "PodScheduled"), None)
-        if condition is None:
-            condition = changed.status.conditions.add(type="PodScheduled")
-        if condition.status != "False":
-            condition.lastTransitionTime.seconds = self._clock.wall_ms() // 1000
-        condition.status = "False"
-        condition.reason = "Unschedulable"
-        condition.message = failure.message
+        now_s = self._clock.wall_ms() // 1000
+        set_condition(changed.status, "PodScheduled", "False", "Unschedulable", failure.message, now_s)
         try:
             await self._client.update_status(changed)
         except (ConflictError, NotFoundError) as error:

@@ -43,7 +43,7 @@ class CertificateApprover(Controller):
         self._why = why
         self._nodes = env.caches.of(Node)
         self._requests = env.caches.of(REQUESTS.as_type)
-        self._requests.on_change(lambda _old, new: self.enqueue(new.metadata.name) if new else None)
+        self.enqueue_changes(self._requests)
 
     def keys(self) -> Iterable[str]:
         return [one.metadata.name for one in self._requests.list()]

@@ -51,7 +51,7 @@ class CertificateSigner(Controller):
         super().__init__(env)
         self._authority = authority
         self._requests = env.caches.of(REQUESTS.as_type)
-        self._requests.on_change(lambda _old, new: self.enqueue(new.metadata.name) if new else None)
+        self.enqueue_changes(self._requests)
 
     def keys(self) -> Iterable[str]:
         return [one.metadata.name for one in self._requests.list()]

@@ -48,15 +48,11 @@ class PodSweeper(Controller):
         super().__init__(env)
         self._pods = env.caches.of(Pod)
         self._nodes = env.caches.of(Node)
-        self._nodes.on_change(self._node_changed)
+        self.enqueue_changes(self._nodes, is_off)
         self._pods.on_change(self._pod_changed)
 
     def keys(self) -> Iterable[str]:
         return [_FINISHED, *(node.metadata.name for node in self._nodes.list() if is_off(node))]
-
-    def _node_changed(self, old: Node | None, new: Node | None) -> None:
-        if new is not None and is_off(new):
-            self.enqueue(new.metadata.name)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         if new is not None and waits_for_confirmation(new) and is_off(self._nodes.get(new.spec.nodeName)):
@@ -122,7 +118,7 @@ class CertificateRequestSweeper(Controller):
         super().__init__(env)
         self._kind = info_of(PodCertificateRequest).as_type
         self._requests = env.caches.of(self._kind)
-        self._requests.on_change(lambda _old, new: self.enqueue(queue_key(new)) if new else None)
+        self.enqueue_changes(self._requests)
 
     def keys(self) -> Iterable[str]:
         return [queue_key(one) for one in self._requests.list()]

@@ -27,14 +27,10 @@ class CustomResourceCleanup(Controller):
     def __init__(self, env: Environment) -> None:
         super().__init__(env)
         self._definitions = env.caches.of(DEFINITIONS.as_type)
-        self._definitions.on_change(self._changed)
+        self.enqueue_changes(self._definitions, _ending)
 
     def keys(self) -> Iterable[str]:
         return [one.metadata.name for one in self._definitions.list() if _ending(one)]
-
-    def _changed(self, _old: Unstructured | None, new: Unstructured | None) -> None:
-        if new is not None and _ending(new):
-            self.enqueue(new.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
         definition = await self.env.client.find(DEFINITIONS.as_type, key)

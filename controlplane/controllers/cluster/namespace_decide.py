@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.kube.conditions import set_condition
 from controlplane.pb.k8s.core_v1_pb2 import NamespaceStatus
 
 __all__ = ["RemainingContent", "report_content"]
@@ -34,13 +35,7 @@ def report_content(status: NamespaceStatus, content: RemainingContent, now_s: in
 
     def report(kind: str, reasons: tuple[str, str], message: str) -> None:
         """Set a condition to True if it has a message. ``reasons`` has the reasons for False and for True."""
-        found = next((one for one in status.conditions if one.type == kind), None)
-        if found is None:
-            found = status.conditions.add(type=kind)
-        value = "True" if message else "False"
-        if found.status != value:
-            found.lastTransitionTime.seconds = now_s
-        found.status, found.reason, found.message = value, reasons[bool(message)], message
+        set_condition(status, kind, str(bool(message)), reasons[bool(message)], message, now_s)
 
     report("NamespaceDeletionContentFailure", ("ContentDeleted", "ContentDeletionFailed"), content.failure)
     report(

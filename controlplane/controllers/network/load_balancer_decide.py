@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from controlplane.kube.conditions import set_condition
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTPS_PORT, PROXY_ANNOTATION
 from controlplane.kube.load_balancers import NODE_ADDRESSES, ON_NODES, is_on_nodes
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION, MovableAddresses, can_hold
@@ -281,13 +282,8 @@ def _set_condition(
     status: ServiceStatus, kind: str, addresses: Sequence[str], reason: str, message: str, now_s: int
 ) -> None:
     """List addresses in a condition. If there are none, it is false, with ``reason`` and ``message``."""
-    condition = next((one for one in status.conditions if one.type == kind), None) or status.conditions.add(type=kind)
-    state = "True" if addresses else "False"
-    if condition.status != state:
-        condition.status = state
-        condition.lastTransitionTime.seconds = now_s
-    condition.reason = "Served" if addresses else reason
-    condition.message = ",".join(addresses) or message
+    reason = "Served" if addresses else reason
+    set_condition(status, kind, str(bool(addresses)), reason, ",".join(addresses) or message, now_s)
 
 
 def _remove_condition(status: ServiceStatus, kind: str) -> None:

@@ -28,14 +28,10 @@ class AttributesClassProtection(Controller):
     def __init__(self, env: Environment) -> None:
         super().__init__(env)
         self._classes = env.caches.of(_CLASSES)
-        self._classes.on_change(self._changed)
+        self.enqueue_changes(self._classes, _is_waiting)
 
     def keys(self) -> Iterable[str]:
         return [one.metadata.name for one in self._classes.list() if _is_waiting(one)]
-
-    def _changed(self, _old: Unstructured | None, new: Unstructured | None) -> None:
-        if new is not None and _is_waiting(new):
-            self.enqueue(new.metadata.name)
 
     async def reconcile(self, key: str) -> float | None:
         found = self._classes.get(key)

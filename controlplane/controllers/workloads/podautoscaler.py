@@ -36,6 +36,7 @@ from controlplane.controllers.workloads.podautoscaler_metrics import MetricsClie
 from controlplane.controllers.workloads.podautoscaler_selectors import TargetSelectors
 from controlplane.controllers.workloads.podautoscaler_usage import AgentUsage, Usage
 from controlplane.controllers.workloads.scales import CurrentScale, NotScalableError, Scales
+from controlplane.kube.conditions import set_condition
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.errors import ApiError, ConflictError, FencedError
 from controlplane.kube.objects import queue_key
@@ -261,11 +262,9 @@ class PodAutoscaler(Controller):
 
     def _set_conditions(self, status: HorizontalPodAutoscalerStatus, conditions: Iterable[Condition]) -> None:
         """Set these conditions in order. The transition time of a condition changes only with its status."""
+        now_s = self.env.clock.wall_ms() // 1000
         for one in {one.type: one for one in conditions}.values():
-            known = next((c for c in status.conditions if c.type == one.type), None) or status.conditions.add()
-            if known.status != str(one.status):
-                known.lastTransitionTime.seconds = self.env.clock.wall_ms() // 1000
-            known.type, known.status, known.reason, known.message = one.type, str(one.status), one.reason, one.message
+            known = set_condition(status, one.type, str(one.status), one.reason, one.message, now_s)
             known.observedGeneration = status.observedGeneration
 
     def _warn(self, autoscaler: HorizontalPodAutoscaler, reason: str, message: str) -> None:
