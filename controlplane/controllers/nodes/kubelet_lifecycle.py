@@ -11,7 +11,7 @@ from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rate import TokenBucket
-from controlplane.client.interface import ApiError, FencedError
+from controlplane.client.interface import ApiError, ConflictError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes.kubelet_lifecycle_decide import (
@@ -119,7 +119,12 @@ class KubeletLifecycle(Controller):
             changed = Node(metadata=node.metadata, spec=node.spec, status=node.status)
             del changed.spec.taints[:]
             changed.spec.taints.extend(taints)
-            await self.env.client.update(changed)
+            try:
+                await self.env.client.update(changed)
+            except ConflictError as error:
+                if evict and awaits_eviction(node) and not error.unknown_outcome:
+                    self._evictions.spend(-1, self.env.clock.monotonic())  # no taint was added, so return the token
+                raise
         if ready_condition(node).status == "Unknown":
             for pod in filter(pod_is_ready, self._pods.by_index(BY_NODE, name)):
                 await self.env.client.update_status(_not_ready(pod, wall_ms))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from controlplane.base.errors import Code
 from controlplane.client.fenced import LEADER_KEY
-from controlplane.client.interface import FencedError, NotFoundError
+from controlplane.client.interface import ConflictError, FencedError, NotFoundError
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import pod_is_ready
 from controlplane.kube.tolerations import patient_toleration_s
@@ -76,6 +77,26 @@ async def test_the_taints_follow_the_conditions_that_a_kubelet_posts() -> None:
         await c.post("k1", "True")
         await c.live(5)
         assert await c.state("k1") == ("True", "Mine", [])
+
+
+async def test_a_conflict_does_not_use_up_the_rate_of_evictions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The taint came 10 s after the conflict, and not in the next run."""
+    async with leader("k1", "k2") as c:
+        update, conflicts = c.client.update, [ConflictError(Code.ABORTED, "the object has been modified")]
+
+        async def conflict_once(node: Node, *, fence: Fence) -> Node:
+            if conflicts and any(taint.effect == "NoExecute" for taint in node.spec.taints):
+                raise conflicts.pop()
+            return await update(node, fence=fence)
+
+        await c.live(5)
+        monkeypatch.setattr(c.client, "update", conflict_once)
+        await c.post("k1", "False")
+        await settle(300)
+        await c.rig.pass_time(1, 0.5)
+        assert not conflicts
+        await c.live(5)
+        assert "not-ready:NoExecute" in (await c.state("k1"))[2]
 
 
 async def test_no_pod_is_evicted_when_all_kubelets_are_silent() -> None:
