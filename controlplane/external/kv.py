@@ -19,6 +19,10 @@ A watch continues when a member or connection fails. :func:`follow` stores the r
 start. This revision only increases. It moves past delivered events, and past revisions for which etcd has reported that
 there are no events. Older events are never delivered. So no event is lost or delivered twice, however many streams the
 watch uses.
+
+etcd sends each new revision in a message of its own, and grpcio needs several iterations of the event loop for each
+message. So a busy process would fall further and further behind. But a new stream gets up to 1,000 past revisions in
+one message. Therefore a watch that is behind continues on a new stream.
 """
 
 from __future__ import annotations
@@ -58,6 +62,8 @@ _LAST_ATTEMPT_S: Final = 0.05
 #: So a request id is remembered for 240 to 300 seconds.
 _MARKER_TTL_S: Final = 300
 _MARKER_LEASE_S: Final = 60.0
+#: A watch that is behind for this time continues on a new stream. etcd serves past revisions at this interval.
+_BEHIND_S_MAX: Final = 0.1
 _LEASE_ID_MAX: Final = (1 << 63) - 1
 _LEASE_EXISTS: Final = "etcdserver: lease already exists"
 _LEASE_MISSING: Final = "etcdserver: requested lease not found"
@@ -126,7 +132,7 @@ class RemoteKV:
         revision, without lost or repeated events."""
         responses = follow(
             self._connection, request, clock=self._clock, rand=self._rand, progress_every_s=self._progress_every_s,
-            progress_is_sound=self.progress_is_sound,
+            progress_is_sound=self.progress_is_sound, newest_revision=lambda: self._revision,
         )  # fmt: skip
         async with aclosing(responses):
             yield self._seen(responses)
@@ -425,12 +431,14 @@ async def follow(
     rand: Rand,
     progress_every_s: float,
     progress_is_sound: Callable[[str], Awaitable[bool | None]],
+    newest_revision: Callable[[], int],
 ) -> AsyncGenerator[e.WatchResponse, None]:
     """Yield the responses of one watch, and continue it on a new stream when one ends. The revision in a response's
     header is the revision up to which the watch is complete.
 
     Args:
         progress_is_sound: returns whether a member's answers to progress requests are reliable.
+        newest_revision: returns the newest revision that this process has heard of.
 
     Raises:
         StatusError: etcd refuses, for a reason that would also apply to another attempt.
@@ -448,6 +456,7 @@ async def follow(
             if request.progress_notify:
                 is_sound = partial(progress_is_sound, endpoint)
                 asking = asyncio.create_task(_ask_for_progress(call, clock, progress_every_s, is_sound))
+            goal, goal_s = 0, 0.0  # a revision that the watch must reach, and since when
             async for response in call:
                 if response.canceled and connection.forget_stale(response.cancel_reason, token):
                     raise StatusError(Code.UNAVAILABLE, response.cancel_reason)
@@ -457,7 +466,13 @@ async def follow(
                     yield handed
                     if handed.canceled:
                         return
-            raise StatusError(Code.UNAVAILABLE, f"etcd member {endpoint} ended the watch")
+                if create.start_revision > goal or len({event.kv.mod_revision for event in response.events}) != 1:
+                    goal, goal_s = newest_revision(), clock.monotonic()
+                elif clock.monotonic() - goal_s > _BEHIND_S_MAX:
+                    break
+            else:
+                raise StatusError(Code.UNAVAILABLE, f"etcd member {endpoint} ended the watch")
+            continue
         except (grpc.aio.AioRpcError, StatusError) as error:
             failure = error
             if isinstance(error, grpc.aio.AioRpcError):
