@@ -197,7 +197,7 @@ class ApiServer:
 
     async def list(self, request: api_pb2.ListRequest) -> api_pb2.ListResponse:
         """List one page of objects, or all objects."""
-        return api_pb2.ListResponse.FromString((await self.page(request)).SerializeToString())
+        return api_pb2.ListResponse.FromString(await (await self.page(request)).serialized())
 
     async def page(self, request: api_pb2.ListRequest) -> Page:
         """The page of :meth:`list`, in its stored form."""

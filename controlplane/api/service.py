@@ -201,8 +201,8 @@ class ResourceService:
                 answer = await call.run(message)
                 if isinstance(answer, Page):
                     request.answers_with(answer.size_bytes)
-                if reads_peers(request.identity, message):
-                    answer = reduced_list(answer)
+                    if reads_peers(request.identity, message):
+                        answer = reduced_list(await answer.serialized())
             code = 200
             return answer
         except StatusError as error:
@@ -337,7 +337,7 @@ class ResourceService:
         return {**unary, **{name: self._streaming(name, message) for name, (message, _) in self._streams.items()}}
 
     def _unary(self, name: str, message_type: type[Message]) -> Any:
-        async def handle(message: Any, context: _Context) -> _Answer:
+        async def handle(message: Any, context: _Context) -> Message | Stored | ObjectEvent | bytes:
             request = self._request_of(context)
             code = None
             try:
@@ -348,7 +348,7 @@ class ResourceService:
                     )
                     answer = await self.answer(name, message, request, context)
                 code = 200
-                return answer
+                return await answer.serialized() if isinstance(answer, Page) else answer
             except StatusError as error:
                 code = metrics.http_code_of(error)
                 raise
@@ -472,7 +472,7 @@ async def _pass_on(messages: AsyncGenerator[Any, None], stream: AnswerStream) ->
             await stream.write(message)
 
 
-def _as_bytes(answer: _Answer) -> bytes:
+def _as_bytes(answer: Message | Stored | ObjectEvent | bytes) -> bytes:
     return answer if isinstance(answer, bytes) else answer.SerializeToString()
 
 

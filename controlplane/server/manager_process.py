@@ -17,6 +17,8 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +32,7 @@ from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
+from controlplane.api.stored.listing import Page
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
@@ -59,6 +62,9 @@ _RESTART_S_MAX: Final = 10.0
 _STEADY_S: Final = 30.0
 #: Reasons for an end that the marked object may have caused.
 _OBJECTS_FAULT: Final = frozenset({"hung", "out_of_memory", "crashed"})
+#: The writes of a manager that may execute at once while the event loop lags. The store answers them together, so their
+#: next steps all fall into one iteration. Without lag there is no limit, because a slow webhook would use it up.
+_LAGGING_WRITES_MAX: Final = 32
 _AGENT: Final = node_pb2.DESCRIPTOR.services_by_name["Agent"]
 
 _UP: Final = Gauge("quarterdeck_manager_up", "1 if this replica's manager process reports to it.")
@@ -243,18 +249,18 @@ class ManagerProcess(ManagerLink):
 
 def resource_methods(api: ApiServer) -> dict[str, UnaryMethod]:
     """Return the methods of the resource API that a manager can call. Objects are sent from their records."""
-    pb = api_pb2
+    pb, write = api_pb2, partial(_write, api.flow, asyncio.Semaphore(_LAGGING_WRITES_MAX))
     return {
         "Get": _method(pb.GetRequest, api.stored),
         "List": _method(pb.ListRequest, api.page),
-        "Create": _write(api.flow, "create", pb.CreateRequest, api.created),
-        "Update": _write(api.flow, "update", pb.UpdateRequest, api.updated),
-        "UpdateStatus": _write(api.flow, "update_status", pb.UpdateRequest, api.status_updated),
-        "Patch": _write(api.flow, "patch", pb.PatchRequest, api.patched),
-        "Apply": _write(api.flow, "apply", pb.ApplyRequest, api.apply),
-        "Delete": _write(api.flow, "delete", pb.DeleteRequest, api.deleted),
-        "Bind": _write(api.flow, "bind", pb.BindRequest, api.bind),
-        "Evict": _write(api.flow, "evict", pb.EvictRequest, api.evicted),
+        "Create": write("create", pb.CreateRequest, api.created),
+        "Update": write("update", pb.UpdateRequest, api.updated),
+        "UpdateStatus": write("update_status", pb.UpdateRequest, api.status_updated),
+        "Patch": write("patch", pb.PatchRequest, api.patched),
+        "Apply": write("apply", pb.ApplyRequest, api.apply),
+        "Delete": write("delete", pb.DeleteRequest, api.deleted),
+        "Bind": write("bind", pb.BindRequest, api.bind),
+        "Evict": write("evict", pb.EvictRequest, api.evicted),
         "Usage": _method(pb.UsageRequest, api.running.usage),
     }
 
@@ -266,20 +272,23 @@ def watch_method(api: ApiServer) -> StreamMethod:
 
 def _method(request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
     async def method(payload: bytes) -> bytes:
-        result: bytes = (await answer(request.FromString(payload))).SerializeToString()
-        return result
+        result: Page | Message = await answer(request.FromString(payload))
+        return await result.serialized() if isinstance(result, Page) else result.SerializeToString()
 
     return method
 
 
-def _write(flow: FlowControl, verb: str, request: type[Any], answer: Callable[[Any], Awaitable[Any]]) -> UnaryMethod:
+def _write(
+    flow: FlowControl, slots: asyncio.Semaphore, verb: str, request: type[Any], answer: Callable[[Any], Awaitable[Any]]
+) -> UnaryMethod:
     """A method that takes turns with the requests of clients, because a manager sends hundreds of them at once."""
     method = _method(request, answer)
     operation = Attributes(verb, resource="objects")
 
     async def write(payload: bytes) -> bytes:
-        await flow.pace(flow.classify(CONTROL_PLANE.user, operation))
-        return await method(payload)
+        async with slots if flow.capacity.is_lagging else nullcontext():
+            await flow.pace(flow.classify(CONTROL_PLANE.user, operation))
+            return await method(payload)
 
     return write
 

@@ -22,6 +22,7 @@ from controlplane.raft import core, spacing
 from controlplane.rest import aggregator, flow, relay
 from controlplane.rest import exec as rest_exec
 from controlplane.rest import forward as rest_forward
+from controlplane.server import manager_process
 from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
@@ -60,6 +61,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "such writes on a replica; further ones do not wait": (
             f"{kv._WAITING_MAX}, each under {_size(writes._PATIENT_BYTES_MAX)}"
         ),
+        "writes of a manager that run at once while its replica lags": manager_process._LAGGING_WRITES_MAX,
         "the wait of concurrent writes for the next log entry of a busy leader": (
             f"{1000 * spacing._PAUSE_S_MAX:g} ms, or until {core._SPACED_MAX} writes wait"
         ),

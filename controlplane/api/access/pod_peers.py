@@ -28,9 +28,9 @@ def reads_peers(caller: Identity | None, request: Any) -> bool:
     )
 
 
-def reduced_list(answer: Any) -> ListResponse:
-    """Return a page of pods in the reduced view."""
-    page = ListResponse.FromString(answer.SerializeToString())
+def reduced_list(data: bytes) -> ListResponse:
+    """Return a serialized page of pods in the reduced view."""
+    page = ListResponse.FromString(data)
     for item in page.items:
         item.pod.CopyFrom(_reduced(item.pod))
     return page

@@ -39,6 +39,8 @@ __all__ = ["Page", "list_page", "token_at", "token_at_newest", "token_from", "to
 _NEWEST: Final = -1
 #: After this many stored bytes, a list lets other tasks run: decoding JSON takes up to 20 ms per megabyte.
 _READ_AT_ONCE_BYTES: Final = 512 * 1024
+#: After this many objects, a list checks whether its time is over: decoding or encoding a Lease takes 0.25 ms.
+_OBJECTS_AT_ONCE: Final = 16
 _MACHINE: Final = SystemClock()
 
 
@@ -61,9 +63,13 @@ class Page:
         """The objects as messages with their resource versions."""
         return [item.message() for item in self.items]
 
-    def SerializeToString(self) -> bytes:  # noqa: N802 - the name of protobuf's method
-        """The page as an encoded ``ListResponse``."""
-        items = [item.SerializeToString() for item in self.items]
+    async def serialized(self) -> bytes:
+        """The page as an encoded ``ListResponse``. Other tasks run meanwhile."""
+        items, turns = [], CooperativeLoop(_MACHINE)
+        for number, item in enumerate(self.items, start=1):
+            if not number % _OBJECTS_AT_ONCE:
+                await turns.give()
+            items.append(item.SerializeToString())
         return storage.list_response_bytes(items, self.revision, self.continue_token, self.remaining)
 
 
@@ -116,7 +122,8 @@ async def list_page(
             response = await kv.range(request)
         revision = revision or response.header.revision
         read_bytes = 0
-        for found in response.kvs if converter is None else await converter.for_reading(kind, response.kvs):
+        values = response.kvs if converter is None else await converter.for_reading(kind, response.kvs)
+        for number, found in enumerate(values, start=1):
             if not places.hold(found.key):
                 continue
             size_bytes = len(found.value)
@@ -124,6 +131,8 @@ async def list_page(
             if read_bytes > _READ_AT_ONCE_BYTES:
                 read_bytes = 0
                 await turns.pause()
+            elif not number % _OBJECTS_AT_ONCE:
+                await turns.give()
             item = await call_cooperatively(size_bytes, read_listed, kind, found)
             if item is not None and (matches is None or matches(item.message())):
                 items.append(item)

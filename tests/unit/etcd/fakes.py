@@ -109,6 +109,10 @@ async def refused(call: object) -> StatusError:
 class WorkClock(ManualClock):
     """Each reading takes the same time, so that the number of slices does not depend on the machine's speed."""
 
+    def __init__(self, step_s: float = 0.000_05) -> None:
+        super().__init__()
+        self._step_s = step_s
+
     def monotonic(self) -> float:
-        self.advance(0.000_05)
+        self.advance(self._step_s)
         return super().monotonic()

@@ -31,7 +31,7 @@ async def gate_with_pod(folder: Path) -> Gate:
 
 async def test_a_node_lists_labels_and_ports_of_pods_but_no_environment_variables(tmp_path: Path) -> None:
     gate = await gate_with_pod(tmp_path)
-    assert b"hunter2" in (await gate.ask(ALICE, "List", PEERS)).SerializeToString()
+    assert b"hunter2" in await gate.ask(ALICE, "List", PEERS)
     await gate.close()
     page = await gate.ask(node("n1"), "List", PEERS)
     assert b"hunter2" not in page.SerializeToString()

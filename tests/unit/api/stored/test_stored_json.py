@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Awaitable
+from typing import Any
 
 import pytest
 
+from controlplane.api.stored import listing
+from controlplane.base import cooperative
+from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse
 from tests.unit.api.support import Cluster
+from tests.unit.etcd.fakes import WorkClock
 
 
 @pytest.fixture
@@ -46,3 +52,25 @@ async def test_a_list_of_large_objects_yields_to_other_tasks(cluster: Cluster) -
     assert len(await cluster.names("secrets")) == 20
     counting.cancel()
     assert turns - before >= 5
+
+
+async def test_a_list_of_small_objects_yields_while_it_decodes_and_encodes(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: a new manager listed the Leases of 1,000 nodes, and each page stopped the new leader for 0.13 s."""
+    for number in range(200):
+        await cluster.put_raw(f"/registry/secrets/default/s{number}".encode(), secret(f"s{number}", k="eA=="))
+    monkeypatch.setattr(listing, "_MACHINE", WorkClock(0.001))
+    monkeypatch.setattr(cooperative, "_BUSY_SHARE", 0)
+
+    async def turns_during(work: Awaitable[Any]) -> tuple[int, Any]:
+        task, turns = asyncio.ensure_future(work), 0
+        while not task.done():
+            turns += 1
+            await asyncio.sleep(0)
+        return turns, task.result()
+
+    decoding, page = await turns_during(cluster.api.page(ListRequest(resource="secrets")))
+    encoding, data = await turns_during(page.serialized())
+    assert len(ListResponse.FromString(data).items) == 200
+    assert min(decoding, encoding) >= 5
