@@ -14,6 +14,7 @@ __all__ = [
     "ComparedObject",
     "Discrepancy",
     "DiscrepancyRank",
+    "Harm",
     "ObjectName",
     "OperatorCall",
     "OperatorSetup",
@@ -41,11 +42,13 @@ class OperatorSetup:
     Attributes:
         manifests: objects that exist before the operator starts.
         patience_s: a wrong state is final after this time without a change.
+        pod: the fields of an ``OperatorPod``: what the operator's Deployment gives its process.
     """
 
     command: list[str]
     manifests: list[Manifest]
     patience_s: float
+    pod: dict[str, Any] = field(default_factory=dict)
 
 
 class ObjectName(NamedTuple):
@@ -63,6 +66,7 @@ class OperatorCall(NamedTuple):
         changed: the request has changed an object or has run a command.
         may_be_stale: a list for which Kubernetes may answer with an old state.
         is_noise: an event or a part of the leader election.
+        message: the API's explanation of an error.
     """
 
     at_s: float
@@ -77,6 +81,7 @@ class OperatorCall(NamedTuple):
     changed: bool = False
     may_be_stale: bool = False
     is_noise: bool = False
+    message: str = ""
 
     @property
     def is_write(self) -> bool:
@@ -144,6 +149,24 @@ class DiscrepancyRank(IntEnum):
     SIDE_EFFECT = 6
 
 
+class Harm(IntEnum):
+    """What a discrepancy means for the operator's user, the worst first. Reports print the names."""
+
+    LOST_DATA = 0
+    #: The operator is stuck, crashes or never rests, or a check fails.
+    MALFUNCTION = 1
+    MISSING_OBJECT = 2
+    WRONG_CONFIGURATION = 3
+    LEAKED_OBJECT = 4
+    SKIPPED_WORK = 5
+    REPEATED_WORK = 6
+    WRONG_STATUS = 7
+
+    @property
+    def label(self) -> str:
+        return self.name.lower().replace("_", " ")
+
+
 class Discrepancy(NamedTuple):
     """Something that is wrong at the end of a step.
 
@@ -153,6 +176,7 @@ class Discrepancy(NamedTuple):
         text: a clause without a full stop.
         is_final: waiting cannot repair it.
         is_relative: it comes from the comparison with runs without faults.
+        harm: a Harm.
     """
 
     rank: int
@@ -160,6 +184,7 @@ class Discrepancy(NamedTuple):
     text: str
     is_final: bool = False
     is_relative: bool = True
+    harm: int = Harm.MALFUNCTION
 
 
 @dataclass(slots=True)
@@ -168,6 +193,7 @@ class TrialRecord:
 
     Attributes:
         states: the state after each step, from step 0 on. None for a step that ended while a fault hindered it.
+        unserved: the requests for kinds and versions that the API does not serve. Their ``name`` is the URL's path.
         objects: the objects at the end.
         injected: the trial has reached its fault.
         error: why the trial could not run. ``step_refused``: because the API refused a step.
@@ -178,6 +204,7 @@ class TrialRecord:
 
     states: list[StepState | None] = field(default_factory=list)
     calls: list[OperatorCall] = field(default_factory=list)
+    unserved: list[OperatorCall] = field(default_factory=list)
     changes: list[StoredChange] = field(default_factory=list)
     marks: list[TimelineMark] = field(default_factory=list)
     discrepancies: list[Discrepancy] = field(default_factory=list)
@@ -195,6 +222,7 @@ class TrialRecord:
         """Undo ``dataclasses.asdict``."""
         rows = {"calls": OperatorCall, "changes": StoredChange, "marks": TimelineMark, "discrepancies": Discrepancy}
         made: dict[str, Any] = {name: [row(*one) for one in values[name]] for name, row in rows.items()}
+        made["unserved"] = [OperatorCall(*one) for one in values["unserved"]]
         made["states"] = [one and StepState.from_json(one) for one in values["states"]]
         return cls(**values | made)
 

@@ -292,7 +292,7 @@ class OperatorSweep:
         def attempt(**hooks: Any) -> Coroutine[Any, Any, TrialRecord]:
             return self._run(learned.scenario, point=point, references=tuple(learned.right.runs), **hooks)
 
-        def on_idle(step: int) -> None:
+        def on_idle(step: int, wrong: Sequence[Discrepancy] = ()) -> None:
             """The trial will probably go wrong. Begin the runs that confirm it, which also take a minute."""
             self.result.trials[point] = TrialStatus.UNDECIDED
             may_recover = point.fault in _OFTEN_REPAIRED and point.fault in self._repeated_early
