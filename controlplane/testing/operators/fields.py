@@ -1,11 +1,16 @@
-"""Turns objects into flat fields that two correct runs have in common."""
+"""Turns objects into flat fields that two correct runs have in common.
+
+A value that looks like a time or a uid is masked, and its original is kept beside it. ``compare`` uses the original
+if it is the same in all runs without faults, so a size in bytes is not mistaken for a Unix time.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 
@@ -14,21 +19,35 @@ from controlplane.kube.quantity import canonical
 from controlplane.testing.operators.records import ObjectName
 from controlplane.testing.operators.scenario import Manifest
 
-__all__ = ["IgnoreRules", "contains", "flat_fields", "masked", "name_of", "shown"]
+__all__ = [
+    "IgnoreRules",
+    "allocated_addresses",
+    "contains",
+    "flat_fields",
+    "is_message",
+    "masked",
+    "name_of",
+    "shown",
+    "times_and_uids",
+    "unix_time_s",
+]
 
-_UID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_MASKS: Final = (
-    (re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z| ?[+-]\d\d:?\d\d)?"), "<time>"),
-    (re.compile(r"(?<![\w.])[12]\d{9}(?:\d{3}){0,3}(?:\.\d+)?(?!\w)"), "<time>"),
-    (re.compile(r"(?<![\w.])(?:10|127)(?:\.\d{1,3}){3}(?!\w)"), "<address>"),
-    (re.compile(r"kube-api-access-\w{5}"), "kube-api-access"),
+_ADDRESS: Final = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?!\w)")
+#: The parts of a text that may differ between correct runs.
+_VARIABLE: Final = re.compile(
+    r"(?P<uid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})"
+    r"|(?P<time>\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z| ?[+-]\d\d:?\d\d)?"
+    r"|(?<![\w.])[12]\d{9}(?:\d{3}){0,3}(?:\.\d+)?(?!\w))"
+    rf"|(?P<address>{_ADDRESS.pattern})"
+    r"|(?P<volume>kube-api-access-\w{5})"
 )
 #: An operator in Go rewrites ``2000m`` as ``2`` whenever it updates an object.
 _QUANTITY: Final = re.compile(r"\d{1,9}(\.\d{1,3})?(m|k|Ki|[MG]i?)")
-#: Fields whose values depend on the way to a state, and not only on the state.
-_HISTORY: Final = re.compile(
-    r"(resource-?version|revision|generation|nodeport|nodename|(retry|retries|attempts?|restart|reconcile)_?(count)?s?)$"
-    r"|^status\..*message$",
+#: Whole numbers at these paths count writes or attempts, so they depend on the way to a state. In a spec or in data, a
+#: revision or a number of retries is a setting.
+_COUNTER: Final = re.compile(
+    r"(resource-?version|generation)$"
+    r"|^(status\.|(.*\.)?metadata\.|(?=revision$)).*(revision|(retry|retries|attempts?|restart|reconcile)_?(count)?s?)$",
     re.IGNORECASE,
 )
 #: Notes of kubectl, Kubernetes' controllers and the frameworks for operators.
@@ -88,7 +107,8 @@ def flat_fields(manifest: Manifest) -> dict[str, str]:
         "annotations": {
             name: value
             for name, value in metadata.get("annotations", {}).items()
-            if not _BOOKKEEPING.search(name) and '"retries":' not in value  # kopf's progress, with any prefix
+            if not _BOOKKEEPING.search(name)
+            and not ('"retries":' in value and '"started":' in value)  # kopf's progress, with any prefix
         },
     }
     status = kept["status"] if isinstance(kept.get("status"), dict) else {}
@@ -140,28 +160,80 @@ def _keys(items: list[Any]) -> list[Any]:
     return list(range(len(items)))
 
 
-def masked(fields: Mapping[str, str], describe_uid: Callable[[str], str]) -> dict[str, str]:
-    """Replace times, addresses, uids and revisions, which differ between correct runs."""
+def allocated_addresses(manifest: Manifest) -> list[str]:
+    """Return the IPv4 addresses that the cluster has given to a pod or a Service."""
+    if manifest["kind"] not in ("Pod", "Service"):
+        return []
+    return _ADDRESS.findall(str([manifest.get("status"), at(manifest, "spec", "clusterIP")]))
 
-    def mask(text: str) -> str:
-        text, has_uid = _masked_text(text)
-        return _UID.sub(lambda found: describe_uid(found[0]), text) if has_uid else text
 
-    return {mask(path): mask(value) for path, value in fields.items() if value[0] == "<" or not _is_history(path)}
+def masked(
+    fields: Mapping[str, str], describe_uid: Callable[[str], str | None], addresses: Container[str] = ()
+) -> tuple[dict[str, str], list[tuple[str, str]]]:
+    """Return the fields without what may differ between correct runs, and the originals of doubtful values.
+
+    Args:
+        describe_uid: names the object that has a uid, or returns None.
+        addresses: the addresses that the cluster has allocated. Others are compared, except for loopback.
+    """
+
+    def certain(found: re.Match[str]) -> str:
+        if found["address"] and (found[0] in addresses or found[0].startswith("127.")):
+            return "<address>"
+        return "kube-api-access" if found["volume"] else (found["uid"] and describe_uid(found[0])) or found[0]
+
+    def doubtful(found: re.Match[str]) -> str:
+        return f"<{found.lastgroup}>" if found["time"] or found["uid"] else found[0]
+
+    def mask(text: str) -> tuple[str, str]:
+        if _is_plain(text):
+            return text, text
+        original = _VARIABLE.sub(certain, text)
+        return _VARIABLE.sub(doubtful, original), original
+
+    kept, originals = {}, []
+    for raw_path, value in fields.items():
+        if value.strip('"').isdigit() and _is_counter(raw_path):
+            continue
+        path, (text, original) = mask(raw_path)[0], mask(value)
+        if is_message(path):
+            originals.append((path, text))
+            continue
+        kept[path] = text
+        if text != original:
+            originals.append((path, original))
+    return kept, originals
+
+
+def is_message(path: str) -> bool:
+    """Whether a field is free text in a status, which often mentions the last error."""
+    return path.startswith("status.") and path.endswith(("message", "Message"))
+
+
+def times_and_uids(original: str) -> list[str]:
+    """Return the parts of an original value that ``masked`` has replaced."""
+    return [found[0] for found in _VARIABLE.finditer(original) if found["time"] or found["uid"]]
+
+
+def unix_time_s(text: str) -> float | None:
+    """Read a date, or a Unix time in any unit. Return None for other texts."""
+    if re.fullmatch(r"\d{10}[\d.]*", text):
+        return float(text[:10])
+    try:
+        date = datetime.fromisoformat(re.sub(" (?=[+-])", "", text))
+    except ValueError:
+        return None
+    return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
 
 
 @lru_cache(maxsize=_CACHED_MAX)
-def _masked_text(text: str) -> tuple[str, bool]:
-    """Mask everything but uids, and say whether there are any."""
-    parts = re.split(f"({_UID.pattern})", text)
-    for pattern, replacement in _MASKS:
-        parts[::2] = [pattern.sub(replacement, part) for part in parts[::2]]
-    return "".join(parts), len(parts) > 1
+def _is_plain(text: str) -> bool:
+    return _VARIABLE.search(text) is None
 
 
 @lru_cache(maxsize=_CACHED_MAX)
-def _is_history(path: str) -> bool:
-    return _HISTORY.search(path) is not None
+def _is_counter(path: str) -> bool:
+    return _COUNTER.search(path) is not None
 
 
 def shown(value: str) -> str:

@@ -10,9 +10,10 @@ from functools import cached_property
 from typing import Final
 
 from controlplane.api.stored.storage import REGISTRY
+from controlplane.base.clock import SystemClock
 from controlplane.kube.encoding.envelope import ENVELOPE, unpacked
 from controlplane.pb.etcd import rpc_pb2 as etcd
-from controlplane.testing.operators.fields import IgnoreRules, flat_fields, masked, name_of
+from controlplane.testing.operators.fields import IgnoreRules, allocated_addresses, flat_fields, masked, name_of
 from controlplane.testing.operators.records import ComparedObject, ObjectName, StepState, StoredChange
 from controlplane.testing.operators.scenario import Manifest
 from controlplane.testing.replicas import InProcessReplicas
@@ -55,8 +56,11 @@ class StoreRecorder:
         self.rewrites = Counter[ObjectName]()
         self.changes: list[StoredChange] = []
         self._objects: dict[bytes, _Version] = {}
-        self._created: list[ObjectName] = []
-        self._deleted: list[ObjectName] = []
+        self._clock = SystemClock()
+        self._began_s = self._clock.wall_ms() / 1000
+        self._created: list[tuple[ObjectName, int]] = []
+        self._deleted: list[tuple[ObjectName, int]] = []
+        self._addresses: set[str] = set()
         self._kinds_by_uid: dict[str, str] = {}
         self._dead: set[str] = set()
         #: Objects whose owners were gone from the start. An operator cannot avoid them, because its cache always lags,
@@ -97,12 +101,20 @@ class StoreRecorder:
         return [one.manifest for one in self._objects.values() if self._counts(one.name)]
 
     def state(self) -> StepState:
-        objects = [
-            ComparedObject(one.name, masked(one.fields, self._describe_uid), one.name in self.written)
-            for one in self._objects.values()
-            if self._counts(one.name)
-        ]
-        return StepState(objects, list(filter(self._counts, self._created)), list(filter(self._counts, self._deleted)))
+        objects = []
+        for one in self._objects.values():
+            if self._counts(one.name):
+                fields, originals = masked(one.fields, self._describe_uid, self._addresses)
+                objects.append(ComparedObject(one.name, fields, one.name in self.written, originals))
+        created, deleted = ([one for one in each if self._counts(one[0])] for each in (self._created, self._deleted))
+        return StepState(
+            objects,
+            [name for name, _ in created],
+            [name for name, _ in deleted],
+            [step for _, step in created],
+            [step for _, step in deleted],
+            (self._began_s, self._clock.wall_ms() / 1000),
+        )
 
     def _note(self, key: bytes, value: bytes, what: str) -> None:
         if not key.startswith(_PREFIX) or key.startswith(_NEVER_COMPARED) or not value.startswith((ENVELOPE, b"{")):
@@ -115,11 +127,12 @@ class StoreRecorder:
             name = name._replace(name=name.name.replace(digest, "*"))  # it also covers fields that are not compared
         uid, before = metadata["uid"], self._objects.pop(key, None)
         self._kinds_by_uid[uid] = name.kind
+        self._addresses.update(allocated_addresses(manifest))
         owners = {one["uid"] for one in metadata.get("ownerReferences", ())}
         if what == "created" and owners and owners <= self._dead | self._stillborn:
             self._stillborn.add(uid)
         if what != "changed" and uid not in self._stillborn:
-            (self._created if what == "created" else self._deleted).append(name)
+            (self._created if what == "created" else self._deleted).append((name, self.step))
         after = _Version(manifest, name, self._ignore)
         if what == "deleted":
             self._dead.add(uid)
@@ -141,7 +154,7 @@ class StoreRecorder:
         matters = name.kind in _EFFECTS or name in self.written
         return matters and not self._is_lock(name) and not self._ignore.has_object(name)
 
-    def _describe_uid(self, uid: str) -> str:
+    def _describe_uid(self, uid: str) -> str | None:
         if uid not in self._kinds_by_uid:
-            return "<uid>"
+            return None
         return f"<uid of {'a deleted' if uid in self._dead else 'the'} {self._kinds_by_uid[uid]}>"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -115,29 +116,44 @@ class TimelineMark(NamedTuple):
 
 
 class ComparedObject(NamedTuple):
-    """An object as it is compared. ``is_direct``: the operator or the user has written it, not only a controller."""
+    """An object as it is compared.
+
+    Attributes:
+        is_direct: the operator or the user has written it, not only a controller.
+        originals: the values that ``fields`` masks or omits because they probably vary, as pairs of path and value.
+    """
 
     id: ObjectName
     fields: dict[str, str]
     is_direct: bool
+    originals: Sequence[tuple[str, str]] = ()
 
 
 class StepState(NamedTuple):
-    """The cluster at the end of a step, with each creation and deletion since the operator's start."""
+    """The cluster at the end of a step, with each creation and deletion since the operator's start.
+
+    Attributes:
+        created_in: the step of each creation. ``deleted_in`` has those of the deletions.
+        period_s: the Unix times of the operator's start and of this state.
+    """
 
     objects: list[ComparedObject]
     created: list[ObjectName]
     deleted: list[ObjectName]
+    created_in: Sequence[int] = ()
+    deleted_in: Sequence[int] = ()
+    period_s: Sequence[float] = (0.0, 0.0)
 
     @classmethod
     def from_json(cls, row: list[Any]) -> StepState:
         objects = [ComparedObject(ObjectName(*name), *rest) for name, *rest in row[0]]
-        return cls(objects, [ObjectName(*one) for one in row[1]], [ObjectName(*one) for one in row[2]])
+        return cls(objects, [ObjectName(*one) for one in row[1]], [ObjectName(*one) for one in row[2]], *row[3:])
 
 
 class DiscrepancyRank(IntEnum):
     """Reports begin with the lowest rank, which says most about the cause."""
 
+    LOST_DATA = -1
     SYMPTOM = 0
     OBJECT = 1
     FIELD = 2
@@ -195,6 +211,7 @@ class TrialRecord:
         states: the state after each step, from step 0 on. None for a step that ended while a fault hindered it.
         unserved: the requests for kinds and versions that the API does not serve. Their ``name`` is the URL's path.
         objects: the objects at the end.
+        is_alternative: the run has reached its states by other steps (see ``alternatives``).
         injected: the trial has reached its fault.
         error: why the trial could not run. ``step_refused``: because the API refused a step.
         ports: the TCP ports on which the operator listened. Only a scenario without steps looks for them.
@@ -209,6 +226,7 @@ class TrialRecord:
     marks: list[TimelineMark] = field(default_factory=list)
     discrepancies: list[Discrepancy] = field(default_factory=list)
     objects: list[Manifest] = field(default_factory=list)
+    is_alternative: bool = False
     injected: bool = False
     error: str = ""
     step_refused: bool = False

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from controlplane.base.text import printable
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
-from controlplane.testing.operators.records import OperatorCall
+from controlplane.testing.operators.records import Harm, OperatorCall
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import roles_yaml
 
@@ -21,7 +21,9 @@ __all__ = [
     "replay_command",
     "summary_text",
     "timeline",
+    "unconfirmed_text",
     "verdict_line",
+    "warning_lines",
     "where",
 ]
 
@@ -30,6 +32,7 @@ Replay = Callable[[FaultPoint | None], str]
 
 _DIFFERENCES_SHOWN: Final = 12
 _POINTS_SHOWN: Final = 5
+_WARNINGS_SHOWN: Final = 20
 #: The terminal shows this many requests before and after each fault.
 _CONTEXT: Final = (6, 10)
 _WHY_INAPPLICABLE: Final[dict[str, str]] = {
@@ -73,7 +76,8 @@ def where(finding: OperatorFinding) -> str:
 
 
 def finding_text(number: int, finding: OperatorFinding, replay: Replay) -> str:
-    lines = [f"FINDING {number} ({finding.point.fault if finding.point else 'no fault'}): {finding.sentence}", ""]
+    lines = [f"FINDING {number} ({finding.point.fault if finding.point else 'no fault'}): {finding.sentence}"]
+    lines += [f"  Harm: {finding.harm.label}", ""]
     lines += [f"  Timeline of scenario {finding.scenario.name}:", *_excerpt(timeline(finding)), ""]
     lines += [f"  Wrong at the end of {finding.scenario.describe_step(finding.record.last_step)}:"]
     lines += _some([f"    {one.text}" for one in finding.discrepancies], _DIFFERENCES_SHOWN, "    ")
@@ -122,14 +126,34 @@ def remarks(result: SweepResult) -> list[str]:
     for number, finding in enumerate(result.findings, 1):
         if finding.also:
             lines.append(f"Finding {number} also at: {', '.join(_some([*map(str, finding.also)], _POINTS_SHOWN, ''))}")
+    if result.is_replay:
+        advice = "a wrong state must last for --patience in two runs, so raise --budget or lower --patience"
+    else:
+        advice = "give a trial the whole budget with --replay TRIAL"
     for status, label in (
         (TrialStatus.NOT_REPEATED, "Went wrong once, but not again"),
-        (TrialStatus.UNDECIDED, "Still wrong when the time was over (decide with --replay)"),
-        (TrialStatus.NOT_TRIED, "Not tried"),
+        (TrialStatus.UNDECIDED, f"Still wrong when the time was over ({advice})"),
     ):
-        if points := [str(point) for point, one in result.trials.items() if one == status]:
-            lines.append(f"{label}: {', '.join(_some(points, _POINTS_SHOWN, ''))}")
+        points = [point for point, one in result.trials.items() if one == status]
+        points.sort(key=lambda point: min((one.harm for one in result.unconfirmed.get(point, ())), default=len(Harm)))
+        if shown := [f"  {point}: {unconfirmed_text(result, point)}" for point in points]:
+            lines.append("\n".join([f"{label}:", *_some(shown, _DIFFERENCES_SHOWN, "  ")]))
+    if untried := [str(point) for point, one in result.trials.items() if one == TrialStatus.NOT_TRIED]:
+        lines.append(f"Not tried: {', '.join(_some(untried, _POINTS_SHOWN, ''))}")
     return lines + result.notes
+
+
+def unconfirmed_text(result: SweepResult, point: FaultPoint) -> str:
+    """Say what was wrong in a trial that is undecided or not repeatable."""
+    if not (wrong := sorted(result.unconfirmed.get(point, ()))):
+        return "the operator had not finished"
+    more = f", and {len(wrong) - 1} more" if len(wrong) > 1 else ""
+    return f"{wrong[0].text} ({Harm(wrong[0].harm).label}){more}"
+
+
+def warning_lines(result: SweepResult) -> list[str]:
+    """Return what is wrong in the runs without faults."""
+    return _some([f"Without faults, {one}." for one in result.warnings], _WARNINGS_SHOWN, "")
 
 
 def verdict_line(result: SweepResult) -> str:
@@ -138,10 +162,17 @@ def verdict_line(result: SweepResult) -> str:
     extent = f"{tried} of {len(result.trials)} trials in {result.seconds:.0f} s"
     if undecided := counts[TrialStatus.UNDECIDED]:
         extent += f", {undecided} more undecided"
+    warned = f"{len(result.warnings)} warning{'s' * (len(result.warnings) > 1)} about the runs without faults"
     if found:
-        return f"FAIL: {found} finding{'s' * (found > 1)}; {extent}"
+        return f"FAIL: {found} finding{'s' * (found > 1)}; {extent}" + (f"; {warned}" if result.warnings else "")
     if result.exit_code == 0:
-        return f"PASS: no finding; {extent}"
+        return "PASS: no finding" + (f", but {warned}" if result.warnings else "") + f"; {extent}"
+    if result.no_work:
+        return f"NO VERDICT: {result.no_work}"
+    if result.may_lose_data or (result.is_replay and undecided):
+        what = "a trial has lost data, but" if result.may_lose_data else "the trial looks wrong, but"
+        advice = "raise --budget or lower --patience" if result.is_replay else "run it with --replay"
+        return f"NO VERDICT: {what} the time was over before its confirmation; {advice}; {extent}"
     if not result.has_learned:
         return "NO VERDICT: the runs without faults did not finish in time; raise --budget"
     if result.lacks_time:
@@ -161,5 +192,7 @@ def summary_text(result: SweepResult) -> str:
         lines += ["  ".join([row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])]) for row in table]
         lines.append("")
     lines += [*remarks(result), ""]
-    lines += [f"{number}. {finding.sentence}" for number, finding in enumerate(result.findings, 1)]
+    if result.warnings:
+        lines += [*(f"WARNING: {line}" for line in warning_lines(result)), ""]
+    lines += [f"Finding {number}, {one.harm.label}: {one.sentence}" for number, one in result.by_harm()]
     return "\n".join(printable(line, keep="\n") for line in [*lines, verdict_line(result)])

@@ -14,7 +14,9 @@ from controlplane.testing.operators.report import (
     finding_text,
     remarks,
     timeline,
+    unconfirmed_text,
     verdict_line,
+    warning_lines,
     where,
 )
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
@@ -33,7 +35,8 @@ table { border-collapse: collapse; } td, th { padding: .1rem .7rem; text-align: 
 .numbers td + td, .numbers th + th, .timeline td:first-child { text-align: right; white-space: nowrap; }
 pre, .timeline { font: 13px/1.4 ui-monospace, monospace; }
 pre { background: #8882; padding: .7rem; white-space: pre-wrap; overflow-wrap: anywhere; }
-li, td, h2 { overflow-wrap: anywhere; }
+li, td, h1, h2 { overflow-wrap: anywhere; } li { white-space: pre-line; } h1 { font-size: 1.5rem; }
+.warn { color: light-dark(#8a5a00, #ffcc66); }
 .step { background: #8882; font-weight: bold; } .fault { background: #f002; font-weight: bold; }
 .note { font-style: italic; } .read { opacity: .6; display: none; }
 section:has(input:checked) .read { display: table-row; }
@@ -43,13 +46,26 @@ section:has(input:checked) .read { display: table-row; }
 def html_report(result: SweepResult, replay: Replay) -> str:
     """Return a page that needs no other file and has no script."""
     header, *rows = coverage_table(result)
+    colour = "fail" if result.exit_code else "warn" if result.warnings else "pass"
+    links = [
+        element(
+            "li",
+            element("a", f"Finding {number}, {one.harm.label}", href=f"#{number}"),
+            ": ",
+            *_with_code(one.sentence),
+        )
+        for number, one in result.by_harm()
+    ]
+    warnings = [element("li", *_with_code(line)) for line in warning_lines(result)]
     body = element(
         "body",
-        element("h1", verdict_line(result), class_="fail" if result.exit_code else "pass"),
-        *(_finding(number, one, replay) for number, one in enumerate(result.findings, 1)),
+        element("h1", *_with_code(verdict_line(result)), class_=colour),
+        *([element("h2", "Findings, the most harmful first"), element("ul", *links)] if links else ()),
+        *([element("h2", "Warnings"), element("ul", *warnings)] if warnings else ()),
+        *(_finding(number, one, replay) for number, one in result.by_harm()),
         element("h2", "What was tried"),
         element("table", _row("th", *header), *(_row("td", *row) for row in rows), class_="numbers"),
-        element("ul", *(element("li", line) for line in remarks(result))),
+        element("ul", *(element("li", *_with_code(line)) for line in remarks(result))),
         element(
             "details",
             element("summary", "All trials"),
@@ -62,7 +78,7 @@ def html_report(result: SweepResult, replay: Replay) -> str:
         "head",
         element("meta", charset="utf-8"),
         element("meta", name="viewport", content="width=device-width"),
-        element("title", f"qd operator test: {verdict_line(result)}"),
+        element("title", f"qd operator test: {verdict_line(result).replace('`', '')}"),
         element("style", _STYLE),
     )
     return document(element("html", head, body, lang="en"))
@@ -76,9 +92,9 @@ def _finding(number: int, finding: OperatorFinding, replay: Replay) -> Element:
     ]
     return element(
         "section",
-        element("h2", f"{number}. {finding.sentence}"),
+        element("h2", f"Finding {number}, {finding.harm.label}: ", *_with_code(finding.sentence), id=number),
         element("h3", f"Wrong in {where(finding)}"),
-        element("ul", *(element("li", one.text) for one in finding.discrepancies)),
+        element("ul", *(element("li", *_with_code(one.text)) for one in finding.discrepancies)),
         element("h3", "Timeline"),
         element("label", element("input", type="checkbox"), " show reads, and writes that changed nothing"),
         element("table", *rows, class_="timeline"),
@@ -88,8 +104,14 @@ def _finding(number: int, finding: OperatorFinding, replay: Replay) -> Element:
     )
 
 
+def _with_code(text: str) -> list[Element | str]:
+    """Turn the parts between backticks into code elements."""
+    parts = re.split(r"`([^`]*)`", printable(text, keep="\n"))
+    return [element("code", part) if number % 2 else part for number, part in enumerate(parts)]
+
+
 def _row(tag: str, *cells: str, **attributes: str) -> Element:
-    return element("tr", *(element(tag, cell) for cell in cells), **attributes)
+    return element("tr", *(element(tag, *_with_code(cell)) for cell in cells), **attributes)
 
 
 def _log(finding: OperatorFinding) -> str:
@@ -97,7 +119,7 @@ def _log(finding: OperatorFinding) -> str:
 
 
 def junit_report(result: SweepResult, replay: Replay) -> str:
-    """Return a test case for each trial. Trials without a verdict are skipped."""
+    """Return a test case for each trial. Trials without a verdict, and warnings, are skipped cases."""
     found = {point: one for one in result.findings for point in (one.point, *one.also) if point}
 
     def failure(finding: OperatorFinding) -> list[Element]:
@@ -110,18 +132,23 @@ def junit_report(result: SweepResult, replay: Replay) -> str:
         if one.point is None
     ]
     for point, status in result.trials.items():
-        outcome = [element("error" if status == TrialStatus.FAILED else "skipped", message=status)]
+        is_unconfirmed = status in (TrialStatus.UNDECIDED, TrialStatus.NOT_REPEATED)
+        message = printable(f"{status}: {unconfirmed_text(result, point)}") if is_unconfirmed else status
+        outcome = [element("error" if status == TrialStatus.FAILED else "skipped", message=message)]
         inner = failure(found[point]) if point in found else [] if status == TrialStatus.PASSED else outcome
         cases.append(element("testcase", *inner, classname=point.scenario, name=printable(str(point))))
+    for number, line in enumerate(warning_lines(result), 1):
+        warning = element("skipped", message=printable(line))
+        cases.append(element("testcase", warning, classname="without faults", name=f"warning {number}"))
     if result.exit_code == 2:
-        cases.append(
-            element("testcase", element("error", message=verdict_line(result)), classname="all", name="verdict")
-        )
+        error = element("error", message=printable(verdict_line(result)))
+        cases.append(element("testcase", error, classname="all", name="verdict"))
     counts = {
         name: sum(case.find(tag) is not None for case in cases)
         for name, tag in (("failures", "failure"), ("errors", "error"), ("skipped", "skipped"))
     }
-    output = element("system-out", printable("\n".join([*remarks(result), roles_yaml(result.permissions)]), keep="\n"))
+    lines = [verdict_line(result), *warning_lines(result), *remarks(result), roles_yaml(result.permissions)]
+    output = element("system-out", printable("\n".join(lines), keep="\n"))
     suite = element(
         "testsuite", *cases, output, name="qd operator test", tests=len(cases), time=f"{result.seconds:.1f}", **counts
     )

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from controlplane.testing.operators.faults import FaultPoint
-from controlplane.testing.operators.records import Discrepancy, TrialRecord
+from controlplane.testing.operators.records import Discrepancy, DiscrepancyRank, Harm, TrialRecord
 from controlplane.testing.operators.role import UsedPermission
 from controlplane.testing.operators.scenario import Scenario
 
@@ -52,6 +52,12 @@ class OperatorFinding:
         cause = f"When {self.point.describe()}" if self.point else "Without any fault"
         return f"{cause}, {self.discrepancies[0].text}."
 
+    @property
+    def harm(self) -> Harm:
+        """The worst harm of the discrepancies, without those that probably follow from others."""
+        causes = [one for one in self.discrepancies if one.rank < DiscrepancyRank.WAIT]
+        return Harm(min(one.harm for one in causes or self.discrepancies))
+
     def is_like(self, other: OperatorFinding) -> bool:
         if self.point is None or other.point is None:
             return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
@@ -64,7 +70,12 @@ class SweepResult:
     """The trials and findings of a sweep.
 
     Attributes:
+        findings: in the order of their confirmation, which gives them their numbers.
         trials: every point of the learned scenarios, the likeliest first.
+        unconfirmed: what was wrong in the trials that are undecided or not repeatable.
+        warnings: what is wrong in the runs without faults.
+        no_work: if the operator has done no work in these runs, the reason and what to do.
+        is_replay: the sweep has only one trial, which the user has named.
         inapplicable: the faults that have no point with this operator.
         has_learned: the runs without faults are complete.
         is_hurried: after them, the budget left too little time to wait for a repair.
@@ -81,6 +92,14 @@ class SweepResult:
     is_hurried: bool = False
     quiet_s: float = 0.0
     seconds: float = 0.0
+    unconfirmed: dict[FaultPoint, list[Discrepancy]] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+    no_work: str = ""
+    is_replay: bool = False
+
+    def by_harm(self) -> list[tuple[int, OperatorFinding]]:
+        """Return the findings with their numbers, the most harmful first."""
+        return sorted(enumerate(self.findings, 1), key=lambda one: one[1].harm)
 
     def counts(self, fault: str = "") -> Counter[TrialStatus]:
         return Counter(status for point, status in self.trials.items() if fault in ("", point.fault))
@@ -91,8 +110,16 @@ class SweepResult:
         if self.findings:
             return 1
         counts = self.counts()
-        is_incomplete = counts[TrialStatus.FAILED] or self.lacks_time or not self.has_learned
-        return 0 if counts[TrialStatus.PASSED] and not is_incomplete else 2
+        is_incomplete = counts[TrialStatus.FAILED] or self.lacks_time or self.may_lose_data or not self.has_learned
+        return 0 if counts[TrialStatus.PASSED] and not is_incomplete and not self.no_work else 2
+
+    @property
+    def may_lose_data(self) -> bool:
+        """Whether an undecided trial has lost data."""
+        undecided = [
+            wrong for point, wrong in self.unconfirmed.items() if self.trials.get(point) == TrialStatus.UNDECIDED
+        ]
+        return any(one.harm == Harm.LOST_DATA for wrong in undecided for one in wrong)
 
     @property
     def lacks_time(self) -> bool:

@@ -2,7 +2,7 @@
 
 Trials begin as soon as one scenario is learned, and the plan grows with each further scenario.
 A trial that goes wrong becomes a finding only if it goes wrong in the same way again, and if a run without the fault,
-which waits just as long, does not.
+which waits just as long, does not. An operator that does no work in the runs without faults gets no trials.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.testing.operators.alternatives import AlternativeSteps, alternative_to
 from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
+from controlplane.testing.operators.health import health_of
+from controlplane.testing.operators.output import explain_output
 from controlplane.testing.operators.plan import Rated, in_order, points_of
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
+from controlplane.testing.operators.report import warning_lines
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import permissions_in
 from controlplane.testing.operators.samples import finishing_scenario
@@ -31,7 +35,6 @@ __all__ = ["OperatorSweep", "SweepOptions"]
 
 _REFERENCE_RUNS: Final = 3
 _REPETITIONS_MAX: Final = 2
-_LOG_LINES: Final = 20
 #: While scenarios are learned, this many trials start for each of them.
 _TRIALS_PER_SCENARIO: Final = 2
 #: This many steps are watched for an operator that works on after a pause. With a longer pause than the maximum, the
@@ -43,6 +46,10 @@ _PAUSE_MARGIN_S: Final = 3.0
 _PATIENCES_FOR_A_FINDING: Final = 1.5
 #: Many operators wait a minute after an error and then recover, so only the first wrong state is repeated early.
 _OFTEN_REPAIRED: Final = (OperatorFault.REFUSED, OperatorFault.LOST_ANSWER, OperatorFault.DEAD_LEADER)
+_OBSTACLE_ADVICE: Final = "Fix that in the operator, its flags or the sample, or --apply the objects that it needs."
+_IDLE_ADVICE: Final = (
+    "Check that it watches the kind and the namespace of your resource, and --apply the objects that it waits for."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +83,8 @@ class _Learned:
     points: list[Rated]
     #: Runs without a fault, by the step at which they end and by whether they linger there.
     controls: dict[tuple[int, bool], asyncio.Task[TrialRecord]] = field(default_factory=dict)
+    #: Runs of other steps without a fault, by the text of these steps.
+    alternatives: dict[str, asyncio.Task[TrialRecord]] = field(default_factory=dict)
 
 
 class OperatorSweep:
@@ -84,7 +93,9 @@ class OperatorSweep:
     def __init__(self, options: SweepOptions, on_finding: Callable[[OperatorFinding], None] = lambda one: None) -> None:
         self._options = options
         self._on_finding = on_finding
-        self.result = SweepResult(quiet_s=options.quiet_s)
+        self.result = SweepResult(quiet_s=options.quiet_s, is_replay=options.replay is not None)
+        self._warnings: dict[str, str] = {}
+        self._has_worked = False
         self._isolated = False
         self._learned: dict[str, _Learned] = {}
         self._planned = asyncio.Event()
@@ -143,9 +154,12 @@ class OperatorSweep:
         """Return when all scenarios are learned, with the task that runs the trials."""
         options, result = self._options, self.result
         self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
+        self._warnings, result.unconfirmed = {}, {}
         trials = self._spawn(self._try_all())
         await asyncio.gather(*(self._spawn(self._learn(one, rank)) for rank, one in enumerate(scenarios)))
-        if options.replay:
+        if not self._has_worked:
+            result.trials = {}
+        elif options.replay:
             self._check_replay(options.replay)
             result.trials = {options.replay: TrialStatus.NOT_TRIED}
         else:
@@ -160,7 +174,7 @@ class OperatorSweep:
         options, result = self._options, self.result
         # The plan must not depend on which scenario was learned first.
         self._learned = {one.name: self._learned[one.name] for one in result.scenarios if one.name in self._learned}
-        if options.replay is None:
+        if options.replay is None and self._has_worked:
             rated = [point for one in self._learned.values() for point in one.points]
             points = in_order(rated, options.faults, options.seed)
             result.trials = {point: result.trials.get(point, TrialStatus.NOT_TRIED) for point in points}
@@ -258,6 +272,7 @@ class OperatorSweep:
         order = [one.name for one in self._options.scenarios]
         self.result.scenarios.append(scenario)
         self.result.scenarios.sort(key=lambda one: order.index(one.name) if one.name in order else len(order))
+        self._check_health(scenario, good if len(good) > 1 else runs)
         if len(good) < 2:
             self._reject(scenario, [run for run in runs if run.discrepancies])
             return
@@ -271,13 +286,29 @@ class OperatorSweep:
         if is_create and (finishing := finishing_scenario(scenario, good[0].objects)):
             await self._learn(finishing, rank)
 
+    def _check_health(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
+        """Report what is wrong in runs without faults. End the sweep if the operator cannot handle the sample."""
+        health, result = health_of(scenario, runs), self.result
+        self._warnings |= {key: text for key, text in health.warnings.items() if key not in self._warnings}
+        result.warnings = list(self._warnings.values())
+        self._has_worked |= health.has_worked
+        if self._has_worked:
+            result.no_work = ""
+        elif health.obstacle:
+            result.no_work = f"the operator does no work even without faults: {health.obstacle}. {_OBSTACLE_ADVICE}"
+            if self._options.made_up and scenario.name == "create":  # the other scenarios begin with it
+                self._stop()
+        elif not result.no_work:
+            result.no_work = f"the operator writes nothing in the scenarios, even without faults. {_IDLE_ADVICE}"
+
     def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
         """Report a scenario that goes wrong without faults."""
         first = runs[0]
         if all(one.rank == Rank.WAIT for one in first.discrepancies):
             step = scenario.describe_step(first.last_step)
             problem = f"scenario {scenario.name}: the wait after {step} does not end, even without faults"
-            _usable(dataclasses.replace(first, error=first.discrepancies[0].text), f"{problem}: ")
+            error = "\n".join([first.discrepancies[0].text, *warning_lines(self.result)])
+            _usable(dataclasses.replace(first, error=error), f"{problem}: ")
         self._note(f"No faults were tried in {scenario.name}, because it goes wrong without them.")
         self._report(OperatorFinding(scenario, None, first, first.discrepancies))
 
@@ -288,20 +319,25 @@ class OperatorSweep:
             started.set()
             return
         early: list[asyncio.Task[TrialRecord]] = []
+        others: list[TrialRecord] = []
 
         def attempt(**hooks: Any) -> Coroutine[Any, Any, TrialRecord]:
-            return self._run(learned.scenario, point=point, references=tuple(learned.right.runs), **hooks)
+            return self._run(learned.scenario, point=point, references=(*learned.right.runs, *others), **hooks)
 
         def on_idle(step: int, wrong: Sequence[Discrepancy] = ()) -> None:
             """The trial will probably go wrong. Begin the runs that confirm it, which also take a minute."""
-            self.result.trials[point] = TrialStatus.UNDECIDED
+            self.result.trials[point], self.result.unconfirmed[point] = TrialStatus.UNDECIDED, list(wrong)
             may_recover = point.fault in _OFTEN_REPAIRED and point.fault in self._repeated_early
             if not early and not may_recover and self._workers.jobs is None:
                 self._repeated_early.add(point.fault)
                 early.append(self._spawn(attempt()))
                 self._control(learned, step, lingers=True)
+                if alternative := alternative_to(learned.scenario, point, step):
+                    self._begin_alternative(learned, alternative)
 
         try:
+            if point.last_step > point.step:  # another outcome is likely, and the trial must not wait for its repair
+                others += await self._alternatives(learned, point, point.last_step, rank=rank, on_start=started.set)
             first = await attempt(rank=rank, on_start=started.set, on_idle=on_idle)
             if first.error:
                 status = TrialStatus.FAILED
@@ -311,7 +347,7 @@ class OperatorSweep:
             elif not first.discrepancies:
                 status = TrialStatus.PASSED
             else:
-                self.result.trials[point] = TrialStatus.UNDECIDED
+                self.result.trials[point], self.result.unconfirmed[point] = TrialStatus.UNDECIDED, first.discrepancies
                 status = await self._confirm(learned, point, first, lambda: early.pop() if early else attempt())
             self.result.trials[point] = status
         finally:
@@ -325,28 +361,29 @@ class OperatorSweep:
         step = first.last_step
         lingers = not all(one.is_final for one in first.discrepancies)
         control = self._control(learned, step, lingers=lingers)
+        others = await self._alternatives(learned, point, step)
+        if not (suspects := _still_wrong(first, point, [*learned.right.runs, *others])):
+            return TrialStatus.PASSED
+        self.result.unconfirmed[point] = suspects
         for _ in range(_REPETITIONS_MAX):
             second: TrialRecord = await again()
             repeated = {_sign(learned, one) for one in second.discrepancies} if second.injected else set()
-            if wrong := [one for one in first.discrepancies if _sign(learned, one) in repeated]:
+            if wrong := [one for one in suspects if _sign(learned, one) in repeated]:
                 break
         else:
             return TrialStatus.NOT_REPEATED
-        unfaulted, state = await asyncio.shield(control), first.states[step]
+        unfaulted = await asyncio.shield(control)
         if unfaulted.last_step < step:  # one bad run must not hide every finding at this step
             if learned.controls.get((step, lingers)) is control:
                 del learned.controls[step, lingers]
             unfaulted = await asyncio.shield(self._control(learned, step, lingers=lingers))
-        if unfaulted.last_step < step or state is None:
+        if unfaulted.last_step < step:
             why = unfaulted.error or "it has gone wrong in an earlier step"
             self._note(f"The trial {point} went wrong twice, but the run without its fault has failed: {why}")
             return TrialStatus.FAILED
-        judge = RightOutcome([*learned.right.runs, unfaulted])
-        still = {one.key for one in judge.discrepancies(step, state, point, first.calls)}
+        still = _still_wrong(first, point, [*learned.right.runs, unfaulted, *others])
         anyway = {_sign(learned, one) for one in unfaulted.discrepancies}
-        wrong = [
-            one for one in wrong if (one.key in still or not one.is_relative) and _sign(learned, one) not in anyway
-        ]
+        wrong = [one for one in wrong if one in still and _sign(learned, one) not in anyway]
         if not wrong:
             self._note(
                 f"Without faults, {learned.scenario.describe_step(step)} of {point.scenario} does not always end in "
@@ -365,6 +402,24 @@ class OperatorSweep:
             learned.controls[step, lingers] = self._spawn(self._run(part, references=references, lingers=lingers))
         return learned.controls[step, lingers]
 
+    async def _alternatives(self, learned: _Learned, point: FaultPoint, step: int, **hooks: Any) -> list[TrialRecord]:
+        """Run, without a fault, the other steps that the operator may have seen because of a fault."""
+        if (alternative := alternative_to(learned.scenario, point, step)) is None:
+            return []
+        record = await asyncio.shield(self._begin_alternative(learned, alternative, **hooks))
+        if record.error and not record.step_refused:  # a user cannot take steps that the API refuses
+            self._note(f"The trial {point} was not compared with the steps that the operator saw: {record.error}")
+        return [alternative.aligned(record)]
+
+    def _begin_alternative(self, learned: _Learned, other: AlternativeSteps, **hooks: Any) -> asyncio.Task[TrialRecord]:
+        if (key := repr(other.scenario.steps)) not in learned.alternatives:
+            learned.alternatives[key] = self._spawn(self._run(other.scenario, **hooks))
+        return learned.alternatives[key]
+
+    def _stop(self) -> None:
+        if not self._budget.expired():
+            self._budget.reschedule(0)
+
     def _note(self, text: str) -> None:
         if text not in self.result.notes:
             self.result.notes.append(text)
@@ -375,10 +430,18 @@ class OperatorSweep:
             finding.confirmed_s = self._elapsed_s()
             self.result.findings.append(finding)
             self._on_finding(finding)
-            if self._options.fail_fast and not self._budget.expired():
-                self._budget.reschedule(0)
+            if self._options.fail_fast:
+                self._stop()
         elif finding.point is not None and finding.point not in (same.point, *same.also):
             same.also.append(finding.point)
+
+
+def _still_wrong(trial: TrialRecord, point: FaultPoint, runs: list[TrialRecord]) -> list[Discrepancy]:
+    """Return the discrepancies of a trial that remain in a comparison with more runs without faults."""
+    state = trial.states[trial.last_step]
+    found = RightOutcome(runs).discrepancies(trial.last_step, state, point, trial.calls) if state else []
+    keys = {one.key for one in found}
+    return [one for one in trial.discrepancies if one.key in keys or not one.is_relative]
 
 
 def _sign(learned: _Learned, wrong: Discrepancy) -> str:
@@ -390,5 +453,4 @@ def _usable(record: TrialRecord, prefix: str) -> TrialRecord:
     """Return the record of a run without faults. Raises ConfigError if that could not run."""
     if not record.error:
         return record
-    log = "" if record.step_refused else "\n".join(record.log.splitlines()[-_LOG_LINES:])
-    raise ConfigError(prefix + record.error + (f"\nThe operator's output ends with:\n{log}" if log else ""))
+    raise ConfigError(prefix + record.error + ("" if record.step_refused else explain_output(record.log)))

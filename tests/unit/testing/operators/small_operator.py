@@ -1,6 +1,7 @@
 """An operator for Pages that starts in milliseconds. Each Page gets a ConfigMap, and then a Secret.
 
-The argument switches a bug on: crash, restless, spinning, leak, stuck or restore. ``listen PORT`` opens a port.
+The argument switches a bug on: crash, restless, spinning, leak, stuck, restore or invalid. With ``immutable``,
+the ConfigMap keeps its first text. ``listen PORT`` opens a port.
 """
 
 import http.client
@@ -36,8 +37,12 @@ def reconcile(page):
     owner = {"apiVersion": "example.com/v1", "kind": "Page", "name": name, "uid": meta["uid"]}
     child = {"name": name, "ownerReferences": [] if BUG == "leak" else [owner]}
     text = {"metadata": child, "data": {"text": page["spec"]["text"]}}
+    if BUG == "invalid":
+        send("POST", f"{CORE}/configmaps", text | {"data": {"not a key": ""}})
+        send("PATCH", f"{PAGES}/{name}/status", {"status": {"phase": "Failed"}})
+        return
     is_new = send("POST", f"{CORE}/configmaps", text).status == 201
-    if not is_new:
+    if not is_new and BUG != "immutable":
         send("PATCH", f"{CORE}/configmaps/{name}", text)
     if is_new or BUG != "crash":
         send("POST", f"{CORE}/secrets", {"metadata": child, "stringData": {"token": os.urandom(8).hex()}})

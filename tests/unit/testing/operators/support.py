@@ -23,7 +23,8 @@ def named(reference: str) -> ObjectName:
 def state(objects: dict[str, dict[str, str]], *, again: tuple[str, ...] = ()) -> StepState:
     """A state in which each object was created once. Those in ``again`` were also deleted and created again."""
     compared = [ComparedObject(named(reference), fields, True) for reference, fields in objects.items()]
-    return StepState(compared, [named(one) for one in (*objects, *again)], [named(one) for one in again])
+    created, deleted = [named(one) for one in (*objects, *again)], [named(one) for one in again]
+    return StepState(compared, created, deleted, [1] * len(created), [1] * len(deleted))
 
 
 def call(verb: str, reference: str, step: int = 1, **fields: object) -> OperatorCall:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+from datetime import UTC, datetime
+
 import pytest
 
 from controlplane.testing.operators.compare import RightOutcome
 from controlplane.testing.operators.faults import FaultPoint
 from controlplane.testing.operators.fields import IgnoreRules, contains, flat_fields, masked, shown
+from controlplane.testing.operators.records import ComparedObject, Harm, StepState
 from tests.unit.testing.operators.support import call, named, run, state
 
 
@@ -17,7 +21,16 @@ def wrong(references, found, fault="crash", target="create/Pod/a", calls=()):
 
 def comparable(manifest):
     manifest = {"apiVersion": "example.com/v1", "kind": "Page", "metadata": {"name": "a"}} | manifest
-    return masked(flat_fields(manifest), lambda uid: "<uid>")
+    return masked(flat_fields(manifest), lambda uid: None, {"10.0.0.1", "10.0.0.2"})[0]
+
+
+NOW = 1_800_000_000
+
+
+def page_state(manifest, at_s=NOW):
+    manifest = {"apiVersion": "example.com/v1", "kind": "Page", "metadata": {"name": "a"}} | manifest
+    fields, originals = masked(flat_fields(manifest), lambda uid: None)
+    return StepState([ComparedObject(named("Page/a"), fields, True, originals)], [], [], period_s=(at_s - 10, at_s))
 
 
 def test_missing_extra_and_different_objects_are_reported() -> None:
@@ -66,7 +79,7 @@ def test_after_a_stale_list_only_the_operators_own_deletions_count() -> None:
     right, replaced = state({"Pod/a": {}}), state({"Pod/a": {}}, again=("Pod/a",))
     assert wrong([right, right], replaced, "stale-list") == []
     assert wrong([right, right], replaced, "stale-list", calls=[call("delete", "Pod/a")]) == [
-        "Pod/a is deleted once instead of never"
+        "Pod/a is deleted once, which never happens without the fault"
     ]
 
 
@@ -78,6 +91,111 @@ def test_times_addresses_revisions_messages_and_order_are_not_compared() -> None
 
     assert page("01", 1, "7", ["A", "B"]) == page("02", 2, "9", ["B", "A"])
     assert page("01", 1, "7", ["A", "B"]) != page("01", 1, "7", ["A"])
+
+
+@pytest.mark.parametrize(
+    ("field", "old", "new"),
+    [
+        ("spec.size", "1073741824", "2147483648"),
+        ("spec.limit", NOW, NOW + 1),
+        ("spec.expires", "2031-01-01T10:00:00Z", "2031-01-01T11:00:00Z"),
+        ("spec.upstream", "10.1.2.3", "10.1.2.4"),
+        ("spec.tenant", "11111111-1111-1111-1111-111111111111", "21111111-1111-1111-1111-111111111111"),
+        ("spec.retries", 3, 4),
+        ("spec.revision", 3, 4),
+        ("spec.nodePort", 30001, 30002),
+        ("status.revision", "main", "next"),
+        ("status.message", "Hello A", "Hello B"),
+    ],
+)
+def test_a_lost_update_is_found_in_a_value_that_only_looks_variable(field, old, new) -> None:
+    top, name = field.split(".")
+    before, after = (page_state({top: {name: value}}) for value in (old, new))
+    (found,) = RightOutcome([run(before, after)] * 3).discrepancies(
+        2, page_state({top: {name: old}}, NOW + 60), None, ()
+    )
+    assert found.text == f"{field} of Page/a is {json.dumps(old)} instead of {json.dumps(new)}"
+
+
+def test_a_wrong_size_in_bytes_is_found_beside_a_time() -> None:
+    references = [page_state({"data": {"text": f"2147483648 at {NOW - ago}"}}) for ago in (1, 2)]
+    assert wrong(references, page_state({"data": {"text": f"2147483648 at {NOW + 50}"}}, NOW + 50)) == []
+    assert wrong(references, page_state({"data": {"text": f"1073741824 at {NOW + 50}"}}, NOW + 50)) != []
+
+
+@pytest.mark.parametrize(
+    "value_at",
+    [
+        lambda now: now,
+        lambda now: now * 1000 + 5,
+        lambda now: now + 365 * 86_400,
+        lambda now: (now // 3600 + 1) * 3600,
+        lambda now: f"{datetime.fromtimestamp(now, UTC):%Y-%m-%d %H:%M:%S +0000}",
+    ],
+)
+def test_a_time_is_no_finding_although_the_runs_without_faults_share_their_second(value_at) -> None:
+    right, later = (page_state({"spec": {"at": value_at(now)}}, now) for now in (NOW - 1, NOW + 500))
+    assert wrong([right] * 3, later) == []
+
+
+def test_a_name_with_a_time_is_no_finding_although_the_runs_without_faults_share_their_second() -> None:
+    right, later = (state({f"Job/backup-{now}": {}})._replace(period_s=(now, now)) for now in (NOW, NOW + 500))
+    assert wrong([right] * 3, later) == []
+
+
+def test_the_traces_of_an_error_in_a_status_are_no_finding() -> None:
+    right = page_state({"status": {"message": "ok", "retries": 0}})
+    status = {"message": "ok after status 500", "retries": 1, "lastErrorTime": "2030-01-01T10:00:00Z"}
+    assert wrong([right] * 3, page_state({"status": status})) == []
+
+
+def test_an_outcome_is_right_in_each_field_that_an_alternative_run_reaches() -> None:
+    right, other = (state({"Page/a": {"spec.disk": disk, "spec.size": "2"}}) for disk in "12")
+    outcome = RightOutcome([run(right), run(right), run(other, is_alternative=True)])
+    found = state({"Page/a": {"spec.disk": "2", "spec.size": "1"}})
+    assert [one.text for one in outcome.discrepancies(1, found, None, ())] == ["spec.size of Page/a is 1 instead of 2"]
+
+
+CLAIM = "PersistentVolumeClaim/a"
+
+
+def test_no_alternative_excuses_data_that_a_stale_list_destroys() -> None:
+    right, replaced = state({CLAIM: {}}), state({CLAIM: {}}, again=(CLAIM,))
+    outcome = RightOutcome([run(right), run(right), run(replaced, is_alternative=True)])
+    found = outcome.discrepancies(1, replaced, FaultPoint("s", 1, "stale-list", "Page"), [call("delete", CLAIM)])
+    assert [one.harm for one in found] == [Harm.LOST_DATA]
+
+
+@pytest.mark.parametrize(
+    ("found", "text"),
+    [
+        (state({CLAIM: {"metadata.deletionTimestamp": '"<time>"'}}), "is being deleted, but should stay"),
+        (state({}, again=(CLAIM,)), "is deleted, but should exist"),
+        (state({CLAIM: {}}, again=(CLAIM,)), "is deleted once, which never happens without the fault"),
+    ],
+)
+def test_a_lost_claim_is_the_first_discrepancy(found, text) -> None:
+    first, *_ = RightOutcome([run(state({CLAIM: {}, "Pod/a": {}}))] * 2).discrepancies(1, found, None, ())
+    assert (first.text, first.harm) == (f"{CLAIM} {text}", Harm.LOST_DATA)
+
+
+def test_a_claim_that_the_operator_deletes_anyway_may_be_gone_or_be_deleted_twice() -> None:
+    """Regression: a StatefulSet had created the claim again in the runs without faults."""
+    right = RightOutcome([run(state({CLAIM: {}}, again=(CLAIM,)), calls=[call("delete", CLAIM)])] * 2)
+    for found in (state({}, again=(CLAIM,)), state({CLAIM: {}}, again=(CLAIM, CLAIM))):
+        assert right.discrepancies(1, found, FaultPoint("s", 1, "crash", "delete/x"), ()) == []
+    (kept,) = right.discrepancies(1, state({CLAIM: {}}), FaultPoint("s", 1, "refused", "delete/x"), ())
+    assert kept.text == f"{CLAIM} is not deleted, which happens once without the fault"
+
+
+@pytest.mark.parametrize(("steps", "is_lost"), [((1, 1), False), ((1, 2), True)])
+def test_a_repeated_deletion_counts_only_in_the_step_in_which_it_happens(steps, is_lost) -> None:
+    def claim(*deleted_in):
+        made = state({CLAIM: {}}, again=(CLAIM,) * len(deleted_in))
+        return made._replace(deleted_in=deleted_in, created_in=(*deleted_in, 2))
+
+    found = RightOutcome([run(state({}), claim(1))] * 2).discrepancies(2, claim(*steps), None, ())
+    assert [one.harm for one in found] == [Harm.LOST_DATA, Harm.REPEATED_WORK] * is_lost
 
 
 def test_the_observed_generation_is_compared_with_the_objects_own() -> None:

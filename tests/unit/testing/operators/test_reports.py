@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import xml.etree.ElementTree as ET
 
 import pytest
 import yaml
 
 from controlplane.testing.operators.faults import FaultPoint
-from controlplane.testing.operators.records import Discrepancy, TimelineMark
+from controlplane.testing.operators.records import Discrepancy, Harm, TimelineMark
 from controlplane.testing.operators.report import finding_text, replay_command, summary_text
 from controlplane.testing.operators.report_files import html_report, junit_report
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
@@ -75,6 +76,35 @@ def test_a_trial_that_looks_wrong_prevents_a_pass_if_the_budget_allowed_no_findi
     hurried = SweepResult(trials=trials, has_learned=True, is_hurried=True)
     assert (hurried.exit_code, SweepResult(trials=trials, has_learned=True).exit_code) == (2, 0)
     assert "raise --budget or lower --patience" in summary_text(hurried)
+
+
+LOSS = Discrepancy(-1, "", "Secret/b is being deleted, but should stay", harm=Harm.LOST_DATA)
+
+
+def test_lost_data_is_listed_first_and_html_has_no_backticks() -> None:
+    result = failed()
+    result.findings.append(dataclasses.replace(result.findings[0], point=POINTS[1], discrepancies=[LOSS]))
+    for report in (summary_text(result), page := html_report(result, REPLAY)):
+        assert report.index("Finding 2, lost data") < report.index("Finding 1, malfunction")
+    assert page.index('href="#1"') < page.index("<section>")
+    assert "`" not in page
+
+
+def test_every_report_has_the_warnings_and_a_pass_mentions_them() -> None:
+    result = SweepResult(trials={POINTS[0]: TrialStatus.PASSED}, has_learned=True, warnings=["Pod/a stays Pending"])
+    for report in (summary_text(result), html_report(result, REPLAY), junit_report(result, REPLAY)):
+        assert "Without faults, Pod/a stays Pending." in report
+        assert "PASS: no finding, but 1 warning about the runs without faults" in report
+
+
+@pytest.mark.parametrize("is_replay", [False, True])
+def test_an_undecided_loss_of_data_is_shown_and_prevents_a_pass(is_replay: bool) -> None:
+    trials = dict(zip(POINTS, (TrialStatus.PASSED, TrialStatus.UNDECIDED), strict=False))
+    result = SweepResult(trials=trials, has_learned=True, unconfirmed={POINTS[1]: [LOSS]}, is_replay=is_replay)
+    assert result.exit_code == 2
+    for report in (summary_text(result), html_report(result, REPLAY), junit_report(result, REPLAY)):
+        assert f"{POINTS[1]}: {LOSS.text} (lost data)" in report
+        assert ("--replay" in report) is not is_replay
 
 
 def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:

@@ -76,6 +76,21 @@ def test_the_command_finds_a_crash_bug_and_passes_the_other_crash(tmp_path: Path
     assert result.exit_code == 1
 
 
+def test_an_operator_whose_writes_are_refused_gets_no_verdict(quarterdeck_operator, tmp_path, definition) -> None:
+    with pytest.raises(AssertionError, match=r"NO VERDICT: .*`create ConfigMap/a` fails with status 422"):
+        quarterdeck_operator.sweep(small_operator("invalid"), apply=definition, scenario=scenario(tmp_path), **FAST)
+
+
+@pytest.mark.long
+def test_an_operator_that_misses_a_step_may_build_the_changed_resource(quarterdeck_operator, tmp_path, definition):
+    steps = scenario(tmp_path, "- {patch: Page/a, with: {spec: {text: new}}}\n")
+    replay = "steps:1:missed-state=two-steps:Page"
+    result = quarterdeck_operator.sweep(
+        small_operator("immutable"), apply=definition, scenario=steps, replay=replay, quiet=2, patience=5
+    )
+    assert "changes nothing after step 2 (patch Page/a)" in result.warnings[0]
+
+
 def test_an_operator_that_exits_at_once_is_an_error_with_its_output(quarterdeck_operator) -> None:
     with pytest.raises(ConfigError, match=r"(?s)exited with code 3.*no such flag"):
         quarterdeck_operator.sweep(["sh", "-c", "echo no such flag; exit 3"], apply=PAGE)

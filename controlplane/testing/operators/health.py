@@ -1,0 +1,195 @@
+"""Checks the runs without faults. Trials are compared with them, so an operator that fails there would pass."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from controlplane.kube.encoding.values import at, items_at
+from controlplane.testing.operators.alternatives import is_about
+from controlplane.testing.operators.compare import RightOutcome, label_of
+from controlplane.testing.operators.fields import name_of
+from controlplane.testing.operators.records import ObjectName, OperatorCall, StepState, TrialRecord
+from controlplane.testing.operators.scenario import Scenario
+
+__all__ = ["ScenarioHealth", "health_of"]
+
+#: Operators ask once whether an optional API exists, and lose a few conflicts. More repetitions are a problem.
+_REPEATS_MIN: Final = 3
+_CONFLICTS_MIN: Final = 5
+_LOG_ERRORS_MAX: Final = 3
+_TEXT_CHARS_MAX: Final = 300
+_COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
+#: The error level of zap, klog, logrus, slog, and the loggers of Python, Java and Rust.
+_ERROR_LINE: Final = re.compile(r'\b(ERROR|SEVERE)\b|(?i:level"?[=:] ?"?error)|^E\d{4} ')
+_ERROR_VALUE: Final = re.compile(r'\b(?:error|err)"?[=:] ?"((?:[^"\\]|\\.)+)"')
+_ORDINARY_ERROR: Final = re.compile(r"the object has been modified|already exists|StorageError: invalid object")
+_NUMBERS: Final = re.compile(r"[0-9a-f-]{36}|\d+")
+_NOT_SERVED: Final = re.compile(r"no matches for|could not find the requested resource")
+
+#: Texts for the user, by keys that are equal in all runs with the same problem.
+_Problems = dict[str, str]
+
+
+class ScenarioHealth(NamedTuple):
+    """What the runs of a scenario without faults say about the operator.
+
+    Attributes:
+        warnings: the problems that at least two runs have.
+        has_worked: the operator has done something for the scenario.
+        obstacle: what has probably kept it from working, or an empty text.
+    """
+
+    warnings: _Problems
+    has_worked: bool
+    obstacle: str
+
+
+def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth:
+    """Check runs without faults.
+
+    A write to an object other than the user's is work. A write to the user's own objects is work too, unless requests
+    keep failing: then it is only a finalizer, or a status that reports the failure.
+    """
+    right = RightOutcome(runs)
+
+    def shared(find: Callable[[TrialRecord], Iterator[tuple[str, str]]]) -> _Problems:
+        found = [dict(find(run)) for run in runs]
+        seen = Counter(key for one in found for key in one)
+        return {key: text for one in found for key, text in one.items() if seen[key] >= min(2, len(runs))}
+
+    failing = shared(lambda run: _failing_requests(run, right, first_step=0))
+    logged = shared(_logged_errors)
+    warnings = failing | shared(lambda run: _waiting_objects(run, right)) | logged
+    warnings |= shared(lambda run: _idle_steps(scenario, run))
+    writes = [call for run in runs for call in run.calls if call.step and call.changed and not call.is_noise]
+    if any(not _is_users(scenario, call.object) or call.resource.endswith("/exec") for call in writes):
+        return ScenarioHealth(warnings, True, "")
+    # A client that knows that a kind is not served sends no request, and only logs the error.
+    has_status = any(_has_status(scenario, state) for run in runs for state in run.states if state)
+    obstacles = [
+        *shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values(),
+        *(text for text in logged.values() if _NOT_SERVED.search(text) or not (writes and has_status)),
+    ]
+    return ScenarioHealth(warnings, bool(writes) and not obstacles, obstacles[0] if obstacles else "")
+
+
+def _is_users(scenario: Scenario, name: ObjectName) -> bool:
+    return any(is_about(step, name.kind, name.name) for step in scenario.steps)
+
+
+def _has_status(scenario: Scenario, state: StepState) -> bool:
+    own = [one for one in state.objects if _is_users(scenario, one.id)]
+    return any(path.startswith("status.") for one in own for path in (*one.fields, *dict(one.originals)))
+
+
+def _failing_requests(
+    run: TrialRecord, right: RightOutcome, *, first_step: int, with_noise: bool = True
+) -> Iterator[tuple[str, str]]:
+    """Find the requests that have failed, and have not succeeded later in their step."""
+    failures: dict[tuple[int, str], list[OperatorCall]] = defaultdict(list)
+    for call in run.calls:
+        if call.step < first_step or (call.is_noise and not with_noise):
+            continue
+        request = call.step, call.target("") if call.kind == "Event" else right.target(call)
+        if call.code >= 400 and not _is_ordinary(call, run):
+            failures[request].append(call)
+        elif 0 < call.code < 400 and (call.changed or not call.is_write):
+            failures.pop(request, None)
+        elif 0 < call.code < 400:  # a write without effect may be another one than the write that fails
+            failures[request] = [one for one in failures[request] if one.code != 409]
+    for (_, target), calls in failures.items():
+        refused = [one for one in calls if one.code != 409] or calls[_CONFLICTS_MIN - 1 :]
+        if refused:
+            last = refused[-1]
+            text = f"`{target.replace('/', ' ', 1)}` fails with status {last.code} and never succeeds"
+            yield f"{target} {last.code}", text + (f": {_short(last.message)}" if last.message else "")
+    unserved = [call for call in run.unserved if call.step >= first_step]
+    for path, count in Counter(call.name for call in unserved).items():
+        call = next(one for one in unserved if one.name == path)
+        if call.resource or count >= _REPEATS_MIN:
+            text = f"the operator asks for {path}, which the API does not serve"
+            advice = "if it is a custom kind, pass its definition with --apply; otherwise Kubernetes has removed it"
+            yield f"unserved {call.group} {call.resource or path}", f"{text} ({advice})"
+
+
+def _is_ordinary(call: OperatorCall, run: TrialRecord) -> bool:
+    """Whether an error only says that an object exists, is absent, or that a watch must start again."""
+    if call.verb == "create" and "/" not in call.resource:
+        return call.code == 409
+    if call.code == 404 and call.verb in ("patch", "update"):
+        if "/" not in call.resource:
+            return call.kind == "Namespace" or not call.message.startswith("namespaces ")
+        # If the object has existed all the time, its definition lacks the subresource.
+        state = run.states[call.step] if call.step <= run.last_step else None
+        return state is None or call.object in state.deleted or all(one.id != call.object for one in state.objects)
+    return call.code in (404, 410)
+
+
+def _waiting_objects(run: TrialRecord, right: RightOutcome) -> Iterator[tuple[str, str]]:
+    """Find the pods and claims that are Pending at the end."""
+    for one in run.objects:
+        if at(one, "status", "phase") != "Pending" or "deletionTimestamp" in one["metadata"]:
+            continue
+        label = label_of(right.pattern(name_of(one)))
+        if one["kind"] == "PersistentVolumeClaim":
+            name = at(one, "spec", "storageClassName")
+            why = f"its storage class is {name}" if name else "it has no storage class"
+            yield label, f"{label} is not bound ({why}); check that the class exists and that a pod uses the claim"
+        elif one["kind"] == "Pod":
+            statuses = [
+                *items_at(one, "status", "initContainerStatuses"),
+                *items_at(one, "status", "containerStatuses"),
+            ]
+            reasons = [at(each, "state", "waiting", "message") for each in statuses]
+            reasons += [at(each, "message") for each in items_at(one, "status", "conditions")]
+            yield label, ": ".join([f"{label} stays Pending", *[_short(each) for each in reasons if each][:1]])
+
+
+def _idle_steps(scenario: Scenario, run: TrialRecord) -> Iterator[tuple[str, str]]:
+    """Find the steps that change a watched object, and to which the operator does not react."""
+    watched = {call.kind for call in run.calls if call.verb in ("watch", "list")}
+    for number in range(max(1, scenario.first_new_step), run.last_step + 1):
+        step, before, after = scenario.steps[number - 1], run.states[number - 1], run.states[number]
+        if step.action not in ("apply", "patch") or before is None or after is None:
+            continue
+        own = {one.id for one in after.objects if is_about(step, one.id.kind, one.id.name)}
+        writes = [call for call in run.calls if call.step == number and call.changed and not call.is_noise]
+        # Of a custom resource, the finalizers and the observed generation only acknowledge the step.
+        if any(call.object not in own or "." not in call.group for call in writes):
+            continue
+        if watched & {one.kind for one in own} and not (writes and _results(before, own) != _results(after, own)):
+            text = f"the operator changes nothing after {scenario.describe_step(number)} of scenario {scenario.name}"
+            yield text, f"{text}, so its trials test little"
+
+
+def _results(state: StepState, names: set[ObjectName]) -> set[tuple[str, str]]:
+    """Return the fields of custom resources in which an operator may put its results."""
+    return {
+        (path, value)
+        for one in state.objects
+        if one.id in names
+        for path, value in (*one.fields.items(), *one.originals)
+        if path.startswith(("status.", "metadata.labels", "metadata.annotations"))
+        and not path.endswith("observedGeneration")
+    }
+
+
+def _logged_errors(run: TrialRecord) -> Iterator[tuple[str, str]]:
+    """Find the errors that repeat in the end of the operator's output."""
+    texts: dict[str, list[str]] = defaultdict(list)
+    for line in _COLOURS.sub("", run.log).splitlines():
+        if (level := _ERROR_LINE.search(line)) and not _ORDINARY_ERROR.search(line):
+            value = _ERROR_VALUE.search(line)
+            text = _short(value[1].replace('\\"', '"') if value else line[level.start() :])
+            texts[_NUMBERS.sub("#", text)].append(text)
+    for key, same in sorted(texts.items(), key=lambda one: -len(one[1]))[:_LOG_ERRORS_MAX]:
+        if len(same) >= _REPEATS_MIN:
+            yield f"log {key}", f"the operator logs an error {len(same)} times: {same[-1]}"
+
+
+def _short(text: str) -> str:
+    text = " ".join(text.split()).rstrip(".")
+    return text if len(text) <= _TEXT_CHARS_MAX else f"{text[:_TEXT_CHARS_MAX]}..."

@@ -1,0 +1,93 @@
+"""The warnings about runs without faults, and whether the operator has worked in them."""
+
+from __future__ import annotations
+
+import pytest
+
+from controlplane.testing.operators.health import health_of
+from controlplane.testing.operators.scenario import Scenario, apply_step
+from tests.unit.testing.operators.support import call, run, state
+
+SCENARIO = Scenario("create", (apply_step([{"kind": "Page", "metadata": {"name": "a"}}]),))
+FINALIZER = call("patch", "Page/a", group="example.com")
+STATUS = FINALIZER._replace(resource="pages/status")
+CREATED = call("create", "Secret/a", code=201)
+NO_KIND = '2030-01-01T10:00:00Z\tERROR\tReconciler error\t{"error": "no matches for kind \\"Route\\""}\n'
+
+
+def failed(verb, reference, code, **fields):
+    return call(verb, reference, code=code, changed=False, **{"message": "because"} | fields)
+
+
+def health(*calls, **fields):
+    page = state({"Page/a": {"status.phase": '"Done"'} if STATUS in calls else {}})
+    return health_of(SCENARIO, [run(page, calls=[call("watch", "Page", 0), *calls], **fields)] * 3)
+
+
+def warnings(*calls, **fields):
+    return list(health(CREATED, *calls, **fields).warnings.values())
+
+
+@pytest.mark.parametrize(
+    ("calls", "log", "has_worked"),
+    [
+        ([], "", False),
+        ([call("create", "Secret/own", 0), call("create", "Event/a", is_noise=True)], "", False),
+        ([STATUS], "", True),
+        ([FINALIZER], "", True),
+        ([FINALIZER, STATUS, failed("create", "Pod/a", 422)], "", False),
+        ([CREATED, failed("create", "Pod/a", 422)], "", True),
+        ([STATUS, failed("create", "Event/a", 422, is_noise=True)], "", True),
+        ([STATUS], NO_KIND * 3, False),
+        ([STATUS], "ERROR no metrics\n" * 3, True),
+        ([FINALIZER], "ERROR no cloud\n" * 3, False),
+    ],
+)
+def test_a_status_or_a_finalizer_is_work_only_if_nothing_else_fails(calls, log, has_worked) -> None:
+    assert health(*calls, log=log).has_worked is has_worked
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [failed("patch", "Pod/a", 422)],
+        [failed("create", "Pod/a", 404)],
+        [failed("patch", "Pod/a", 404, message='namespaces "b" not found')],
+        [failed("patch", "Page/a", 404, resource="pages/status")],
+        [failed("update", "Pod/a", 409)] * 5,
+    ],
+)
+def test_a_request_that_never_succeeds_is_reported_with_the_apis_message(calls) -> None:
+    (text,) = warnings(*calls)
+    assert text.endswith(f"fails with status {calls[0].code} and never succeeds: {calls[0].message}")
+
+
+def test_ordinary_errors_and_recoveries_are_not_reported() -> None:
+    ordinary = [failed("get", "Pod/a", 404), failed("create", "Pod/b", 409), failed("delete", "Pod/c", 404)] * 9
+    recovered = [*[failed("update", "Pod/d", 409)] * 9, failed("update", "Pod/d", 500), call("update", "Pod/d")]
+    log = "ERROR the object has been modified\n" * 9 + "ERROR once\n" + 'INFO ok {"error": null}\n' * 9
+    assert warnings(*ordinary, *recovered, failed("update", "Pod/e", 409), log=log) == []
+
+
+def test_a_kind_that_is_not_served_is_reported_unless_the_operator_only_probes_for_it() -> None:
+    probe = failed("get", "", 404, resource="", name="/apis/policy/v1beta1")
+    assert warnings(unserved=[probe]) == []
+    assert "/apis/policy/v1beta1, which the API does not serve" in warnings(unserved=[probe] * 3)[0]
+    assert len(warnings(unserved=[probe._replace(resource="poddisruptionbudgets")])) == 1
+
+
+def test_a_repeated_error_in_the_log_is_reported() -> None:
+    assert warnings(log=NO_KIND * 4) == ['the operator logs an error 4 times: no matches for kind "Route"']
+
+
+def test_pending_pods_and_unbound_claims_are_reported_with_their_reasons() -> None:
+    status = {"phase": "Pending", "conditions": [{"message": "unbound claim"}]}
+    pod = {"kind": "Pod", "metadata": {"name": "a"}, "spec": {"storageClassName": "fast"}, "status": status}
+    pending, unbound = warnings(objects=[pod, pod | {"kind": "PersistentVolumeClaim"}])
+    assert pending == "Pod/a stays Pending: unbound claim"
+    assert unbound.startswith("PersistentVolumeClaim/a is not bound (its storage class is fast)")
+
+
+def test_a_step_that_gets_only_a_finalizer_is_reported() -> None:
+    assert "changes nothing after step 1 (apply Page/a)" in str(health(FINALIZER).warnings)
+    assert health(FINALIZER, STATUS).warnings == {}
