@@ -7,6 +7,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -37,7 +38,7 @@ _OUTPUT: Final = click.Path(dir_okay=False, writable=True, path_type=Path)
 #: Without a terminal, progress is a line at this interval.
 _LINE_S: Final = 15.0
 #: The options that decide the outcome of a trial.
-_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patience_s", "jobs")
+_REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patience_s", "jobs", "deployment")
 
 
 def _duration(flag: str, name: str, default_s: float, text: str) -> Callable[[_Command], _Command]:
@@ -51,9 +52,12 @@ def operator() -> None:
 
 
 @operator.command(no_args_is_help=True)
-@click.option("--apply", type=_INPUT, multiple=True, help="Objects to create first, such as definitions. Repeatable.")
+@click.option("--apply", type=_INPUT, multiple=True, help="A file, folder or kustomization to apply first.")
 @click.option("--scenario", "scenarios", type=_INPUT, multiple=True, help="A file with steps. Repeatable.")
 @click.option("--sample", "samples", type=_INPUT, multiple=True, help="A resource to make up scenarios for.")
+@click.option(
+    "--deployment", default="", metavar="NAME", help="The operator's own Deployment, or none. Default: guess."
+)
 @click.option("--faults", multiple=True, metavar="NAME,...", help=f"Try only some of: {', '.join(OperatorFault)}.")
 @click.option("--ignore", multiple=True, metavar="[KIND/NAME:]FIELD", help="Do not compare this. * matches any text.")
 @click.option("--check", "checks", multiple=True, metavar="COMMAND", help="Must succeed at the end of each scenario.")
@@ -85,8 +89,11 @@ def test(
     Each trial starts COMMAND with KUBECONFIG naming a new cluster, performs a scenario with one fault, and compares the
     outcome with runs without faults. Exits with 0 if nothing is found, 1 for findings, and 2 without a verdict.
 
+    COMMAND gets the variables, files and webhooks of the operator's Deployment among the applied objects, and also its
+    arguments if COMMAND has none. --apply and --sample may be repeated.
+
     \b
-    qd operator test --apply config/crd/bases --sample config/samples/page.yaml -- ./bin/manager
+    qd operator test --apply config/default --sample config/samples/page.yaml -- ./bin/manager
     """
 
     def replay(point: FaultPoint | None) -> str:
@@ -100,7 +107,7 @@ def test(
     try:
         for file in filter(None, (html, junit, role)):  # fail before the trials, not after them
             file.parent.mkdir(parents=True, exist_ok=True)
-        sweep = OperatorSweep(sweep_options(command, **given), show)
+        sweep = OperatorSweep(sweep_options(command, tell=partial(click.echo, err=True), **given), show)
         was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
         if sweep.result.scenarios or not was_interrupted:
             click.echo(summary_text(sweep.result))

@@ -27,8 +27,8 @@ _OTHER_CLUSTER: Final = ("KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT", "
 class OperatorProcess:
     """Starts and kills an operator, with all processes that it has started. All starts write to the file ``log``."""
 
-    def __init__(self, command: Sequence[str], variables: Mapping[str, str], log: Path) -> None:
-        self._command = command
+    def __init__(self, variables: Mapping[str, str], log: Path) -> None:
+        self._variables = variables
         self._log = log
         self.environment = {name: value for name, value in os.environ.items() if name not in _OTHER_CLUSTER}
         self.environment |= {"PYTHONUNBUFFERED": "1", **variables}
@@ -41,20 +41,21 @@ class OperatorProcess:
         self.on_start: Callable[[int], None] = lambda pid: None
         log.touch()
 
-    def start(self) -> None:
-        """Start the operator. Raises ConfigError if its command cannot run."""
+    def start(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
+        """Start the operator with the additional variables of its pod. Raises ConfigError if it cannot run."""
+        added = {name: value for name, value in variables.items() if name not in (*_OTHER_CLUSTER, *self._variables)}
         try:
             with self._log.open("ab") as log:
                 self._process = subprocess.Popen(
-                    self._command,
-                    env=self.environment,
+                    command,
+                    env=self.environment | added,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
                     process_group=0,
                 )
         except OSError as error:
-            raise ConfigError(f"cannot start the operator {self._command[0]}: {error.strerror}") from None
+            raise ConfigError(f"cannot start the operator {command[0]}: {error.strerror}") from None
         self.on_start(self._process.pid)
 
     def kill(self) -> None:
@@ -94,10 +95,10 @@ class OperatorProcess:
         addresses = [row[1] for row in rows if row[3] == _LISTENING and f"socket:[{row[9]}]" in files]
         return sorted({int(address.rpartition(":")[2], 16) for address in addresses})
 
-    def log(self) -> str:
-        """Return the end of the operator's output."""
+    def log(self, *, whole: bool = False) -> str:
+        """Return the end of the operator's output, or all that is kept of it."""
         with self._log.open("rb") as file:
-            start = file.seek(max(0, self._log.stat().st_size - _TAIL_BYTES))
+            start = file.seek(max(0, self._log.stat().st_size - (_LOG_BYTES_MAX if whole else _TAIL_BYTES)))
             text = file.read().decode(errors="replace")
         return text.partition("\n")[2] if start else text
 

@@ -33,6 +33,8 @@ WatchEnd = Literal["expired", "closed", "broken"]
 
 _BODY_BYTES_MAX: Final = 16 << 20
 _CALLS_MAX: Final = 20_000
+_UNSERVED_MAX: Final = 1_000
+_MESSAGE_CHARS_MAX: Final = 500
 _LOCK_KINDS: Final = ("Lease", "KopfPeering", "ClusterKopfPeering")
 #: The annotation with which older operators use a ConfigMap or Endpoints as their lock.
 _LOCK_ANNOTATION: Final = b"control-plane.alpha.kubernetes.io/leader"
@@ -74,6 +76,7 @@ class OperatorRelay:
         intercept: answers a request for a resource. If it returns None, the connection breaks.
         on_call: is told about each request when it has been answered.
         on_discovery: is told the path of each other request.
+        unserved: the requests for kinds and versions that the API does not serve. Their ``name`` is the path.
         locks: the paths of the objects that the operator uses for leader election, and whether it has created them.
         pending: the number of requests that the cluster has not answered yet.
     """
@@ -84,6 +87,7 @@ class OperatorRelay:
         self.url = ""
         self.step = 0
         self.calls: list[OperatorCall] = []
+        self.unserved: list[OperatorCall] = []
         self.intercept: Callable[[RelayedRequest], Awaitable[web.StreamResponse | None]] = lambda one: one.send()
         self.on_call: Callable[[OperatorCall], None] = lambda call: None
         self.on_discovery: Callable[[str], None] = lambda path: None
@@ -142,7 +146,11 @@ class OperatorRelay:
         relayed.send = lambda: self._send(request, body, relayed)
         if not relayed.call.kind:  # discovery, or a kind that is not served
             self.on_discovery(request.path)
-            return await relayed.send()
+            answer = await relayed.send()
+            is_unserved = answer.status == 404 and request.path.startswith(("/api/", "/apis/"))
+            if is_unserved and len(self.unserved) < _UNSERVED_MAX:
+                self.unserved.append(relayed.call._replace(code=404, name=request.path))
+            return answer
         if not relayed.call.is_write:
             return await self._exchange(request, relayed)
         # A write that has arrived takes effect, even if its sender dies.
@@ -210,6 +218,8 @@ class OperatorRelay:
             return failure(503, "the API server is not reachable")
         if relayed.call.is_write and answer.ok and "dryRun" not in relayed.query:
             relayed.call = _after_write(relayed.call, content, revision)
+        if not answer.ok:
+            relayed.call = relayed.call._replace(message=_message_in(content))
         kept = CIMultiDict((name, value) for name, value in end_to_end(answer.headers).items() if name != "Date")
         kept.popall("Content-Length", None)
         return web.Response(status=answer.status, body=content, headers=kept)
@@ -301,6 +311,14 @@ def _name_in(body: bytes) -> str:
         return ""
     prefix = at(manifest, "metadata", "generateName")
     return str(at(manifest, "metadata", "name") or (f"{prefix}*" if prefix else ""))
+
+
+def _message_in(answer: bytes) -> str:
+    """Return the explanation in an error, which is a Status or plain text."""
+    text = answer.decode(errors="replace")
+    with suppress(ValueError):
+        text = str(at(json.loads(text), "message") or text)
+    return text.strip()[:_MESSAGE_CHARS_MAX]
 
 
 def _after_write(call: OperatorCall, answer: bytes, revision: int) -> OperatorCall:

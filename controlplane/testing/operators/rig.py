@@ -13,6 +13,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.testing.kubeconfig import kubeconfig_text
 from controlplane.testing.operators.compare import label_of
 from controlplane.testing.operators.fields import IgnoreRules
+from controlplane.testing.operators.manifests import Manifest
+from controlplane.testing.operators.pod import OperatorPod, PodEnvironment
 from controlplane.testing.operators.process import OperatorProcess
 from controlplane.testing.operators.recorder import StoreRecorder
 from controlplane.testing.operators.records import Discrepancy, ObjectName, OperatorCall, StepState, TimelineMark
@@ -30,6 +32,8 @@ _POLL_S: Final = 0.1
 _WORKING_S: Final = 0.25
 #: Time limit from the start of an operator to its first request for a resource.
 _START_S: Final = 120.0
+#: Time limit from there until it listens on the ports of its webhooks.
+_WEBHOOKS_S: Final = 45.0
 #: Time limits for an operator to open its watches again, and for work that shows only as use of a processor.
 _WATCHES_S: Final = 15.0
 _BUSY_S: Final = 45.0
@@ -37,6 +41,8 @@ _BUSY_S: Final = 45.0
 _IDLE_S: Final = 4.0
 #: A request shows progress only the first few times in a step. After that it is probably made by a timer.
 _NEW_WRITES: Final = 5
+#: After this time without progress, a request that changes nothing new comes from a timer, such as a periodic resync.
+_TIMER_S: Final = 10.0
 #: A step is given up after this many changes of one object, after this time without a rest, or when it has taken this
 #: much longer than the patience.
 _REWRITES_MAX: Final = 160
@@ -56,34 +62,49 @@ class OperatorRig:
         state: the cluster's state, as of the last poll.
         should_watch: the kinds that the operator is expected to watch. It is not quiet before it does.
         longest_pause_s: the longest time in a step after which the state has changed again.
-        on_idle: is called when the rig has begun to wait for a repair.
+        on_idle: is called when the rig has begun to wait for a repair, with what is wrong.
         on_working: is told when the operator and the cluster begin or cease to need a processor.
     """
 
     def __init__(
-        self, site: InProcessCluster, user: ScenarioUser, command: Sequence[str], folder: Path, ignore: Sequence[str]
+        self,
+        site: InProcessCluster,
+        user: ScenarioUser,
+        command: Sequence[str],
+        folder: Path,
+        ignore: Sequence[str],
+        *,
+        pod: OperatorPod,
     ) -> None:
         self.site = site
         self.user = user
+        user.while_waiting = self.poll
+        self._command = command
+        self._pod = PodEnvironment(site.replicas, pod, user.namespace, folder / "pod")
+        self._webhook_ports = set(pod.webhook_ports)
+        self._closed_ports: set[int] = set()
         self._clock = SystemClock()
         self._began_s = self._clock.monotonic()
         self.relay = OperatorRelay(site.replicas, self.now_s)
         self.relay.on_call = self._note_call
-        self.relay.on_discovery = lambda path: self._note_progress(path, 0, times=1)
+        self.relay.on_discovery = lambda path: self._note_request(path, 0)
         self.recorder = StoreRecorder(site.replicas, IgnoreRules(ignore), self.relay.locks.__contains__)
         self._kubeconfig = folder / "operator.kubeconfig"
         (scratch := folder / "scratch").mkdir()
         variables = {"KUBECONFIG": str(self._kubeconfig), "QUARTERDECK_TRIAL_DIR": str(scratch)}
-        self.process = OperatorProcess(command, variables, folder / "operator.log")
+        self.process = OperatorProcess(variables, folder / "operator.log")
         self.marks: list[TimelineMark] = []
         self.state = StepState([], [], [])
         self.should_watch: set[str] = set()
-        self.on_idle: Callable[[], None] = lambda: None
+        self.on_idle: Callable[[list[Discrepancy]], None] = lambda wrong: None
         self.on_working: Callable[[bool], None] = lambda is_working: None
         self._is_working = True
         self.longest_pause_s = self._changed_s = 0.0
         self._seen = Counter[tuple[str, int]]()
         self._started_s = self._active_s = self._rewritten_s = self._watches_due_s = 0.0
+        self._heard_s = self._webhooks_due_s = 0.0
+        #: The watches that the operator has opened since its start, or since a fault has ended them.
+        self._opened: set[ObjectName] = set()
         self._has_called = False
         self._has_ever_called = False
         self._futile_writes: dict[ObjectName, deque[float]] = defaultdict(lambda: deque(maxlen=_FUTILE_A_SECOND))
@@ -103,7 +124,7 @@ class OperatorRig:
     async def start(self) -> None:
         """Start the relay and the operator. Raises ConfigError."""
         await self.relay.start()
-        self._kubeconfig.write_text(kubeconfig_text(self.relay.url, self.user.namespace))
+        self._kubeconfig.write_text(kubeconfig_text(self.relay.url, self._pod.namespace))
         await self._start_process()
 
     async def stop(self) -> None:
@@ -125,7 +146,16 @@ class OperatorRig:
     def expect_watches_again(self) -> None:
         """Call this before watches are ended: the operator is not quiet until it has opened them again."""
         self.should_watch |= self.relay.watched()
+        self._opened.clear()
         self._watches_due_s = self.now_s() + _WATCHES_S
+
+    def check_webhooks(self) -> None:
+        """Raise ConfigError if the operator has started without serving its webhooks."""
+        if self._closed_ports:
+            raise ConfigError(
+                f"the operator does not listen on port {min(self._closed_ports)}, to which its webhooks lead. Switch "
+                "its webhook server on, or set ENABLE_WEBHOOKS=false to leave the webhooks out"
+            )
 
     async def poll(self) -> None:
         """Keep the operator running, and update ``state``. Raises ConfigError if the operator does not start."""
@@ -135,6 +165,8 @@ class OperatorRig:
             rewrites = self.recorder.rewrites.total()
             if await self.recorder.catch_up() or self._is_outdated:
                 self._update_state()
+                await self.user.supply_classes(self._claims())
+            await self._pod.refresh()
             if self.recorder.rewrites.total() > rewrites:
                 self._rewritten_s = self.now_s()
 
@@ -145,6 +177,7 @@ class OperatorRig:
             await self.recorder.reload()
             self._seen.clear()
             self._update_state()
+            await self.user.supply_classes(self._claims(), again=True)
 
     async def until(self, condition: Callable[[], Awaitable[bool]], limit_s: float) -> None:
         """Keep the operator running until the condition holds or the time is over."""
@@ -176,10 +209,11 @@ class OperatorRig:
         self.recorder.rewrites.clear()
         began_s = rested_s = self.now_s()
         is_idle = False
+        wrong: list[Discrepancy] = []
         while True:
             await self._poll_soon()
             now_s = self.now_s()
-            if not self._has_called and self._exits == 0:  # the time of a start does not count
+            if self._is_starting() and self._exits == 0:  # the time of a start does not count
                 began_s = rested_s = now_s
                 continue
             if self._exits >= _EXITS_MAX:
@@ -200,7 +234,7 @@ class OperatorRig:
                 only_waits = quiet_s >= patience_s or calm_s > quiet_s + _POLL_S
                 if not is_idle and only_waits and not self.process.is_busy():
                     is_idle = True
-                    self.on_idle()
+                    self.on_idle(wrong)
                 await self._clock.sleep(4 * _POLL_S)
 
     async def _poll_soon(self) -> None:
@@ -224,10 +258,18 @@ class OperatorRig:
                 self.longest_pause_s = max(self.longest_pause_s, self._active_s - self._changed_s)
             self._changed_s = self._active_s
 
+    def _claims(self) -> list[Manifest]:
+        return [one for one in self.recorder.objects() if one["kind"] == "PersistentVolumeClaim"]
+
+    def _is_starting(self) -> bool:
+        return not self._has_called or (bool(self._closed_ports) and self.now_s() < self._webhooks_due_s)
+
     def _is_quiet(self, quiet_s: float) -> bool:
         now_s = self.now_s()
         calm_s = now_s - self._active_s
-        if calm_s < quiet_s or not self._has_called or self._restart_at_s is not None or self.relay.pending:
+        if calm_s < quiet_s or self._is_starting() or self._restart_at_s is not None or self.relay.pending:
+            return False
+        if now_s - self._heard_s < min(quiet_s, REST_S):
             return False
         if now_s < self._watches_due_s and not self.should_watch <= self.relay.watched():
             return False
@@ -258,13 +300,22 @@ class OperatorRig:
                 self._rewritten_s = self.now_s()
         if not self._has_called and call.at_s >= self._started_s:
             self._has_called = self._has_ever_called = True
-            self._watches_due_s = self.now_s() + _WATCHES_S
-        self._note_progress(call.target(), call.code, times=_NEW_WRITES if call.changed or call.verb == "watch" else 1)
-
-    def _note_progress(self, request: str, code: int, *, times: int) -> None:
-        self._seen[request, code] += 1
-        if self._seen[request, code] <= times:
             self._active_s = self.now_s()
+            self._watches_due_s, self._webhooks_due_s = self._active_s + _WATCHES_S, self._active_s + _WEBHOOKS_S
+        if call.verb != "watch" or call.code >= 400:
+            self._note_request(call.target(), call.code, has_changed=call.changed)
+        elif call.object not in self._opened:  # clients also open a watch again whenever it times out
+            self._opened.add(call.object)
+            self._active_s = self.now_s()
+
+    def _note_request(self, request: str, code: int, *, has_changed: bool = False) -> None:
+        """Restart the quiet time and the patience if a request shows progress."""
+        self._seen[request, code] += 1
+        if (count := self._seen[request, code]) > (_NEW_WRITES if has_changed else 1):
+            return
+        self._heard_s = self.now_s()
+        if self._heard_s - self._active_s < _TIMER_S or self._is_starting() or (has_changed and count == 1):
+            self._active_s = self._heard_s
 
     async def _supervise(self) -> None:
         if (code := self.process.exit_code()) is not None:
@@ -276,6 +327,8 @@ class OperatorRig:
         if self._restart_at_s is not None and self.now_s() >= self._restart_at_s:
             await self._start_process()
             self.mark("note", "the operator starts again")
+        if self._closed_ports and self._has_called and self._closed_ports <= set(self.process.ports()):
+            self._closed_ports, self._active_s = set(), self.now_s()
         if not self._has_called and self.now_s() - self._started_s > _START_S:
             raise ConfigError(
                 f"the operator has not asked for any resource within {_START_S:g} s; it must use the file in KUBECONFIG"
@@ -291,10 +344,13 @@ class OperatorRig:
                 await self.user.request("PATCH", path, {"spec": expired})
             else:
                 await self.user.request("DELETE", path)
+        command, variables = await self._pod.prepare(self._command)
         self._seen.clear()
+        self._opened.clear()
+        self._closed_ports = set(self._webhook_ports)
         self._has_called, self._restart_at_s = False, None
         self._started_s = self._active_s = self.now_s()
-        self.process.start()
+        self.process.start(command, variables)
 
 
 async def _known(value: bool) -> bool:

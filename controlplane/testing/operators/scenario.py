@@ -1,19 +1,17 @@
-"""Scenarios: what a user and the simulated pods do while an operator runs. Reads scenario files and manifests."""
+"""Scenarios: what a user and the simulated pods do while an operator runs. Reads scenario files."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.text import read_text
 from controlplane.kube.encoding.config_file import Section, nearest, read_settings
-from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
 from controlplane.kube.errors import ApiError
 from controlplane.kube.selector_text import parse_label_selector
+from controlplane.testing.operators.manifests import Manifest, checked_manifests, read_manifests, reference_to
 
 __all__ = [
     "Manifest",
@@ -21,19 +19,14 @@ __all__ = [
     "ScenarioCondition",
     "ScenarioStep",
     "apply_step",
-    "read_manifests",
     "read_scenario",
     "reference_to",
     "seconds_of",
 ]
 
-Manifest = dict[str, Any]
-
 _STEPS_MAX: Final = 100
 _ACTIONS: Final = ("apply", "patch", "delete", "wait", "pods", "advance")
 _POD_ACTIONS: Final = ("succeed", "fail", "run", "crash", "ready", "unready")
-_SUFFIXES: Final = (".yaml", ".yml", ".json")
-_KUSTOMIZE: Final = ("kustomization", "kustomizeconfig")
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _DURATION_PART: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?) ?(ms|s|m|h) ?")
 _DURATION_S_MAX: Final = 86_400
@@ -120,47 +113,8 @@ def seconds_of(text: str) -> float:
     return seconds
 
 
-def reference_to(manifest: Manifest) -> str:
-    return f"{manifest['kind']}/{manifest['metadata']['name']}"
-
-
 def apply_step(manifests: list[Manifest]) -> ScenarioStep:
     return ScenarioStep("apply", ", ".join(map(reference_to, manifests)), values={"manifests": manifests})
-
-
-# -- manifests --------------------------------------------------------------------------------------------------------
-
-
-def read_manifests(path: Path) -> list[Manifest]:
-    """Read the objects in a file, or in the YAML and JSON files directly in a folder. Raises ConfigError."""
-    files = [path]
-    if path.is_dir():
-        files = sorted(one for one in path.iterdir() if one.suffix.lower() in _SUFFIXES and one.stem not in _KUSTOMIZE)
-    found = [manifest for file in files for manifest in _manifests(_documents(file), str(file))]
-    if not found:
-        hint = "; subfolders and kustomizations are not read" if path.is_dir() else ""
-        raise ConfigError(f"{path}: there are no Kubernetes objects in it{hint}")
-    return found
-
-
-def _documents(file: Path) -> list[Any]:
-    try:
-        return load_yaml_documents(read_text(file, bytes_max=DOCUMENT_BYTES_MAX).removesuffix("\x1a"))
-    except DocumentError as error:
-        raise ConfigError(f"{file}: {error.message}") from None
-
-
-def _manifests(documents: Iterable[Any], where: str) -> Iterator[Manifest]:
-    for number, one in enumerate(documents, 1):
-        if isinstance(one, dict) and one.get("kind") == "List" and isinstance(one.get("items"), list):
-            yield from _manifests(one["items"], where)
-            continue
-        metadata = one.get("metadata") if isinstance(one, dict) else None
-        if not isinstance(metadata, dict) or not all(
-            isinstance(name, str) and name for name in (one.get("apiVersion"), one.get("kind"), metadata.get("name"))
-        ):
-            raise ConfigError(f"{where}: object {number} needs apiVersion, kind and metadata.name")
-        yield one
 
 
 # -- scenario files ---------------------------------------------------------------------------------------------------
@@ -224,7 +178,7 @@ def _applied(section: Section, folder: Path) -> list[Manifest]:
     found: list[Manifest] = []
     try:
         for one in given if isinstance(given, list) else [given]:
-            found += read_manifests(folder / one) if isinstance(one, str) else _manifests([one], "inline")
+            found += read_manifests(folder / one) if isinstance(one, str) else checked_manifests([one], "inline")
     except ConfigError as error:
         raise section.invalid(str(error), "apply") from None
     if not found:

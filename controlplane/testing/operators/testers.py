@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from fnmatch import fnmatchcase
@@ -12,15 +13,19 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from controlplane.api.registry import Kind
+from controlplane.base.errors import ConfigError
 from controlplane.testing.cluster import Cluster, Duration, in_seconds
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.injections import HINDRANCE_S, FaultInjection, injection_for
+from controlplane.testing.operators.installation import plan_installation
+from controlplane.testing.operators.manifests import Manifest, read_manifests
 from controlplane.testing.operators.options import BUDGET_S, PATIENCE_S, QUIET_S, sweep_options
+from controlplane.testing.operators.output import explain_output
 from controlplane.testing.operators.records import Discrepancy
 from controlplane.testing.operators.report import finding_text, summary_text
 from controlplane.testing.operators.results import SweepResult
 from controlplane.testing.operators.rig import REST_S, OperatorRig
-from controlplane.testing.operators.scenario import Manifest, read_manifests
 from controlplane.testing.operators.sweep import OperatorSweep
 from controlplane.testing.operators.user import ScenarioUser
 from controlplane.testing.site import InProcessCluster
@@ -46,6 +51,10 @@ def _command(given: _Words) -> list[str]:
     return shlex.split(given) if isinstance(given, str) else _words(given)
 
 
+def _tell(note: str) -> None:
+    sys.stderr.write(f"{note}\n")  # pytest shows it if the test fails
+
+
 class OperatorTester:
     """The fixture ``quarterdeck_operator``. ``cluster`` returns the test's cluster, which only :meth:`start` needs."""
 
@@ -69,6 +78,7 @@ class OperatorTester:
         replay: str = "",
         fail_fast: bool = False,
         seed: int = 0,
+        deployment: str = "",
     ) -> SweepResult:
         """Do what ``qd operator test`` does with these options.
 
@@ -95,6 +105,8 @@ class OperatorTester:
             replay=replay,
             fail_fast=fail_fast,
             seed=seed,
+            deployment=deployment,
+            tell=_tell,
         )
         # A loop of its own leaves the event loop of this thread as it is.
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
@@ -108,32 +120,42 @@ class OperatorTester:
             raise AssertionError("\n".join(["the operator has not passed", *findings, summary_text(result)]))
         return result
 
-    def start(self, command: _Words, *, apply: _Words = ()) -> RunningOperator:
+    def start(self, command: _Words, *, apply: _Words = (), deployment: str = "") -> RunningOperator:
         """Apply files to the test's cluster and start an operator there. Return when it is quiet.
 
-        The operator is restarted if it exits, and ends with the cluster.
+        The operator starts as in :meth:`sweep`, is restarted if it exits, and ends with the cluster.
+
+        Raises:
+            ConfigError: an argument is invalid, or the operator does not start.
         """
         manifests = [one for path in _paths(apply) for one in read_manifests(path)]
-        return RunningOperator(self._cluster(), _command(command), manifests)
+        return RunningOperator(self._cluster(), _command(command), manifests, deployment)
 
 
 class RunningOperator:
     """An operator in a test's cluster."""
 
-    def __init__(self, cluster: Cluster, command: list[str], manifests: list[Manifest]) -> None:
+    def __init__(self, cluster: Cluster, command: list[str], manifests: list[Manifest], deployment: str = "") -> None:
         self._do = cluster._do
         self._steps = 0
         cleanup: ExitStack = cluster._before_close
         folder = Path(cleanup.enter_context(TemporaryDirectory(dir=cluster.kubeconfig.parent)))
 
+        async def served(site: InProcessCluster) -> list[Kind]:
+            return list(site.replicas.one().app.api.served_kinds)
+
+        plan = plan_installation(command, manifests, deployment, self._do(served))
+        for note in plan.notes:
+            _tell(note)
+
         async def make(site: InProcessCluster) -> OperatorRig:
-            return OperatorRig(site, ScenarioUser(site, "default"), command, folder, ())
+            return OperatorRig(site, ScenarioUser(site, "default"), command, folder, (), pod=plan.pod)
 
         self._rig: OperatorRig = self._do(make)
         self._rig.process.on_start = cluster._guard.watch
         self._supervising: asyncio.Task[None] | None = None
         cleanup.callback(self._do, lambda site: self._stop())
-        self._do(lambda site: self._start(manifests))
+        self._do(lambda site: self._start(plan.manifests))
 
     @property
     def log(self) -> str:
@@ -172,9 +194,14 @@ class RunningOperator:
     async def _start(self, manifests: list[Manifest]) -> None:
         rig = self._rig
         rig.site.answer_every_exec()
-        await rig.user.install(manifests)
-        await rig.start()
-        await self._settle(REST_S)
+        await rig.user.prepare(manifests)
+        await rig.user.supply_classes(manifests)
+        try:
+            await rig.start()
+            await self._settle(REST_S)
+            rig.check_webhooks()
+        except (ConfigError, AssertionError) as error:
+            raise type(error)(f"{error}{explain_output(rig.process.log(whole=True))}") from None
         rig.should_watch = rig.relay.watched()
         self._supervising = asyncio.create_task(self._supervise())
 

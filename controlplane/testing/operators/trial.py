@@ -14,13 +14,15 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
+from controlplane.kube.encoding.values import at
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from controlplane.testing.kubeconfig import kubeconfig_text
 from controlplane.testing.operators.compare import RightOutcome, label_of
 from controlplane.testing.operators.faults import OperatorFault
 from controlplane.testing.operators.fields import name_of
 from controlplane.testing.operators.injections import HINDRANCE_S, FaultInjection, injection_for
-from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord
+from controlplane.testing.operators.pod import OperatorPod
+from controlplane.testing.operators.records import Discrepancy, Harm, OperatorSetup, TrialOrder, TrialRecord
 from controlplane.testing.operators.records import DiscrepancyRank as Rank
 from controlplane.testing.operators.rig import REST_S, OperatorRig
 from controlplane.testing.operators.scenario import Manifest, Scenario, ScenarioCondition, ScenarioStep
@@ -81,13 +83,7 @@ async def _install(site: InProcessCluster, user: ScenarioUser, manifests: list[M
     for request in stored or ():
         await store.put(request)
     await user.wait_served(definitions)
-    others = [one for one in manifests if one not in definitions]
-    await user.install(others)
-    user.written.clear()
-    # Pods must not begin to run while the operator starts in one trial, and before that in another.
-    revision = 0
-    while any("containers" in json.dumps(one) for one in others) and revision != (revision := store.revision):
-        await asyncio.sleep(_BRIEF_S)
+    await user.prepare([one for one in manifests if one not in definitions])
 
 
 async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell: Callable[..., None]) -> TrialRecord:
@@ -95,19 +91,23 @@ async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell:
 
     Args:
         tell: is called with ``working``, whenever the trial begins or ceases to need a processor, and with ``idle``,
-            the number of a step after which the trial only waits for a repair.
+            the number of a step after which the trial only waits for a repair, together with ``wrong``.
     """
     record = TrialRecord()
     replicas = 3 if order.point and order.point.fault == OperatorFault.DEAD_LEADER else 1
     try:
         async with prepared_cluster(setup, folder, replicas=replicas, namespace=_namespace(order.scenario)) as made:
-            rig = OperatorRig(*made, setup.command, folder, order.scenario.ignore)
-            rig.on_idle = lambda: tell(idle=rig.relay.step)
+            objects = [one for one in setup.manifests if one["kind"] != "CustomResourceDefinition"]
+            await made[1].supply_classes([*objects, *(step.values for step in order.scenario.steps)])
+            rig = OperatorRig(*made, setup.command, folder, order.scenario.ignore, pod=OperatorPod(**setup.pod))
+            rig.on_idle = lambda wrong: tell(idle=rig.relay.step, wrong=wrong)
             rig.on_working = lambda is_working: tell(working=is_working)
             try:
                 await _Trial(setup, order, rig, folder).run(record)
             finally:
-                record.log, record.ports = rig.process.log(), [] if order.scenario.steps else rig.process.ports()
+                is_probe = not order.scenario.steps
+                record.log = rig.process.log(whole=is_probe or not record.states)
+                record.ports = rig.process.ports() if is_probe else []
                 await rig.stop()
     except ConfigError as error:
         record.error, record.step_refused = str(error), isinstance(error, StepRefusedError)
@@ -144,13 +144,15 @@ class _Trial:
                 self._fault = injection
                 injection.begin()
             wrong = await self._step(number)
+            if number == 0 and point is None and not wrong:
+                rig.check_webhooks()
             record.states.append(None if wrong is None else rig.state)
             if wrong:
                 record.discrepancies = sorted(wrong)
             if wrong or (injection and not self._fault and number >= injection.point.step and not injection.has_struck):
                 break
         record.calls, record.changes = sorted(rig.relay.calls), rig.recorder.changes
-        record.longest_pause_s = rig.longest_pause_s
+        record.longest_pause_s, record.unserved = rig.longest_pause_s, rig.relay.unserved
         record.marks, record.objects = rig.marks, rig.recorder.objects()
         record.injected, record.has_lock = bool(injection and injection.has_struck), bool(rig.relay.locks)
 
@@ -182,6 +184,8 @@ class _Trial:
         return wrong
 
     async def _perform(self, step: ScenarioStep) -> Discrepancy | None:
+        if step is self._order.scenario.steps[0]:
+            self._enter_watched_namespace()
         try:
             await self._rig.user.perform(step)
         except StepRefusedError as error:
@@ -189,6 +193,16 @@ class _Trial:
                 raise
             return Discrepancy(Rank.SYMPTOM, "refused step", f"the API refuses {error}", is_relative=False)
         return None
+
+    def _enter_watched_namespace(self) -> None:
+        """If the operator watches the scenario's resources only in other namespaces, let the user work there."""
+        manifests = (one for step in self._order.scenario.steps for one in step.values.get("manifests", ()))
+        defined = [at(one, "spec", "names", "kind") for one in self._setup.manifests]
+        kinds = {one["kind"] for one in manifests if one["kind"] in defined}
+        calls = self._order.references[0].calls if self._order.references else self._rig.relay.calls
+        watched = {call.namespace for call in calls if call.verb == "watch" and call.kind in kinds and not call.step}
+        if watched and watched.isdisjoint(("", self._rig.user.namespace)):
+            self._rig.user.namespace = min(watched)
 
     async def _settle(self, number: int, *, is_disturbed: bool) -> list[Discrepancy]:
         setup = self._setup
@@ -244,7 +258,8 @@ class _Trial:
             is_for_it = any(f"-{one.name}-" in f"-{word}-".replace(".", "-") for one in gone for word in words)
             if is_for_it and not metadata.get("ownerReferences") and name.kind not in _KEPT_KINDS:
                 text = f"{label_of(name)} is leaked: it has no owner, and remains after {label_of(gone[0])} is deleted"
-                yield Discrepancy(Rank.OBJECT, f"{label_of(name)} exists", text, is_relative=False)
+                key = f"{label_of(name)} exists"
+                yield Discrepancy(Rank.OBJECT, key, text, is_relative=False, harm=Harm.LEAKED_OBJECT)
 
     async def _violation(self, condition: ScenarioCondition) -> str | None:
         if condition.object and not await self._rig.user.holds(condition):

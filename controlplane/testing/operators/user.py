@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
 import aiohttp
 
 from controlplane.api.registry import Kind
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at
 from controlplane.kube.selector_text import parse_label_selector
@@ -19,6 +21,8 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.operators.fields import contains
 from controlplane.testing.operators.records import ObjectName
 from controlplane.testing.operators.scenario import Manifest, ScenarioCondition, ScenarioStep, reference_to
+from controlplane.testing.operators.storage_classes import missing_classes, storage_class
+from controlplane.testing.operators.webhooks import WEBHOOK_KINDS
 from controlplane.testing.played import ContainerBehaviour, ExecAnswer
 from controlplane.testing.site import InProcessCluster
 
@@ -28,6 +32,13 @@ _MERGE: Final = "application/merge-patch+json"
 _TRIES: Final = 250
 _RETRY_S: Final = 0.02
 _FIRST: Final = ("Namespace", "CustomResourceDefinition")
+#: A write is repeated for this time while its webhook does not answer.
+_WEBHOOK_S: Final = 60.0
+_WEBHOOK_RETRY_S: Final = 0.2
+_WEBHOOK_AWAY: Final = re.compile("failed calling webhook|conversion webhook for .* failed: Post")
+#: The applied workloads have their pods when the store has not changed for this time. It is asked this often at most.
+_CALM_S: Final = 0.3
+_CALM_TRIES: Final = 30
 
 
 class StepRefusedError(ConfigError):
@@ -40,6 +51,8 @@ class ScenarioUser:
     Attributes:
         written: the objects that the user has applied or patched.
         deleted: the objects that the user has deleted, and has not applied again.
+        idle: is set unless a step is being performed.
+        while_waiting: is called again and again while a write waits for a webhook.
     """
 
     def __init__(self, site: InProcessCluster, namespace: str) -> None:
@@ -47,11 +60,39 @@ class ScenarioUser:
         self.namespace = namespace
         self.written: set[ObjectName] = set()
         self.deleted: set[ObjectName] = set()
+        self.idle = asyncio.Event()
+        self.idle.set()
+        self.while_waiting: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        self._classes: set[str] = set()
         self._namespaces = {"", "default"}
         self._http = aiohttp.ClientSession(f"http://127.0.0.1:{site.replicas.port}")
 
     async def close(self) -> None:
         await self._http.close()
+
+    async def prepare(self, manifests: Sequence[Manifest]) -> None:
+        """Apply the objects that exist before the operator starts. Raises StepRefusedError."""
+        # The operator's webhooks come last, because they cannot answer yet.
+        webhooks = [one for one in manifests if one["kind"] in WEBHOOK_KINDS]
+        others = [one for one in manifests if one["kind"] not in WEBHOOK_KINDS]
+        await self.install(others)
+        # Pods must not begin to run while the operator starts in one trial, and before that in another.
+        store, revision = self._site.replicas.one().app.kv, 0
+        for _ in range(_CALM_TRIES if any('"containers": [' in json.dumps(one) for one in others) else 0):
+            if revision == (revision := store.revision):
+                break
+            await asyncio.sleep(_CALM_S)
+        await self.install(webhooks)
+        self.written.clear()
+
+    async def supply_classes(self, values: Any, *, again: bool = False) -> None:
+        """Create the storage classes that objects or patches name. ``again``: also those that it has created before."""
+        for name in sorted(missing_classes(values) - (set() if again else self._classes)):
+            self._classes.add(name)
+            # It may exist already, and an invalid name is refused with the object that has it.
+            await self.request(
+                "POST", "/apis/storage.k8s.io/v1/storageclasses", storage_class(name), "application/json"
+            )
 
     async def install(self, manifests: Sequence[Manifest]) -> None:
         """Apply objects, and wait until the kinds that they define are served. Raises StepRefusedError."""
@@ -66,6 +107,13 @@ class ScenarioUser:
 
     async def perform(self, step: ScenarioStep) -> None:
         """Perform the action of a step. Raises StepRefusedError."""
+        self.idle.clear()
+        try:
+            await self._perform(step)
+        finally:
+            self.idle.set()
+
+    async def _perform(self, step: ScenarioStep) -> None:
         match step.action:
             case "apply":
                 await self.install(step.values["manifests"])
@@ -106,9 +154,16 @@ class ScenarioUser:
         raise StepRefusedError(f"{method} {path} fails again and again: {problem}")
 
     async def _write(self, what: str, method: str, path: str, body: Any = None, form: str = _MERGE) -> None:
-        code, answer = await self.request(method, path, body, form)
-        if code >= 300:
-            raise StepRefusedError(f"{what}: {answer.get('message')}")
+        clock = SystemClock()
+        end_s = clock.monotonic() + _WEBHOOK_S
+        while True:
+            code, answer = await self.request(method, path, body, form)
+            if code < 300:
+                return
+            if not _WEBHOOK_AWAY.search(str(answer.get("message"))) or clock.monotonic() > end_s:
+                raise StepRefusedError(f"{what}: {answer.get('message')}")
+            await asyncio.sleep(_WEBHOOK_RETRY_S)
+            await self.while_waiting()
 
     async def _apply(self, manifest: Manifest) -> None:
         reference = reference_to(manifest)
@@ -150,7 +205,9 @@ class ScenarioUser:
                 return max(found, key=lambda kind: any(one.kind == kind.kind for one in self.written))
             await asyncio.sleep(_RETRY_S)
         version = f" of {api_version}" if api_version else ""
-        raise StepRefusedError(f"the kind {word}{version} is not served; pass its definition with --apply")
+        others = [kind.api_version for kind in self._site.replicas.one().app.api.served_kinds if kind.kind == word]
+        advice = f"use {' or '.join(others)}" if others else "pass its definition with --apply"
+        raise StepRefusedError(f"the kind {word}{version} is not served; {advice}")
 
     async def _direct_pods(self, step: ScenarioStep) -> None:
         values, matches = step.values, parse_label_selector(step.target)

@@ -30,10 +30,12 @@ import psutil
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError
+from controlplane.testing.operators.launcher import enter_namespaces
+from controlplane.testing.operators.pod import mount_problem
 from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord, json_line
 from controlplane.testing.operators.trial import prepared_cluster, run_trial
 
-_NEW_USER, _NEW_NETWORK = 0x10000000, 0x40000000
+_NEW_NETWORK: Final = 0x40000000
 _SET_INTERFACE_FLAGS: Final = 0x8914
 _UP: Final = 1
 _SET_CHILD_SUBREAPER: Final = 36
@@ -73,6 +75,7 @@ def _say(message: dict[str, str]) -> None:
 
 async def _warm_up(setup: OperatorSetup, folder: Path) -> None:
     """Load everything that a cluster loads on demand, and check the objects of the setup."""
+    mount_problem()
     async with prepared_cluster(setup, folder) as (_, user):
         await user.request("GET", "/apis")
 
@@ -125,15 +128,8 @@ async def _run(connection: socket.socket, setup: OperatorSetup, order: TrialOrde
 
 def _isolate() -> str:
     """Move this process into a new network namespace with only loopback. Return what has failed, or an empty text."""
-    unshare = ctypes.CDLL(None, use_errno=True).unshare
-    user, group = os.geteuid(), os.getegid()
     try:
-        if unshare(_NEW_NETWORK) != 0:
-            if unshare(_NEW_USER | _NEW_NETWORK) != 0:
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-            Path("/proc/self/setgroups").write_text("deny")
-            Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
-            Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
+        enter_namespaces(_NEW_NETWORK)
         with socket.socket() as control:
             fcntl.ioctl(control, _SET_INTERFACE_FLAGS, struct.pack("16sH22x", b"lo", _UP))
     except OSError as error:

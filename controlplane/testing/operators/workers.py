@@ -16,7 +16,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.testing.guard import memory_folder
 from controlplane.testing.operators.capacity import free_bytes, usable_cores
-from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord, json_line
+from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord, json_line
 
 __all__ = ["TrialWorkers", "trial_workers"]
 
@@ -76,13 +76,13 @@ class TrialWorkers:
         *,
         rank: float = 0,
         on_start: Callable[[], None] = lambda: None,
-        on_idle: Callable[[int], None] = lambda step: None,
+        on_idle: Callable[[int, list[Discrepancy]], None] = lambda step, wrong: None,
     ) -> TrialRecord:
         """Wait for room, and run a trial. Cancelling this call ends the trial.
 
         Args:
             rank: trials with a lower rank start first.
-            on_idle: gets the number of a step after which the trial only waits for a repair.
+            on_idle: gets the number of a step after which the trial only waits for a repair, and what is wrong.
         """
         await self._wait_for_room(rank)
         self._running += 1
@@ -97,8 +97,8 @@ class TrialWorkers:
                     match json.loads(line):
                         case {"record": record}:
                             return TrialRecord.from_json(record)
-                        case {"idle": step}:
-                            on_idle(step)
+                        case {"idle": step, "wrong": wrong}:
+                            on_idle(step, [Discrepancy(*one) for one in wrong])
                         case {"working": works}:
                             self._working += works - is_working
                             is_working = works

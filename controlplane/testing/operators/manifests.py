@@ -1,0 +1,122 @@
+"""Reads Kubernetes objects from files, folders and kustomizations."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from controlplane.base.errors import ConfigError
+from controlplane.base.text import read_text
+from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
+
+__all__ = ["Manifest", "checked_manifests", "mappings_in", "read_manifests", "reference_to"]
+
+Manifest = dict[str, Any]
+
+_SUFFIXES: Final = (".yaml", ".yml", ".json")
+_KUSTOMIZATIONS: Final = ("kustomization.yaml", "kustomization.yml", "Kustomization")
+_FILE_BYTES_MAX: Final = 64 << 20
+_RENDER_S: Final = 120
+_SEPARATOR: Final = re.compile(r"^(?=---\s*$)", re.MULTILINE)
+
+
+def reference_to(manifest: Manifest) -> str:
+    return f"{manifest['kind']}/{manifest['metadata']['name']}"
+
+
+def mappings_in(value: Any) -> Iterator[dict[str, Any]]:
+    """Yield all mappings in a value, at any depth."""
+    if isinstance(value, dict):
+        yield value
+        value = list(value.values())
+    for inner in value if isinstance(value, list) else ():
+        yield from mappings_in(inner)
+
+
+def read_manifests(path: Path) -> list[Manifest]:
+    """Read the objects of a file, of a kustomization, or of the YAML and JSON files directly in a folder.
+
+    Raises:
+        ConfigError: there are no objects, or one is invalid.
+    """
+    folder = path.parent if path.name in (*_KUSTOMIZATIONS, "Chart.yaml") and path.is_file() else path
+    if any((folder / name).is_file() for name in _KUSTOMIZATIONS):
+        texts = {str(folder): _kustomize(folder)}
+    elif (folder / "Chart.yaml").is_file() or path.suffix == ".tgz":
+        raise ConfigError(f"{path} is a Helm chart; {_helm_advice(folder)}")
+    else:
+        files = [path]
+        if path.is_dir():
+            files = [one for one in path.iterdir() if one.suffix.lower() in _SUFFIXES and one.stem != "kustomizeconfig"]
+        texts = {str(file): read_text(file, bytes_max=_FILE_BYTES_MAX) for file in sorted(files)}
+    found = [one for where, text in texts.items() for one in checked_manifests(_documents(text, where), where)]
+    if not found:
+        hint = "; subfolders are not read" if path.is_dir() else ""
+        raise ConfigError(f"{path}: there are no Kubernetes objects in it{hint}")
+    return found
+
+
+def checked_manifests(documents: Iterable[Any], where: str) -> Iterator[Manifest]:
+    """Yield the objects in documents and lists. Raises ConfigError."""
+    for number, one in enumerate(documents, 1):
+        if isinstance(one, dict) and one.get("kind") == "List" and isinstance(one.get("items"), list):
+            yield from checked_manifests(one["items"], where)
+            continue
+        metadata = one.get("metadata") if isinstance(one, dict) else None
+        if not isinstance(metadata, dict) or not all(
+            isinstance(name, str) and name for name in (one.get("apiVersion"), one.get("kind"), metadata.get("name"))
+        ):
+            raise ConfigError(f"{where}: object {number} needs apiVersion, kind and metadata.name")
+        if one["apiVersion"] == "apiextensions.k8s.io/v1beta1":
+            raise ConfigError(
+                f"{where}: the definition {metadata['name']} has the version apiextensions.k8s.io/v1beta1, which "
+                "Kubernetes 1.22 has removed. Take the definition from a newer release of the operator, or generate "
+                "it as v1 with a current `controller-gen crd paths=./...`"
+            )
+        yield one
+
+
+def _helm_advice(chart: Path | str) -> str:
+    return f"render it with `helm template operator {chart} --include-crds > operator.yaml`, and pass that file"
+
+
+def _documents(text: str, where: str) -> list[Any]:
+    text = text.removesuffix("\x1a")
+    # The limit is for one object. A text is split only if necessary, because errors then count lines from the split.
+    parts = _SEPARATOR.split(text) if len(text) > DOCUMENT_BYTES_MAX else [text]
+    try:
+        return [document for part in parts for document in load_yaml_documents(part)]
+    except DocumentError as error:
+        hint = f". If this is a template of a Helm chart, {_helm_advice('CHART')}" if "{{" in text else ""
+        raise ConfigError(f"{where}: {error.message}{hint}") from None
+
+
+def _kustomize(folder: Path) -> str:
+    programs = (["kustomize", "build"], ["kubectl", "kustomize"])
+    if (command := next((one for one in programs if shutil.which(one[0])), None)) is None:
+        raise ConfigError(
+            f"{folder} is a kustomization, but neither kustomize nor kubectl is in PATH. Install one of them, or pass "
+            "the output of `kustomize build` as a file (Kubebuilder's `make build-installer` writes dist/install.yaml)"
+        )
+    name = f"`{' '.join(command)} {folder}`"
+    try:
+        done = subprocess.run(
+            [*command, str(folder.absolute())],
+            env=os.environ | {"KUBECONFIG": os.devnull},  # some wrappers of kubectl ask the user's cluster first
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_RENDER_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise ConfigError(f"{name} takes more than {_RENDER_S} s; run it yourself, and pass its output") from None
+    if done.returncode:
+        raise ConfigError(f"{name} has failed: {done.stderr.strip()}")
+    return done.stdout

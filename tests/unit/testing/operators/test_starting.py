@@ -1,0 +1,267 @@
+"""An operator starts as its Deployment would start it."""
+
+from __future__ import annotations
+
+import base64
+import os
+import socket
+import sys
+from pathlib import Path
+from unittest.mock import MagicMock
+
+import pytest
+import yaml
+
+from controlplane.base.errors import ConfigError
+from controlplane.testing.operators import installation, manifests, pod
+from controlplane.testing.operators.installation import plan_installation
+from controlplane.testing.operators.manifests import read_manifests, reference_to
+from controlplane.testing.operators.pod import OperatorPod
+from controlplane.testing.operators.rig import OperatorRig
+from controlplane.testing.operators.scenario import apply_step
+from controlplane.testing.operators.storage_classes import missing_classes
+from tests.unit.testing.operators.support import PAGE, call, small_operator
+
+INSTALLATION = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: controller-manager, namespace: system}
+spec:
+  selector: {matchLabels: {app: manager}}
+  template:
+    metadata: {labels: {app: manager}}
+    spec:
+      containers:
+      - {name: kube-rbac-proxy, image: proxy, args: [--upstream]}
+      - name: manager
+        image: controller
+        command: [/manager]
+        args: ["PORT", /quarterdeck-settings.txt]
+        ports: [{name: webhook, containerPort: PORT}]
+        env:
+        - {name: OWN_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        - {name: OWN_ADDRESS, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+        - {name: TOKEN, valueFrom: {secretKeyRef: {name: absent, key: token}}}
+        volumeMounts:
+        - {name: scratch, mountPath: /tmp}
+        - {name: cert, mountPath: /tmp/k8s-webhook-server/serving-certs}
+        - {name: settings, mountPath: /quarterdeck-settings.txt, subPath: text}
+      volumes:
+      - {name: scratch, emptyDir: {}}
+      - {name: cert, secret: {secretName: serving-cert}}
+      - {name: settings, configMap: {name: settings}}
+---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: settings, namespace: system}, data: {text: mounted}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: webhooks, namespace: system}
+spec: {selector: {app: manager}, ports: [{port: 443, targetPort: webhook}]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: {name: labels}
+webhooks:
+- name: labels.example.com
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  clientConfig: {service: {name: webhooks, namespace: system}, caBundle: Cg==}
+  objectSelector: {matchLabels: {wants: labels}}
+  rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [configmaps]}]
+---
+{apiVersion: cert-manager.io/v1, kind: Certificate, metadata: {name: a, namespace: system}, spec: {secretName: issued}}
+---
+{apiVersion: monitoring.coreos.com/v1, kind: ServiceMonitor, metadata: {name: metrics}}
+"""
+EMPTY_SECRET = "---\n{apiVersion: v1, kind: Secret, metadata: {name: serving-cert, namespace: system}}\n"
+
+
+def objects(text: str = INSTALLATION) -> list[dict]:
+    return list(yaml.safe_load_all(text.replace("PORT", "9000")))
+
+
+def planned(plan, reference: str) -> dict:
+    return next(one for one in plan.manifests if reference_to(one) == reference)
+
+
+def program(file: Path, text: str) -> Path:
+    file.write_text(f"#!/bin/sh\n{text}\n")
+    file.chmod(0o755)
+    return file
+
+
+def deny_namespaces(monkeypatch) -> None:
+    for module in (pod, installation):
+        monkeypatch.setattr(module, "mount_problem", lambda: "unshare: Operation not permitted")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["supplied certificate", "own certificate", "no namespaces"])
+def test_the_process_gets_its_pod_and_answers_webhooks_also_after_a_restart(
+    quarterdeck, quarterdeck_operator, tmp_path, monkeypatch, case: str
+) -> None:
+    if case == "no namespaces":
+        deny_namespaces(monkeypatch)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        text = INSTALLATION.replace("PORT", str(free.getsockname()[1]))
+    if case == "own certificate":
+        text = text.replace("settings.txt]", "settings.txt, issued]") + EMPTY_SECRET
+    (tmp_path / "install.yaml").write_text(text)
+    script = Path(__file__).with_name("webhook_operator.py")
+    manager = program(tmp_path / "manager", f'exec {sys.executable} -IS {script} "$@"')
+    rig = quarterdeck_operator.start([manager], apply=tmp_path / "install.yaml")._rig
+
+    async def create_during_a_restart(site) -> dict:
+        rig.restart(0.3)
+        metadata = {"name": "new", "labels": {"wants": "labels"}}
+        await rig.user.perform(apply_step([{"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}]))
+        return (await rig.user.request("GET", "/api/v1/namespaces/default/configmaps/new"))[1]["metadata"]["labels"]
+
+    account = {} if pod.mount_problem() else {"account": "system"}
+    assert {"settings": "mounted", "variable": "system", **account}.items() <= quarterdeck._do(
+        create_during_a_restart
+    ).items()
+    assert not os.path.lexists("/quarterdeck-settings.txt")
+
+
+@pytest.mark.slow
+def test_a_claim_of_an_unknown_class_lets_its_pod_run(quarterdeck, quarterdeck_operator, tmp_path) -> None:
+    (tmp_path / "definition.yaml").write_text(PAGE.read_text().partition("\n---\n")[0])
+    rig = quarterdeck_operator.start(small_operator(), apply=tmp_path / "definition.yaml")._rig
+    text = """
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {storageClassName: fast, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: db, labels: {app: db}}
+spec: {containers: [{name: db, image: db}], volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]}
+"""
+    quarterdeck._do(lambda site: rig.user.install(objects(text)))
+    quarterdeck.pods("app=db").wait_ready(1)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "spec: {a: [{b: {storageClassName: fast}}]}",
+        "storageClass: fast",
+        "storage_class: {name: fast}",
+        "persistence: {class: fast}",
+        "dataStorageClassNames: [fast]",
+        "annotations: {volume.beta.kubernetes.io/storage-class: fast}",
+        "[{op: add, path: /spec/storageClassName, value: fast}]",
+        "env: [{name: STORAGE_CLASS, value: fast}]",
+        "[{storageClass: fast}, {storageClass: own}, {storageClass: ''}, {kind: StorageClass, metadata: {name: own}}]",
+    ],
+)
+def test_a_storage_class_is_found_under_its_usual_names(text: str) -> None:
+    assert missing_classes(yaml.safe_load(text)) == {"fast"}
+
+
+def test_only_a_command_without_arguments_gets_those_of_the_deployment() -> None:
+    assert plan_installation(["true"], objects()).pod.arguments == ["9000", "/quarterdeck-settings.txt"]
+    plan = plan_installation(["true", "--own"], objects())
+    assert plan.pod.arguments == []
+    assert "but not its arguments" in plan.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("command", "arguments"),
+    [("[/operator, run]", ["run", "9000"]), ("[tini, --, /bin/true]", ["9000"]), ("[python3, main.py]", [])],
+)
+def test_the_words_for_a_wrapper_are_not_the_operators_arguments(command: str, arguments: list[str]) -> None:
+    assert (
+        plan_installation(["true"], objects(INSTALLATION.replace("[/manager]", command))).pod.arguments[:-1]
+        == arguments
+    )
+
+
+def test_another_applications_deployment_is_used_only_if_the_user_names_it() -> None:
+    database = objects(INSTALLATION.replace("controller-manager", "db").replace("name: manager", "name: db"))
+    plan = plan_installation(["true"], database)
+    assert plan.pod.manifest is None
+    assert planned(plan, "MutatingWebhookConfiguration/labels")["webhooks"] == []
+    assert plan_installation(["true"], database, "db").pod.webhook_ports == [9000]
+    assert plan_installation(["true"], objects(), "none").pod.manifest is None
+    with pytest.raises(ConfigError, match="choose one of: db, none"):
+        plan_installation(["true"], database, "web")
+
+
+def test_the_user_learns_what_is_missing_or_left_out(monkeypatch) -> None:
+    monkeypatch.setenv("ENABLE_WEBHOOKS", "false")
+    deny_namespaces(monkeypatch)
+    plan = plan_installation(["true"], objects(INSTALLATION.replace('["PORT"', '[--leader-elect, "PORT"')))
+    for part in ("labels.example.com", "Secret/absent", "ServiceMonitor (monitoring", "no mount namespace"):
+        assert part in "\n".join(plan.notes)
+    assert plan.pod.webhook_ports == []
+    assert "--leader-elect" not in plan.pod.arguments
+
+
+def test_a_conversion_webhook_without_an_applied_service_leads_to_the_default_port() -> None:
+    definition = read_manifests(PAGE)[0]
+    definition["spec"]["conversion"] = {"webhook": {"clientConfig": {"service": {"name": "a", "namespace": "b"}}}}
+    plan = plan_installation(["true"], [definition])
+    bundle = plan.manifests[0]["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"]
+    assert base64.b64decode(bundle).decode() == plan.pod.certificate["ca.crt"]
+    assert planned(plan, "Service/a")["spec"]["ports"][0]["port"] == 443
+    assert planned(plan, "EndpointSlice/a-443")["ports"][0]["port"] == 9443
+
+
+def test_a_kustomization_is_rendered_by_the_program_that_is_installed(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "kustomization.yaml").touch()
+    with pytest.raises(ConfigError, match="neither kustomize nor kubectl"):
+        read_manifests(tmp_path)
+    program(tmp_path / "kubectl", 'echo "{apiVersion: v1, kind: Secret, metadata: {name: $1}}"')
+    assert reference_to(*read_manifests(tmp_path / "kustomization.yaml")) == "Secret/kustomize"
+    program(tmp_path / "kustomize", "echo no such base >&2; exit 1")
+    with pytest.raises(ConfigError, match="has failed: no such base"):
+        read_manifests(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "advice"),
+    [
+        ("Chart.yaml", "name: web", "helm template operator .* --include-crds"),
+        ("service.yaml", "{{- if .Values.on }}\nkind: Service", "helm template"),
+        ("old.yaml", "{apiVersion: apiextensions.k8s.io/v1beta1, kind: A, metadata: {name: a}}", "controller-gen"),
+    ],
+)
+def test_input_that_cannot_be_applied_gets_advice(tmp_path, name: str, text: str, advice: str) -> None:
+    (tmp_path / name).write_text(text)
+    with pytest.raises(ConfigError, match=advice):
+        read_manifests(tmp_path)
+
+
+def test_a_file_may_be_larger_than_one_object(tmp_path) -> None:
+    one = f"---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: a}}\ndata: {{a: {'x' * (1 << 20)}}}\n"
+    (tmp_path / "all.yaml").write_text(one * 5)
+    assert len(one) * 5 > manifests.DOCUMENT_BYTES_MAX
+    assert len(read_manifests(tmp_path / "all.yaml")) == 5
+
+
+@pytest.mark.parametrize(
+    ("made", "after_s", "is_progress"),
+    [
+        (call("watch", "Page"), 60, False),
+        (call("watch", "Page"), 2, False),
+        (call("get", "Secret/a"), 60, False),
+        (call("update", "Page/a", changed=False), 60, False),
+        (call("update", "Lease/a", is_noise=True), 2, False),
+        (call("get", "Secret/a"), 2, True),
+        (call("watch", "Secret"), 60, True),
+        (call("create", "Secret/a"), 60, True),
+    ],
+)
+async def test_reopened_watches_resyncs_and_leases_do_not_restart_the_patience(tmp_path, made, after_s, is_progress):
+    rig = OperatorRig(MagicMock(), MagicMock(namespace="default"), ["true"], tmp_path, (), pod=OperatorPod())
+    rig.now_s = lambda: 0.0
+    rig.relay.on_call(call("watch", "Page"))
+    rig.begin_step(1, "apply")
+    rig.now_s = lambda: after_s
+    rig.relay.on_call(made)
+    await rig.stop()
+    assert rig._active_s == (after_s if is_progress else 0)
