@@ -209,6 +209,11 @@ def _unescaped(place: bytes) -> bytes:
 def _mounted(directory: Path) -> list[bytes]:
     """Return the mount points on or below a directory, in the order in which they were mounted."""
     top = os.fsencode(os.path.realpath(directory))
-    lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-    places = [_unescaped(line.split(b" ")[4]) for line in lines]
+    try:
+        lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
+        places = [_unescaped(line.split(b" ")[4]) for line in lines]
+    except FileNotFoundError:  # the system is not Linux
+        import psutil  # a slow import
+
+        places = [os.fsencode(one.mountpoint) for one in psutil.disk_partitions(all=True)]
     return [place for place in places if place == top or place.startswith(top + b"/")]

@@ -62,8 +62,12 @@ _ACCEPTED_AT_ONCE: Final = 128
 #: connections end.
 ACCEPT_PAUSE_S: Final = 0.2
 #: With these settings, the failure of a client's machine is detected after 30 s of silence and three probes. Without
-#: them, a watch that has no events to send would never detect it.
-_KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
+#: them, a watch that has no events to send would never detect it. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS.
+_KEEPALIVE: Final = tuple(
+    (getattr(socket, name), value)
+    for name, value in (("TCP_KEEPIDLE", 30), ("TCP_KEEPALIVE", 30), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
+    if hasattr(socket, name)
+)
 
 
 def bind(host: str, port: int, *, listens: bool = True) -> list[socket.socket]:

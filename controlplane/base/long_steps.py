@@ -83,7 +83,8 @@ class LongSteps:
         self._due_s = _NEVER_S
 
     def __enter__(self) -> Self:
-        arguments = asyncio.get_running_loop(), time.pthread_getcpuclockid(self._thread_id)
+        has_clock = hasattr(time, "pthread_getcpuclockid") and hasattr(_LIBC, "clock_nanosleep")  # macOS has neither
+        arguments = asyncio.get_running_loop(), time.pthread_getcpuclockid(self._thread_id) if has_clock else None
         threading.Thread(target=self._run, args=arguments, name="long-steps", daemon=True).start()
         return self
 
@@ -98,14 +99,14 @@ class LongSteps:
     def _came_back(self) -> None:
         self.expect(self._due_s)
 
-    def _run(self, loop: asyncio.AbstractEventLoop, processor_clock: int) -> None:
+    def _run(self, loop: asyncio.AbstractEventLoop, processor_clock: int | None) -> None:
         while not self._ended.is_set():
             self.look()
             if self._expected[0] > (now_s := self._clock.monotonic()):
                 self._expected = now_s, self._spent_s()
                 with contextlib.suppress(RuntimeError):  # the loop was closed a moment ago
                     loop.call_soon_threadsafe(self._came_back)
-            if not _sleep_by(processor_clock, _LOOK_S):
+            if processor_clock is None or not _sleep_by(processor_clock, _LOOK_S):
                 self._ended.wait(_LOOK_S)
 
     def look(self) -> None:

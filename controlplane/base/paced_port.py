@@ -23,7 +23,7 @@ from controlplane.base.identity import ADMINS, MEMBERS, NODES
 from controlplane.base.limits import MIB
 from controlplane.base.listener import ACCEPT_PAUSE_S, Refusals, configure
 from controlplane.base.paced_transport import PacedTransport
-from controlplane.base.pacing import SOCKET_CLOCK, Lane, PortCaller, TurnScheduler
+from controlplane.base.pacing import READABLE, SOCKET_CLOCK, Lane, PortCaller, TurnScheduler
 
 __all__ = ["PacedPort"]
 
@@ -382,6 +382,8 @@ class _Acceptor:
             try:
                 self._admit(*self._listening.accept())
             except BlockingIOError:
+                if self._scheduler.needs_rearming:
+                    self._scheduler.rearm(self._listening.fileno(), READABLE)
                 return 0.0
             except ConnectionAbortedError:
                 continue

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import select
 import socket
 import ssl
 from collections import deque
@@ -17,7 +16,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
-from controlplane.base.pacing import SOCKET_CLOCK, PortCaller, TurnScheduler
+from controlplane.base.pacing import BROKEN, ENDED, READABLE, SOCKET_CLOCK, WRITABLE, PortCaller, TurnScheduler
 
 __all__ = ["HTTP_REQUEST_S", "PACED", "Buffers", "PacedTransport", "Port"]
 
@@ -34,10 +33,6 @@ _RECORD_BYTES: Final = 16 * 1024
 _HIGH_BYTES: Final = 64 * 1024
 #: How long a closing connection waits for its peer to take more data, and then for the peer to close too.
 _FLUSH_S, _LINGER_S = 30.0, 1.0
-_READABLE: Final = select.EPOLLIN
-_WRITABLE: Final = select.EPOLLOUT
-_BROKEN: Final = select.EPOLLHUP | select.EPOLLERR
-_ENDED: Final = select.EPOLLRDHUP | _BROKEN
 
 
 class Buffers(Protocol):
@@ -234,11 +229,11 @@ class PacedTransport:
         return self._buffered if self.buffers is None else self.buffers.largest_answer_bytes()
 
     def on_events(self, events: int) -> None:
-        if events & _ENDED:
+        if events & ENDED:
             self._has_ended = self._is_readable = True
-        elif events & _READABLE:
+        elif events & READABLE:
             self._is_readable = True
-        if events & (_WRITABLE | _BROKEN):
+        if events & (WRITABLE | BROKEN):
             self._is_writable = True
         if not self._has_spoken and self._is_readable:
             self._peek()
@@ -299,6 +294,8 @@ class PacedTransport:
             first = self.socket.recv(_RECORD_BYTES // 4, socket.MSG_PEEK)
         except BlockingIOError:
             self._is_readable = False
+            if self._scheduler.needs_rearming:
+                self._scheduler.rearm(self.socket.fileno(), READABLE)
             return
         except OSError:
             first = b""
@@ -344,9 +341,16 @@ class PacedTransport:
             data = self.socket.recv(size)
         except BlockingIOError:
             self._is_readable = False
+            if self._scheduler.needs_rearming:
+                self._scheduler.rearm(self.socket.fileno(), READABLE)
             return None
         # Further data causes another event, but an end that has arrived already does not.
         self._is_readable = len(data) == size or self._has_ended
+        if self._scheduler.needs_rearming and not self._is_readable:
+            if data:
+                self._scheduler.rearm(self.socket.fileno(), READABLE)
+            else:  # only epoll reports the end as an event of its own
+                self._has_ended = self._is_readable = True
         return data
 
     def _read(self, protocol: asyncio.Protocol) -> None:
@@ -419,6 +423,8 @@ class PacedTransport:
             self._is_writable = False
             self._unsent = memoryview(data)[sent:]
             self._buffered += len(data) - sent
+            if self._scheduler.needs_rearming:
+                self._scheduler.rearm(self.socket.fileno(), WRITABLE)
 
     def _send(self) -> None:
         data, self._unsent = self._unsent, b""

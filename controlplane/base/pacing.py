@@ -2,7 +2,8 @@
 
 An event loop serves every socket that is ready before it runs the next timer. With thousands of clients, Raft and
 heartbeats would wait for seconds. So the sockets of clients are in an epoll instance of their own, and the loop watches
-only that instance. Data that has no turn yet stays in the kernel, where TCP slows its sender down.
+only that instance. Data that has no turn yet stays in the kernel, where TCP slows its sender down. Without
+epoll, the loop watches the sockets itself, but only notes their events; the work is still done in turns.
 
 Each :class:`Lane` has its own time budget, so no lane can starve another. The callers of a lane take turns, and so do
 the connections of a caller. A caller with one connection therefore waits for one turn of a caller with thousands.
@@ -20,12 +21,12 @@ import select
 from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.gaps import Gap
 
-__all__ = ["SOCKET_CLOCK", "Lane", "Paced", "PortCaller", "TurnScheduler"]
+__all__ = ["BROKEN", "ENDED", "READABLE", "SOCKET_CLOCK", "WRITABLE", "Lane", "Paced", "PortCaller", "TurnScheduler"]
 
 #: Sockets follow real time, also in a cluster whose clock a test controls.
 SOCKET_CLOCK: Final = SystemClock()
@@ -49,7 +50,13 @@ _BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.002)
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
 #: The longest gap after a lane has used up its time. The lane of the cluster has none.
 _GAP_S: Final = 0.01
-_EVENTS: Final = select.EPOLLIN | select.EPOLLOUT | select.EPOLLRDHUP | select.EPOLLET
+#: The events of a socket, with the numbers of epoll. Other systems lack the names, and report only the first two.
+READABLE: Final = 0x001  # EPOLLIN
+WRITABLE: Final = 0x004  # EPOLLOUT
+BROKEN: Final = 0x008 | 0x010  # EPOLLERR, EPOLLHUP
+ENDED: Final = 0x2000 | BROKEN  # EPOLLRDHUP
+_EDGE_TRIGGERED: Final = 0x8000_0000  # EPOLLET
+_EVENTS: Final = READABLE | WRITABLE | ENDED | _EDGE_TRIGGERED
 _EVENTS_AT_ONCE: Final = 1_024
 
 
@@ -57,7 +64,7 @@ class Paced(Protocol):
     """A socket as the scheduler uses it."""
 
     def on_events(self, events: int) -> None:
-        """Note edge-triggered epoll events, and ask for a turn if there is work."""
+        """Note events, and ask for a turn if there is work. An event is not repeated while its condition lasts."""
         ...
 
     def take_turn(self) -> float:
@@ -87,7 +94,12 @@ class PortCaller:
 
 
 class TurnScheduler:
-    """Schedules the turns of sockets. ``after_turns`` is called with the time after each iteration's turns."""
+    """Schedules the turns of sockets. ``after_turns`` is called with the time after each iteration's turns.
+
+    Attributes:
+        needs_rearming: whether the system lacks epoll. Then a socket must call :meth:`rearm` whenever it has nothing
+            left to read, or no room left to write.
+    """
 
     def __init__(
         self, after_turns: Callable[[float], None], now_s: Callable[[], float] = SOCKET_CLOCK.monotonic
@@ -97,28 +109,56 @@ class TurnScheduler:
         self._loop = asyncio.get_running_loop()
         # A request that asks for a turn must not pass its context variables on to the requests of other connections.
         self._context = contextvars.copy_context()
-        self._epoll = select.epoll()
+        self.needs_rearming = not hasattr(select, "epoll")
+        self._epoll: Any = None
         self._sockets: dict[int, Paced] = {}
         self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
         self._gaps = [Gap(_GAP_S) for _ in Lane]
         #: Whether turns are running, or are scheduled for the next iteration.
         self._is_due = False
-        self._loop.add_reader(self._epoll.fileno(), self._on_readable)
+        self._is_closed = False
+        if not self.needs_rearming:
+            self._epoll = vars(select)["epoll"]()  # by name, so that this module can be compiled on other systems too
+            self._loop.add_reader(self._epoll.fileno(), self._on_readable)
 
     def add(self, descriptor: int, paced: Paced) -> None:
         """Report the events of a socket from now on."""
-        self._epoll.register(descriptor, _EVENTS)
+        if self.needs_rearming:
+            self.rearm(descriptor, READABLE)
+        else:
+            self._epoll.register(descriptor, _EVENTS)
         self._sockets[descriptor] = paced
+
+    def rearm(self, descriptor: int, event: int) -> None:
+        """Report once that a socket is ``READABLE``, or that it is ``WRITABLE``."""
+        if event == READABLE:
+            self._loop.add_reader(descriptor, self._report_once, descriptor, event)
+        else:
+            self._loop.add_writer(descriptor, self._report_once, descriptor, event)
+
+    def _report_once(self, descriptor: int, event: int) -> None:
+        # The loop would repeat the event in each iteration while the socket is paused or waits for its turn.
+        if event == READABLE:
+            self._loop.remove_reader(descriptor)
+        else:
+            self._loop.remove_writer(descriptor)
+        self._sockets[descriptor].on_events(event)
 
     def remove(self, descriptor: int) -> None:
         """Forget a socket. Call this before the socket is closed."""
         del self._sockets[descriptor]
-        self._epoll.unregister(descriptor)
+        if self.needs_rearming:
+            self._loop.remove_reader(descriptor)
+            self._loop.remove_writer(descriptor)
+        else:
+            self._epoll.unregister(descriptor)
 
     def close(self) -> None:
         """Release the epoll instance, after all sockets were removed."""
-        self._loop.remove_reader(self._epoll.fileno())
-        self._epoll.close()
+        self._is_closed = True
+        if not self.needs_rearming:
+            self._loop.remove_reader(self._epoll.fileno())
+            self._epoll.close()
 
     def ask(self, caller: PortCaller, paced: Paced) -> None:
         """Queue a socket for one turn."""
@@ -159,16 +199,17 @@ class TurnScheduler:
             self._run(1.0)
 
     def _on_scheduled(self, scheduled_s: float) -> None:
-        if not self._epoll.closed:
+        if not self._is_closed:
             self._run(min(_STRETCH_MAX, max(1.0, (self._now_s() - scheduled_s) / _USUAL_ITERATION_S)))
 
     def _run(self, stretch: float) -> None:
         self._is_due = True
         try:
-            sockets = self._sockets
-            for descriptor, events in self._epoll.poll(0, min(len(sockets) + 1, _EVENTS_AT_ONCE)):
-                if (paced := sockets.get(descriptor)) is not None:
-                    paced.on_events(events)
+            if not self.needs_rearming:
+                sockets = self._sockets
+                for descriptor, events in self._epoll.poll(0, min(len(sockets) + 1, _EVENTS_AT_ONCE)):
+                    if (paced := sockets.get(descriptor)) is not None:
+                        paced.on_events(events)
             for number, lane in enumerate(self._lanes):
                 if lane and not self._gaps[number].lasts(self._now_s()):
                     self._serve(lane, _BUDGETS_S[number] * stretch)

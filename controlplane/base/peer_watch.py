@@ -60,7 +60,7 @@ class PeerWatch:
             self._timer.cancel()
 
     async def __call__(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-        if sys.platform == "linux":
+        if sys.platform == "linux" and hasattr(socket, "TCP_KEEPIDLE"):
             self._check_later(request)
         try:
             answer = await send(request)

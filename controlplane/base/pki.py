@@ -27,6 +27,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
+from controlplane.base.system import sync_to_disk
 
 __all__ = [
     "CA_DAYS",
@@ -409,7 +410,7 @@ def _write(path: Path, data: bytes, mode: int) -> None:
         with os.fdopen(handle, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
         os.replace(temporary, path)
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror or error}") from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 from pathlib import Path
 from typing import Final
@@ -18,10 +19,12 @@ def preallocate(path: Path, size_bytes: int) -> None:
     appended data fill the allocated blocks.
 
     Raises:
-        OSError: the disk is full, or the file system cannot allocate in advance (EOPNOTSUPP).
+        OSError: the disk is full, or the system or its file system cannot allocate in advance (EOPNOTSUPP).
     """
     library = ctypes.CDLL(None, use_errno=True)
-    fallocate = getattr(library, "fallocate64", None) or library.fallocate
+    fallocate = getattr(library, "fallocate64", None) or getattr(library, "fallocate", None)
+    if fallocate is None:
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), str(path))
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if fallocate(descriptor, _KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(size_bytes)) != 0:

@@ -23,6 +23,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.base.clock import Clock
 from controlplane.base.long_steps import LongSteps
+from controlplane.base.system import is_linux
 from controlplane.base.text import printable
 
 LEVELS = ("debug", "info", "warning", "error")
@@ -72,13 +73,16 @@ def setup_logging(level: str = "info") -> None:
 #: The limit of open files that containerd 1 gives to containers. Some programs close every possible descriptor when
 #: they start, which takes minutes with the hard limit of some systems.
 _OPEN_FILES_MAX: Final = 1_048_576
+#: macOS reports no hard limit, but some of its releases refuse more than this number (OPEN_MAX).
+_OPEN_FILES_MAX_MACOS: Final = 10_240
 
 
 def raise_open_files_limit() -> None:
     """Raise the soft limit of open files towards the hard limit, as Go programs do. A login shell's limit of 1,024 is
     too low for a server. Child processes, and therefore containers, inherit the new limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES_MAX)
+    most = _OPEN_FILES_MAX if is_linux() else _OPEN_FILES_MAX_MACOS
+    wanted = most if hard == resource.RLIM_INFINITY else min(hard, most)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import tempfile
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO, Final
 
@@ -43,4 +44,6 @@ async def run_program(
 
 
 def _memory_file() -> BinaryIO:
+    if not hasattr(os, "memfd_create"):
+        return tempfile.TemporaryFile()
     return os.fdopen(os.memfd_create("program"), "w+b")

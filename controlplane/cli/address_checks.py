@@ -9,6 +9,7 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.system import is_linux
 from controlplane.cli.common import err
 from controlplane.client.interface import ApiClient
 from controlplane.client.members_client import MembersClient
@@ -65,6 +66,8 @@ async def is_taken_up(host: str, port: int, api: Reloader | None = None) -> bool
 
 def holder_of(host: str) -> str:
     """Return the name of the machine that holds an address, or a text in angle brackets. Blocks for a moment."""
+    if not is_linux():
+        return "<unknown>"
     clock = SystemClock()
     try:
         with AddressLink(host, device_for(host), hears_self=True) as link:
@@ -91,7 +94,10 @@ async def users_of_addresses(api: ApiClient) -> dict[str, list[str]]:
 
 
 def _claimant(host: str) -> str:
-    """Return the hardware address of another host that has the address. Empty if there is none, and without root."""
+    """Return the hardware address of another host that has the address. Empty if there is none, without root, and
+    on other systems than Linux."""
+    if not is_linux():
+        return ""
     try:
         with AddressLink(host, device_for(host)) as link:
             for _ in range(_PROBES):

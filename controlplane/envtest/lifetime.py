@@ -29,12 +29,14 @@ def remove_if_temporary(folder: str | os.PathLike[str]) -> None:
 
 def report(parent: int, text: str) -> None:
     """Print a message to standard error. If envtest discards that, print it to the standard error of the test, where a
-    refused flag would otherwise look like a time-out."""
+    refused flag would otherwise look like a time-out. Only Linux can open that stream; other systems use the
+    terminal."""
     line = f"quarterdeck envtest: {text}\n"
     sys.stderr.write(line)
     if os.path.samestat(os.fstat(2), os.stat(os.devnull)) and not is_orphan(parent):
+        path = f"/proc/{parent}/fd/2" if sys.platform == "linux" else "/dev/tty"
         try:
-            with open(os.open(f"/proc/{parent}/fd/2", os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK), "w") as theirs:
+            with open(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK), "w") as theirs:
                 theirs.write(line)
         except OSError:
             pass  # for example, it is a socket; there is no other place for the message

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 
 from controlplane.base.options import split_address
+from controlplane.base.system import is_linux
 
 __all__ = ["free_port", "is_free"]
 
@@ -13,10 +14,11 @@ _IP_FREEBIND = 15
 
 
 def is_free(address: str) -> bool:
-    """Whether a program could listen on ``host:port`` now, or as soon as this machine has that address."""
+    """Whether a program could listen on ``host:port`` now, or on Linux as soon as the machine has that address."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        probe.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        if is_linux():
+            probe.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         try:
             probe.bind(split_address(address))
         except OSError:

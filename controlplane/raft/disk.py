@@ -18,12 +18,12 @@ import fcntl
 import os
 import platform
 import shutil
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Protocol
 
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.system import FULL_SYNC, is_linux, sync_to_disk
 
 LOCK_NAME = "LOCK"
 #: Errors of the disk itself, which may go away. Any other error means a wrong setting.
@@ -47,7 +47,7 @@ class DiskFile(Protocol):
         ...
 
     def sync(self) -> None:
-        """Call fdatasync. When this returns, the data and the size survive power loss.
+        """Sync the file. When this returns, the data and the size survive power loss.
 
         If this raises StorageError, none of the unsynced bytes may be trusted, even if a later sync succeeds: the
         kernel may have dropped the dirty pages.
@@ -180,7 +180,7 @@ class _KernelSync:
 
     def __init__(self) -> None:
         calls = _AIO_CALLS.get(platform.machine())
-        if sys.platform != "linux" or calls is None or ctypes.sizeof(ctypes.c_void_p) != 8:
+        if not is_linux() or not hasattr(os, "eventfd") or calls is None or ctypes.sizeof(ctypes.c_void_p) != 8:
             raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
         setup, self._destroy, self._get_events, self._submit = map(ctypes.c_long, calls)
         # PyDLL keeps the interpreter lock during a call, which is fine because none of these calls waits for the disk.
@@ -260,7 +260,10 @@ class _RealFile:
 
     def sync(self) -> None:
         try:
-            os.fdatasync(self._fd)
+            if FULL_SYNC is None and hasattr(os, "fdatasync"):
+                os.fdatasync(self._fd)
+            else:
+                sync_to_disk(self._fd)
         except OSError as error:
             raise _storage_error("sync", self._path, error) from error
 
@@ -432,7 +435,7 @@ class RealDisk:
         try:
             fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                sync_to_disk(fd)
             finally:
                 os.close(fd)
         except OSError as error:

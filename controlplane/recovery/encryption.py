@@ -40,6 +40,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.base.rand import SystemRand
+from controlplane.base.system import sync_to_disk
 from controlplane.base.text import read_text
 
 MAGIC: Final = b"age-encryption.org/v1\n"
@@ -255,7 +256,7 @@ def generate_key_file(path: Path, *, now: datetime | None = None) -> str:
         with os.fdopen(descriptor, "w") as file:
             file.write(f"# created: {created}\n# public key: {recipient}\n{secret}\n")
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
     except FileExistsError as error:
         raise ConfigError(
             f"{path} already exists, and overwriting a key makes the files encrypted to it unreadable. Choose another "

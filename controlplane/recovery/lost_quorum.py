@@ -33,6 +33,7 @@ from typing import Final
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.system import sync_to_disk
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.core import decode_batch
@@ -335,7 +336,7 @@ def _write(path: Path, text: str) -> None:
     with path.open("w") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
 
 
 # -- replace the old state with the new one; the caller holds the directory's lock -----------------------------------
@@ -423,6 +424,6 @@ def undo_moves(data_dir: Path, names: tuple[str, ...]) -> bool:
 def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     finally:
         os.close(descriptor)

@@ -30,6 +30,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
 from controlplane.base.rand import SystemRand
+from controlplane.base.system import sync_to_disk
 from controlplane.recovery import bucket
 
 OPTIONS_VARIABLE: Final = bucket.OPTIONS_VARIABLE
@@ -180,7 +181,7 @@ class _Folder:
                 with os.fdopen(descriptor, "wb") as file:
                     yield file
                     file.flush()
-                    os.fsync(file.fileno())
+                    sync_to_disk(file.fileno())
                 os.replace(temporary, path)
                 _sync_folder(path.parent)
             finally:
@@ -210,7 +211,7 @@ def _make_folder(folder: Path) -> None:
 def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     finally:
         os.close(descriptor)
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from controlplane.base import failpoints
 from controlplane.base.errors import CorruptStateError
+from controlplane.base.system import sync_to_disk
 
 #: Name of the file that keeps a replica from starting. The file contains the reason.
 MARK: Final = "CORRUPT"
@@ -26,7 +27,7 @@ def impose(data_dir: Path, why: str) -> None:
         file.write(why + "\n")
         file.flush()
         failpoints.hit("quarantine.write.after")
-        os.fsync(file.fileno())
+        sync_to_disk(file.fileno())
     failpoints.hit("quarantine.sync.after")
     os.replace(data_dir / _TEMP, data_dir / MARK)
     failpoints.hit("quarantine.rename.after")
@@ -62,6 +63,6 @@ def check(data_dir: Path) -> None:
 def _sync(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     finally:
         os.close(descriptor)

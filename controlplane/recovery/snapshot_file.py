@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from controlplane.base.errors import StorageError
+from controlplane.base.system import sync_to_disk
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
@@ -69,7 +70,7 @@ def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:
             for piece in encode_snapshot_file(header, store.snapshot()):
                 file.write(piece)
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
         os.replace(temporary, path)
     except OSError as error:
         raise StorageError(f"cannot write {path}: {error.strerror or error}", errno=error.errno or 0) from error

@@ -18,7 +18,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiError
 from controlplane.config import ReplicaConfig
-from controlplane.local.ports import is_free
+from controlplane.local.ports import free_port, is_free
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.raft.config import MemberConfig
 from controlplane.server.app import App
@@ -28,6 +28,7 @@ from controlplane.testing.metrics import METRICS
 __all__ = ["InProcessReplica", "InProcessReplicas"]
 
 _PORTS: Final = (7400, 7401, 7402)
+_HOSTS_TRIED_MAX: Final = 20
 _POLL_S: Final = 0.002
 _START_S: Final = 60.0
 
@@ -73,10 +74,7 @@ class InProcessReplicas:
     def __init__(self, size: int, directory: Path, *, clock: Clock, agents: AgentCalls | None, **settings: Any) -> None:
         self._clock = clock
         self._agents = agents
-        hosts = [_free_host() for _ in range(size)]
-        members = tuple(
-            MemberConfig(f"r{n}", *(f"{host}:{port}" for port in _PORTS)) for n, host in enumerate(hosts, 1)
-        )
+        members = tuple(MemberConfig(f"r{number}", *_free_addresses()) for number in range(1, size + 1))
         self._configs = [
             ReplicaConfig(name=member.name, data_dir=directory / member.name, initial_cluster=members, **settings)
             for member in members
@@ -184,11 +182,19 @@ class _Shared:
         return (*METRICS.collect(), *REGISTRY.collect())
 
 
-def _free_host() -> str:
+def _free_addresses() -> list[str]:
+    """Return the addresses of a replica's three ports."""
+    if (host := _free_host()) is None:
+        return [f"127.0.0.1:{free_port()}" for _ in _PORTS]
+    return [f"{host}:{port}" for port in _PORTS]
+
+
+def _free_host() -> str | None:
     """Return a random loopback address with free ports, so that clusters of several processes need not coordinate their
-    ports."""
+    ports. Return None if there is no such address: macOS has only 127.0.0.1."""
     rand = SystemRand()
-    while True:
+    for _ in range(_HOSTS_TRIED_MAX):
         host = f"127.{rand.randint(2, 63)}.{rand.randint(0, 255)}.{rand.randint(1, 254)}"
         if all(is_free(f"{host}:{port}") for port in _PORTS):
             return host
+    return None

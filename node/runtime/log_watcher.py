@@ -40,6 +40,8 @@ class LogWatcher:
 
     async def watch(self, path: Path, clock: Clock) -> None:
         """Record the times of a log's output until this call is cancelled. Simulated containers may have no log."""
+        if not hasattr(self._library, "inotify_init1"):  # a simulated node on macOS; readers of the log add the times
+            return
         if not path.exists():  # noqa: ASYNC240 - a local file
             return
         self._open()

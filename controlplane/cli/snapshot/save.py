@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.system import sync_to_disk
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.client import EtcdClient, OperatorClient
@@ -52,7 +53,7 @@ async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:
                 revision = chunk.revision or revision
                 file.write(chunk.data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_to_disk(file.fileno())
             size = file.tell()
         verify(temporary)
         os.replace(temporary, path)
@@ -67,7 +68,7 @@ async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:
 def _sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_to_disk(descriptor)
     finally:
         os.close(descriptor)
 

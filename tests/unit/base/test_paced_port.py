@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import select
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -86,9 +87,12 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.001)
 
 
-@pytest.fixture
-async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
-    rig = Rig(tmp_path)
+@pytest.fixture(params=["epoll", "portable"])
+async def rig(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Rig]:
+    with pytest.MonkeyPatch.context() as patch:
+        if request.param == "portable":
+            patch.delattr(select, "epoll")
+        rig = Rig(tmp_path)
     yield rig
     rig.port.close()
     for writer in rig.writers:
@@ -132,6 +136,25 @@ async def test_a_paused_connection_reads_and_buffers_nothing(rig: Rig, identity:
     assert (served.received, served.transport.held_bytes()) == (b"", 0)
     served.transport.resume_reading()
     await until(lambda: len(served.received) == MIB)
+
+
+@pytest.mark.parametrize("is_closing", [False, True], ids=["paused", "closing"])
+async def test_a_stalled_connection_does_not_keep_the_loop_busy(rig: Rig, is_closing: bool) -> None:
+    """The client has sent its end, and reads nothing. So the socket stays readable, and never becomes writable."""
+    served = await rig.connect()
+    served.writer.transport.pause_reading()
+    served.transport.write(bytes(16 * MIB))
+    served.transport.close() if is_closing else served.transport.pause_reading()
+    served.writer.write(b"last words")
+    served.writer.write_eof()
+    loop, descriptor = asyncio.get_running_loop(), served.transport.socket.fileno()
+    await until(lambda: select.select([descriptor], [], [], 0)[0] == [descriptor])
+    for _ in range(200):
+        await asyncio.sleep(0)
+    await until(lambda: not served.transport.is_waiting)
+    assert not loop.remove_reader(descriptor)
+    served.writer.transport.resume_reading()
+    assert len(await served.reader.readexactly(16 * MIB)) == 16 * MIB
 
 
 async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
