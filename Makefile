@@ -32,6 +32,13 @@ SOURCES := controlplane node chaos quarterdeck tests tools deploy examples/grpc
 # Container images often set it; each process of a cluster would then compile its sources anew, for most of a second.
 unexport PYTHONDONTWRITEBYTECODE
 
+# These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
+SYSTEM := $(shell uname -s)
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance image test test-all test-long,$(MAKECMDGOALS))
+ifneq ($(SYSTEM),Linux)
+$(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
+endif
+
 .PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
@@ -113,14 +120,14 @@ $(GRPC)/node_modules/.package-lock.json: $(GRPC)/package-lock.json
 	@cd $(GRPC) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >/dev/null
 
 # The shell's KUBECONFIG may name a cluster in production.
-grpc-python grpc-go grpc-node: override export KUBECONFIG := $(or $(QD_FOLDER),.quarterdeck)/kubeconfig
+ON_LOCAL_CLUSTER := KUBECONFIG="$(or $(QD_FOLDER),.quarterdeck)/kubeconfig"
 grpc-python: setup ## Run the example gRPC client in Python
 ## WRITES=15               how many changes it makes
-	@$(BIN)/python -u $(GRPC)/client.py $(WRITES)
+	@$(ON_LOCAL_CLUSTER) $(BIN)/python -u $(GRPC)/client.py $(WRITES)
 grpc-go: $(GRPC)/bin/client ## Run the same client in Go (needs Go)
-	@$< $(WRITES)
+	@$(ON_LOCAL_CLUSTER) $< $(WRITES)
 grpc-node: $(GRPC)/node_modules/.package-lock.json ## Run the same client in Node (needs npm)
-	@node $(GRPC)/client.js $(WRITES)
+	@$(ON_LOCAL_CLUSTER) node $(GRPC)/client.js $(WRITES)
 
 grpc-examples: $(GRPC)/bin/client $(GRPC)/node_modules/.package-lock.json ## Build the Go and Node clients without running them
 

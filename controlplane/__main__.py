@@ -7,6 +7,11 @@ A flag's default is that of the setting it gives (``controlplane.config``).
 
 from __future__ import annotations
 
+from controlplane.base.system import exit_unless_linux
+
+if __name__ == "__main__":
+    exit_unless_linux("python -m controlplane")
+
 import gc
 import os
 import sys

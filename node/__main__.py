@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from controlplane.base.system import exit_unless_linux
+
+if __name__ == "__main__":
+    exit_unless_linux("python -m node")
+
 import asyncio
 import logging
 import os

@@ -8,6 +8,11 @@ It also stands in for an agent that is being replaced; see ``controlplane.networ
 
 from __future__ import annotations
 
+from controlplane.base.system import exit_unless_linux
+
+if __name__ == "__main__":
+    exit_unless_linux("python -m node.edge")
+
 import asyncio
 import contextlib
 import logging

@@ -12,6 +12,11 @@ also uses replicas that have joined later, and the server in the kubelet's kubec
 
 from __future__ import annotations
 
+from controlplane.base.system import exit_unless_linux
+
+if __name__ == "__main__":
+    exit_unless_linux("python -m node.kubelet_network")
+
 import asyncio
 import logging
 import re

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import difflib
 import importlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import click
+
+from controlplane.base.system import exit_unless_linux, is_linux
 
 __all__ = ["LazyGroup"]
 
@@ -21,6 +23,7 @@ class LazyGroup(click.Group):
     Args:
         table: maps each command's name to its module, its attribute there, and one line of help.
         hints: maps names of missing commands to advice on what to use instead.
+        linux_only: the commands that other systems refuse, and never import.
     """
 
     def __init__(
@@ -28,11 +31,13 @@ class LazyGroup(click.Group):
         *args: Any,
         table: Mapping[str, tuple[str, str, str]],
         hints: Mapping[str, str] | None = None,
+        linux_only: Collection[str] = (),
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self._table = table
         self._hints = hints or {}
+        self._linux_only = linux_only
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names in the table's order."""
@@ -46,7 +51,9 @@ class LazyGroup(click.Group):
             guess = f"Did you mean {near[0]!r}?" if near else f"`{ctx.command_path} --help` lists them."
             hint = self._hints.get(cmd_name, guess)
             ctx.fail(f"No such command {cmd_name!r}. {hint}")
-        module, attribute, _ = self._table[cmd_name]
+        module, attribute, summary = self._table[cmd_name]
+        if cmd_name in self._linux_only and not is_linux():
+            return click.Command(cmd_name, help=summary)  # for shell completion; resolve_command refuses to run it
         command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
@@ -55,6 +62,8 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Return the command, and its arguments in the form that click accepts."""
         name, command, rest = super().resolve_command(ctx, args)
+        if name in self._linux_only and not ctx.resilient_parsing:
+            exit_unless_linux(f"{ctx.command_path} {name}")
         if ctx.resilient_parsing and command is not None:  # the shell is completing a word
             from controlplane.cli.candidates import add_completion
 

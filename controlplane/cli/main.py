@@ -71,6 +71,8 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "api-resources": ("controlplane.cli.get", "api_resources", "List the kinds that the cluster serves"),
 }
 
+#: Commands that run or manage the processes of a machine, with namespaces, cgroups and /proc.
+_LINUX_ONLY = ("server", "join", "upgrade", "doctor", "uninstall", "images", "local", "chaos", "operator")
 
 #: Commands that exist only in kubectl.
 _KUBECTL = (
@@ -94,6 +96,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     cls=LazyGroup,
     table=_COMMANDS,
     hints=_HINTS,
+    linux_only=_LINUX_ONLY,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 @click.option(

@@ -14,6 +14,7 @@ import aiohttp
 import click
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.system import exit_unless_linux
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.cli.included_files import included_folder
 from controlplane.cli.prometheus_config import DASHBOARD, RULES, SERVER_NAME, Discovery, configuration
@@ -59,6 +60,8 @@ async def prometheus(
     """
     if run and folder is not None:
         raise ConfigError("give either --run or --write")
+    if run:
+        exit_unless_linux("qd prometheus --run")
     settings = settings_of(context)
     local = settings.local() if run else _local_cluster(settings)
     if run:

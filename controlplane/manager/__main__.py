@@ -5,6 +5,11 @@ The process ends when its replica ends, for whatever reason. With ``--endpoints`
 
 from __future__ import annotations
 
+from controlplane.base.system import exit_unless_linux
+
+if __name__ == "__main__":
+    exit_unless_linux("python -m controlplane.manager")
+
 import asyncio
 import ctypes
 import logging

@@ -23,18 +23,18 @@ class EnvtestUser:
 
     def __init__(self, run, name="", groups=(), *, token=""):
         authority = run.prepared.authority.pair
-        self._address = run.prepared.url.removeprefix("https://")
+        self.address = run.prepared.url.removeprefix("https://")
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._tls = ssl.create_default_context(cadata=authority.certificate.decode())
+        self.tls = ssl.create_default_context(cadata=authority.certificate.decode())
         if name:
             with tempfile.NamedTemporaryFile() as file:
                 file.write(_certificate_and_key(authority, name, groups))
                 file.flush()
-                self._tls.load_cert_chain(file.name)
+                self.tls.load_cert_chain(file.name)
 
     def ask(self, method, path, body=None, content_type="application/json"):
         """Return the status code and the answer, which is text for an unknown path."""
-        with closing(http.client.HTTPSConnection(self._address, context=self._tls, timeout=60)) as connection:
+        with closing(http.client.HTTPSConnection(self.address, context=self.tls, timeout=60)) as connection:
             headers = {**self._headers, "Content-Type": content_type}
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             answer = connection.getresponse()
