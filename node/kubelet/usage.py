@@ -48,7 +48,8 @@ class _Look:
 def machine_cpu_s() -> float:
     """Return the processor time that the machine has used since its start."""
     times = psutil.cpu_times()
-    return float(times.user + times.nice + times.system + times.irq + times.softirq)
+    interrupts_s = getattr(times, "irq", 0) + getattr(times, "softirq", 0)  # simulated nodes also run on macOS
+    return float(times.user + times.nice + times.system + interrupts_s)
 
 
 class UsageMeter:

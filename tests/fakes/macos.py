@@ -2,7 +2,7 @@
 
 The names that macOS lacks are removed, ``sys.platform`` is ``darwin``, Linux's special folders are missing, and only
 127.0.0.1 can be bound. The kernel remains that of Linux. Libraries that have code of their own for macOS keep using it:
-psutil, and everything that is written in C.
+psutil, whose results only lose the fields that macOS lacks, and everything that is written in C.
 """
 
 import errno
@@ -12,6 +12,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 #: The names that macOS lacks, by the availability notes of Python's documentation and by typeshed.
 LINUX_ONLY = {
@@ -76,6 +77,10 @@ def _audit(event, arguments):
         raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
 
 
+def _with_fields(function, *names):
+    return lambda: SimpleNamespace(**{name: value for name, value in function()._asdict().items() if name in names})
+
+
 def _imitate():
     for name in ("select", "os"):  # selectors, tempfile and shutil look for these names when they are imported
         _remove_names(name)
@@ -84,6 +89,8 @@ def _imitate():
     import platform
     import socket
     import sysconfig
+
+    import psutil
 
     sysconfig.get_config_vars()
     real_fcntl, real_statvfs, real_setsockopt = fcntl.fcntl, os.statvfs, socket.socket.setsockopt
@@ -106,6 +113,8 @@ def _imitate():
     socket.TCP_KEEPALIVE, socket.socket.setsockopt = keep_idle, setsockopt
     fcntl.F_FULLFSYNC, fcntl.fcntl = _F_FULLFSYNC, fcntl_with_full_sync
     os.statvfs = statvfs
+    psutil.cpu_times = _with_fields(psutil.cpu_times, "user", "nice", "system", "idle")
+    psutil.virtual_memory = _with_fields(psutil.virtual_memory, "total", "available", "percent", "used", "free")
     sys.platform, platform.system = "darwin", lambda: "Darwin"
     sys.addaudithook(_audit)
 

@@ -35,7 +35,7 @@ _PACKAGES = ("controlplane", "node", "chaos", "quarterdeck")
 _MODULES = (*python_names.MODULES, "chaos.ctk.actions", "chaos.ctk.probes")
 _IMPORT = re.compile(rf"^ *from ((?:{'|'.join(_PACKAGES)})[\w.]*) import ([\w, ]+)$", re.MULTILINE)
 #: The variables of make itself, of CI, and those that only the Makefile passes to itself.
-_NOT_FOR_USERS = {"MAKECMDGOALS", "CI", "CURDIR", "MAKE", "MAKEFILE_LIST", "OUT", "QD_NATIVE"}
+_NOT_FOR_USERS = {"CI", "CURDIR", "MAKE", "MAKECMDGOALS", "MAKEFILE_LIST", "OUT", "QD_NATIVE"}
 
 
 def promised() -> set[str]:
