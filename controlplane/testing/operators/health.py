@@ -67,22 +67,16 @@ def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth
     writes = [call for run in runs for call in run.calls if call.step and call.changed and not call.is_noise]
     if any(not _is_users(scenario, call.object) or call.resource.endswith("/exec") for call in writes):
         return ScenarioHealth(warnings, True, "")
+    obstacles = [*shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values()]
     # A client that knows that a kind is not served sends no request, and only logs the error.
-    has_status = any(_has_status(scenario, state) for run in runs for state in run.states if state)
-    obstacles = [
-        *shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values(),
-        *(text for text in logged.values() if _NOT_SERVED.search(text) or not (writes and has_status)),
-    ]
+    obstacles += [text for text in logged.values() if _NOT_SERVED.search(text)]
+    if not any(_reacts(scenario, run, number) for run in runs for number in range(1, run.last_step + 1)):
+        obstacles += shared(lambda run: _logged_errors(run, repeats_min=1)).values()  # kopf retries once a minute
     return ScenarioHealth(warnings, bool(writes) and not obstacles, obstacles[0] if obstacles else "")
 
 
 def _is_users(scenario: Scenario, name: ObjectName) -> bool:
     return any(is_about(step, name.kind, name.name) for step in scenario.steps)
-
-
-def _has_status(scenario: Scenario, state: StepState) -> bool:
-    own = [one for one in state.objects if _is_users(scenario, one.id)]
-    return any(path.startswith("status.") for one in own for path in (*one.fields, *dict(one.originals)))
 
 
 def _failing_requests(
@@ -152,17 +146,22 @@ def _idle_steps(scenario: Scenario, run: TrialRecord) -> Iterator[tuple[str, str
     """Find the steps that change a watched object, and to which the operator does not react."""
     watched = {call.kind for call in run.calls if call.verb in ("watch", "list")}
     for number in range(max(1, scenario.first_new_step), run.last_step + 1):
-        step, before, after = scenario.steps[number - 1], run.states[number - 1], run.states[number]
-        if step.action not in ("apply", "patch") or before is None or after is None:
-            continue
-        own = {one.id for one in after.objects if is_about(step, one.id.kind, one.id.name)}
-        writes = [call for call in run.calls if call.step == number and call.changed and not call.is_noise]
-        # Of a custom resource, the finalizers and the observed generation only acknowledge the step.
-        if any(call.object not in own or "." not in call.group for call in writes):
-            continue
-        if watched & {one.kind for one in own} and not (writes and _results(before, own) != _results(after, own)):
+        step, state = scenario.steps[number - 1], run.states[number]
+        names = [one.id for one in state.objects if one.id.kind in watched] if state else []
+        is_seen = step.action != "delete" and any(is_about(step, one.kind, one.name) for one in names)
+        if is_seen and not _reacts(scenario, run, number):
             text = f"the operator changes nothing after {scenario.describe_step(number)} of scenario {scenario.name}"
             yield text, f"{text}, so its trials test little"
+
+
+def _reacts(scenario: Scenario, run: TrialRecord, number: int) -> bool:
+    """Whether the operator does more in a step than to acknowledge it with a finalizer or the observed generation."""
+    step, before, after = scenario.steps[number - 1], run.states[number - 1], run.states[number]
+    writes = [call for call in run.calls if call.step == number and call.changed and not call.is_noise]
+    if any(not is_about(step, call.kind, call.name) or "." not in call.group for call in writes):
+        return True
+    own = {call.object for call in writes}
+    return before is not None and after is not None and not _results(after, own) <= _results(before, own)
 
 
 def _results(state: StepState, names: set[ObjectName]) -> set[tuple[str, str]]:
@@ -177,7 +176,7 @@ def _results(state: StepState, names: set[ObjectName]) -> set[tuple[str, str]]:
     }
 
 
-def _logged_errors(run: TrialRecord) -> Iterator[tuple[str, str]]:
+def _logged_errors(run: TrialRecord, repeats_min: int = _REPEATS_MIN) -> Iterator[tuple[str, str]]:
     """Find the errors that repeat in the end of the operator's output."""
     texts: dict[str, list[str]] = defaultdict(list)
     for line in _COLOURS.sub("", run.log).splitlines():
@@ -186,8 +185,9 @@ def _logged_errors(run: TrialRecord) -> Iterator[tuple[str, str]]:
             text = _short(value[1].replace('\\"', '"') if value else line[level.start() :])
             texts[_NUMBERS.sub("#", text)].append(text)
     for key, same in sorted(texts.items(), key=lambda one: -len(one[1]))[:_LOG_ERRORS_MAX]:
-        if len(same) >= _REPEATS_MIN:
-            yield f"log {key}", f"the operator logs an error {len(same)} times: {same[-1]}"
+        if len(same) >= repeats_min:
+            times = f" {len(same)} times" if len(same) > 1 else ""
+            yield f"log {key}", f"the operator logs an error{times}: {same[-1]}"
 
 
 def _short(text: str) -> str:

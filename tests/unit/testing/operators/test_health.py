@@ -40,7 +40,7 @@ def warnings(*calls, **fields):
         ([STATUS, failed("create", "Event/a", 422, is_noise=True)], "", True),
         ([STATUS], NO_KIND * 3, False),
         ([STATUS], "ERROR no metrics\n" * 3, True),
-        ([FINALIZER], "ERROR no cloud\n" * 3, False),
+        ([FINALIZER], "ERROR no cloud\n", False),
     ],
 )
 def test_a_status_or_a_finalizer_is_work_only_if_nothing_else_fails(calls, log, has_worked) -> None:
