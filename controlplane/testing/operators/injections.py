@@ -222,6 +222,7 @@ class _Restore(FaultInjection):
 
     async def _hit(self, request: RelayedRequest) -> _Answer:
         self._is_taken = True
+        await self._rig.user.idle.wait()  # no operator could bring back a lost part of the user's step
         self._snapshot = await self._rig.site.snapshot()
         self._rig.mark("note", "a snapshot is taken")
         return await request.send()

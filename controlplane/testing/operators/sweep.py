@@ -324,9 +324,9 @@ class OperatorSweep:
         def attempt(**hooks: Any) -> Coroutine[Any, Any, TrialRecord]:
             return self._run(learned.scenario, point=point, references=(*learned.right.runs, *others), **hooks)
 
-        def on_idle(step: int, wrong: Sequence[Discrepancy] = ()) -> None:
+        def on_idle(step: int, wrong: list[Discrepancy]) -> None:
             """The trial will probably go wrong. Begin the runs that confirm it, which also take a minute."""
-            self.result.trials[point], self.result.unconfirmed[point] = TrialStatus.UNDECIDED, list(wrong)
+            self.result.trials[point], self.result.unconfirmed[point] = TrialStatus.UNDECIDED, wrong
             may_recover = point.fault in _OFTEN_REPAIRED and point.fault in self._repeated_early
             if not early and not may_recover and self._workers.jobs is None:
                 self._repeated_early.add(point.fault)

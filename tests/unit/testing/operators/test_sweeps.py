@@ -77,7 +77,7 @@ def test_the_command_finds_a_crash_bug_and_passes_the_other_crash(tmp_path: Path
 
 
 def test_an_operator_whose_writes_are_refused_gets_no_verdict(quarterdeck_operator, tmp_path, definition) -> None:
-    with pytest.raises(AssertionError, match=r"NO VERDICT: .*`create ConfigMap/a` fails with status 422"):
+    with pytest.raises(AssertionError, match=r"NO VERDICT: .*`create ConfigMap/a` fails with status 422.*not a key"):
         quarterdeck_operator.sweep(small_operator("invalid"), apply=definition, scenario=scenario(tmp_path), **FAST)
 
 
