@@ -22,6 +22,7 @@ from typing import Any, Final, Literal, Self, TypeVar
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.directories import unmount_below
+from controlplane.base.system import linux_refusal
 from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.recovery.config import parse_age_s
@@ -55,6 +56,8 @@ def cluster(*, replicas: int = 1, nodes: int | Literal["real"] = 1) -> Cluster:
         raise ValueError(f"replicas={replicas!r}: want 1 to {_REPLICAS_MAX}")
     if nodes != "real" and nodes not in range(_NODES_MAX + 1):
         raise ValueError(f"nodes={nodes!r}: want 0 to {_NODES_MAX}, or 'real'")
+    if nodes == "real" and (refusal := linux_refusal('nodes="real"')):
+        raise ValueError(refusal)
     return Cluster(replicas, nodes)
 
 

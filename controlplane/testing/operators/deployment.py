@@ -48,12 +48,21 @@ class OperatorDeployment:
     def arguments(self, program: str) -> list[str] | None:
         """Return the arguments that the container gives to the program. None: a shell or interpreter hides them."""
         command, arguments = ([str(one) for one in items_at(self.container, key)] for key in ("command", "args"))
-        words = [*command, *arguments]
+        words = [self._absolute(one) for one in (*command, *arguments)]
         names = [PurePosixPath(word).name for word in words]
         if not command or not _WRAPPER.fullmatch(names[0]):
             return words[1:] if command else words
         name = PurePosixPath(program).name
         return words[names.index(name) + 1 :] if name in names else None
+
+    def _absolute(self, word: str) -> str:
+        """Complete a relative path of a mounted file, because the process does not run in the container's folder."""
+        flag, equals, value = word.rpartition("=")
+        path = str(PurePosixPath(self.container.get("workingDir") or "/", value))
+        mounts = [str(at(one, "mountPath")) for one in items_at(self.container, "volumeMounts")]
+        # A plain word may be a subcommand that is named like a volume.
+        is_mounted = re.search("[./]", value) and any(PurePosixPath(path).is_relative_to(one) for one in mounts)
+        return f"{flag}{equals}{path}" if is_mounted and not value.startswith("/") else word
 
     def pod(self) -> Manifest:
         """Return a pod with only this container and its volumes."""

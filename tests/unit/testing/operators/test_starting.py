@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import os
 import socket
@@ -17,9 +18,11 @@ from controlplane.testing.operators import installation, manifests, pod
 from controlplane.testing.operators.installation import plan_installation
 from controlplane.testing.operators.manifests import read_manifests, reference_to
 from controlplane.testing.operators.pod import OperatorPod
+from controlplane.testing.operators.records import OperatorSetup, TrialOrder
 from controlplane.testing.operators.rig import OperatorRig
-from controlplane.testing.operators.scenario import apply_step
+from controlplane.testing.operators.scenario import Scenario, apply_step
 from controlplane.testing.operators.storage_classes import missing_classes
+from controlplane.testing.operators.trial import run_trial
 from tests.unit.testing.operators.support import PAGE, call, small_operator
 
 INSTALLATION = """
@@ -177,6 +180,24 @@ def test_the_words_for_a_wrapper_are_not_the_operators_arguments(command: str, a
         plan_installation(["true"], objects(INSTALLATION.replace("[/manager]", command))).pod.arguments[:-1]
         == arguments
     )
+
+
+def test_a_relative_path_of_a_mounted_file_becomes_absolute() -> None:
+    text = INSTALLATION.replace(", /quarterdeck-settings.txt]", ", --config=quarterdeck-settings.txt, tmp]")
+    assert plan_installation(["true"], objects(text)).pod.arguments[1:] == ["--config=/quarterdeck-settings.txt", "tmp"]
+
+
+@pytest.mark.slow
+def test_a_sample_goes_to_the_only_namespace_that_the_operator_watches(tmp_path) -> None:
+    definition, page = read_manifests(PAGE)[:2]
+    page["metadata"].pop("namespace", None)
+    script = tmp_path / "watcher.py"
+    script.write_text(Path(small_operator()[-1]).read_text().replace("/default", "/watched"))
+    setup = OperatorSetup([sys.executable, "-IS", str(script)], [definition], 1)
+    order = TrialOrder(Scenario("create", (apply_step([page]),)), 0.5)
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        record = runner.run(run_trial(setup, order, tmp_path, lambda **message: None))
+    assert {one["metadata"]["namespace"] for one in record.objects} == {"watched"}
 
 
 def test_another_applications_deployment_is_used_only_if_the_user_names_it() -> None:
