@@ -27,7 +27,7 @@ from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env
 from node.storage.pod_sources import ApiSources, SourceClient
 from node.storage.volumes import PodVolumes, mounts_of
 
-__all__ = ["OperatorPod", "PodEnvironment", "mount_problem"]
+__all__ = ["OperatorPod", "OperatorSandbox", "mount_problem"]
 
 _LAUNCHER: Final = (sys.executable, "-IS", str(Path(__file__).with_name("launcher.py")))
 _ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
@@ -70,7 +70,7 @@ def mount_problem() -> str:
     return (done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}") if done.returncode else ""
 
 
-class PodEnvironment:
+class OperatorSandbox:
     """The pod of one operator, with its files in ``folder``. ``namespace`` is for a pod that names none."""
 
     def __init__(self, replicas: InProcessReplicas, pod: OperatorPod, namespace: str, folder: Path) -> None:

@@ -14,7 +14,7 @@ from controlplane.testing.kubeconfig import kubeconfig_text
 from controlplane.testing.operators.compare import label_of
 from controlplane.testing.operators.fields import IgnoreRules
 from controlplane.testing.operators.manifests import Manifest
-from controlplane.testing.operators.pod import OperatorPod, PodEnvironment
+from controlplane.testing.operators.pod import OperatorPod, OperatorSandbox
 from controlplane.testing.operators.process import OperatorProcess
 from controlplane.testing.operators.recorder import StoreRecorder
 from controlplane.testing.operators.records import Discrepancy, ObjectName, OperatorCall, StepState, TimelineMark
@@ -80,7 +80,7 @@ class OperatorRig:
         self.user = user
         user.while_waiting = self.poll
         self._command = command
-        self._pod = PodEnvironment(site.replicas, pod, user.namespace, folder / "pod")
+        self._pod = OperatorSandbox(site.replicas, pod, user.namespace, folder / "pod")
         self._webhook_ports = set(pod.webhook_ports)
         self._closed_ports: set[int] = set()
         self._clock = SystemClock()
