@@ -169,8 +169,10 @@ class ScenarioUser:
         reference = reference_to(manifest)
         name, path = await self._locate(reference, manifest["metadata"].get("namespace", ""), manifest["apiVersion"])
         await self._ensure_namespace(name.namespace)
+        if manifest.get("spec", {}) is None:  # Kubebuilder's samples have an empty spec, which its definitions require
+            manifest = manifest | {"spec": {}}
         path += "?fieldManager=scenario&force=true"
-        await self._write(f"apply {reference}", "PATCH", path, manifest, "application/apply-patch+yaml")
+        await self._write(f"apply {reference}", "PATCH", path, _without_nulls(manifest), "application/apply-patch+yaml")
         self.written.add(name)
         self.deleted.discard(name)
 
@@ -237,3 +239,10 @@ class ScenarioUser:
                 answer = ExecAnswer(values["exec"], values["stdout"], values["stderr"], code)
                 behaviour = ContainerBehaviour(answers=(answer,))
         await self._site.say(is_for, behaviour)
+
+
+def _without_nulls(value: Any) -> Any:
+    """Leave out the fields without a value. ``kubectl apply`` accepts them, but a server-side apply does not."""
+    if isinstance(value, dict):
+        return {name: _without_nulls(inner) for name, inner in value.items() if inner is not None}
+    return [_without_nulls(one) for one in value] if isinstance(value, list) else value

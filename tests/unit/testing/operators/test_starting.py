@@ -23,6 +23,7 @@ from controlplane.testing.operators.rig import OperatorRig
 from controlplane.testing.operators.scenario import Scenario, apply_step
 from controlplane.testing.operators.storage_classes import missing_classes
 from controlplane.testing.operators.trial import run_trial
+from controlplane.testing.operators.user import ScenarioUser
 from tests.unit.testing.operators.support import PAGE, call, small_operator
 
 INSTALLATION = """
@@ -198,6 +199,23 @@ def test_a_sample_goes_to_the_only_namespace_that_the_operator_watches(tmp_path)
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         record = runner.run(run_trial(setup, order, tmp_path, lambda **message: None))
     assert {one["metadata"]["namespace"] for one in record.objects} == {"watched"}
+
+
+@pytest.mark.slow
+def test_a_sample_may_have_fields_without_a_value(quarterdeck) -> None:
+    definition, page = read_manifests(PAGE)[:2]
+    schema = definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
+    schema["required"], schema["properties"]["spec"]["required"] = ["spec"], []
+
+    async def install(site) -> set:
+        user = ScenarioUser(site, "default")
+        try:
+            await user.install([definition, page | {"spec": None}, page | {"spec": {"replicas": None}}])
+            return {one.kind for one in user.written}
+        finally:
+            await user.close()
+
+    assert "Page" in quarterdeck._do(install)
 
 
 def test_another_applications_deployment_is_used_only_if_the_user_names_it() -> None:
