@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -61,8 +62,11 @@ class OperatorFinding:
     def is_like(self, other: OperatorFinding) -> bool:
         if self.point is None or other.point is None:
             return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
-        same_effect = {one.key for one in self.discrepancies} == {one.key for one in other.discrepancies}
-        return same_effect and self.point.fault == other.point.fault
+        return self._effects() == other._effects() and self.point.fault == other.point.fault
+
+    def _effects(self) -> set[str]:
+        """Return the keys of the discrepancies without ordinals, because a bug hits each replica in the same way."""
+        return {re.sub(r"-\d+(?= )", "-*", one.key, count=1) for one in self.discrepancies}
 
 
 @dataclass(slots=True)

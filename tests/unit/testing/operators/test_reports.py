@@ -107,6 +107,15 @@ def test_an_undecided_loss_of_data_is_shown_and_prevents_a_pass(is_replay: bool)
         assert ("--replay" in report) is not is_replay
 
 
+def test_the_same_effect_on_another_replica_is_the_same_finding() -> None:
+    first, second, other = (
+        dataclasses.replace(failed().findings[0], discrepancies=[Discrepancy(1, f"Pod/{name} exists", "")])
+        for name in ("db-0", "db-1", "web-0")
+    )
+    assert first.is_like(second)
+    assert not first.is_like(other)
+
+
 def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:
     calls = [call("list", "Pod", namespace=""), call("list", "Pod"), call("patch", "Secret/a", code=201)]
     cluster_role, role = yaml.safe_load_all(roles_yaml(permissions_in(calls)))
