@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.alternatives import is_about
 from controlplane.testing.operators.compare import RightOutcome, label_of
-from controlplane.testing.operators.fields import name_of
-from controlplane.testing.operators.records import ObjectName, OperatorCall, StepState, TrialRecord
+from controlplane.testing.operators.fields import name_of, shown
+from controlplane.testing.operators.records import ComparedObject, ObjectName, OperatorCall, StepState, TrialRecord
 from controlplane.testing.operators.scenario import Scenario
 
 __all__ = ["ScenarioHealth", "health_of"]
@@ -21,13 +21,26 @@ _REPEATS_MIN: Final = 3
 _CONFLICTS_MIN: Final = 5
 _LOG_ERRORS_MAX: Final = 3
 _TEXT_CHARS_MAX: Final = 300
+_FINALIZERS: Final = "metadata.finalizers"
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: The error level of zap, klog, logrus, slog, and the loggers of Python, Java and Rust.
 _ERROR_LINE: Final = re.compile(r'\b(ERROR|SEVERE)\b|(?i:level"?[=:] ?"?error)|^E\d{4} ')
 _ERROR_VALUE: Final = re.compile(r'\b(?:error|err)"?[=:] ?"((?:[^"\\]|\\.)+)"')
 _ORDINARY_ERROR: Final = re.compile(r"the object has been modified|already exists|StorageError: invalid object")
 _NUMBERS: Final = re.compile(r"[0-9a-f-]{36}|\d+")
-_NOT_SERVED: Final = re.compile(r"no matches for|could not find the requested resource")
+#: A kind that is not served, and a failed reconciliation in controller-runtime, kopf and the Java Operator SDK.
+_FATAL_ERROR: Final = re.compile(
+    r"no matches for|could not find the requested resource"
+    r"|Reconciler error|Handler \S+ failed|Error during event processing"
+)
+#: The fields of a status, as ``path=value``, that say that the resource does not work.
+_FAILED_STATUS: Final = re.compile(
+    r'status\.(conditions\[(ready|available|synced|reconciled)]\.status="false"'
+    r'|conditions\[(failed|error|degraded|stalled)]\.status="true"'
+    r'|(phase|state|status)="(fail|error|invalid|pending|waiting)'
+    r'|(error|lastError|failureReason)=")',
+    re.IGNORECASE,
+)
 
 #: Texts for the user, by keys that are equal in all runs with the same problem.
 _Problems = dict[str, str]
@@ -50,8 +63,8 @@ class ScenarioHealth(NamedTuple):
 def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth:
     """Check runs without faults.
 
-    A write to an object other than the user's is work. A write to the user's own objects is work too, unless requests
-    keep failing: then it is only a finalizer, or a status that reports the failure.
+    A write to an object other than the user's is work. A write to the user's own objects is work too, unless it is only
+    a finalizer or the report of a failure, or unless requests or reconciliations keep failing.
     """
     right = RightOutcome(runs)
 
@@ -61,18 +74,59 @@ def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth
         return {key: text for one in found for key, text in one.items() if seen[key] >= min(2, len(runs))}
 
     failing = shared(lambda run: _failing_requests(run, right, first_step=0))
-    logged = shared(_logged_errors)
-    warnings = failing | shared(lambda run: _waiting_objects(run, right)) | logged
+    warnings = failing | shared(lambda run: _waiting_objects(run, right)) | shared(_logged_errors)
     warnings |= shared(lambda run: _idle_steps(scenario, run))
-    writes = [call for run in runs for call in run.calls if call.step and call.changed and not call.is_noise]
+    writes = [call for run in runs for call in _writes(run)]
     if any(not _is_users(scenario, call.object) or call.resource.endswith("/exec") for call in writes):
         return ScenarioHealth(warnings, True, "")
     obstacles = [*shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values()]
     # A client that knows that a kind is not served sends no request, and only logs the error.
-    obstacles += [text for text in logged.values() if _NOT_SERVED.search(text)]
+    obstacles += shared(lambda run: _logged_errors(run, only_fatal=True)).values()
     if not any(_reacts(scenario, run, number) for run in runs for number in range(1, run.last_step + 1)):
         obstacles += shared(lambda run: _logged_errors(run, repeats_min=1)).values()  # kopf retries once a minute
-    return ScenarioHealth(warnings, bool(writes) and not obstacles, obstacles[0] if obstacles else "")
+    has_result = any(_has_result(scenario, run) for run in runs)
+    if not has_result:
+        warnings |= shared(_reported_failures)
+    return ScenarioHealth(warnings, has_result and not obstacles, obstacles[0] if obstacles else "")
+
+
+def _writes(run: TrialRecord) -> list[OperatorCall]:
+    return [call for call in run.calls if call.step and call.changed and not call.is_noise]
+
+
+def _has_result(scenario: Scenario, run: TrialRecord) -> bool:
+    """Whether the operator does more to the user's objects than to set a finalizer or to report a failure."""
+    writes = _writes(run)
+    if any(not _edits_custom_resource(call) for call in writes):
+        return True
+    own = {call.object for call in writes}
+    edited = {call.object for call in writes if not call.resource.endswith("/status")}
+    return any(
+        # A check may see work outside the cluster. An edit of an object without a finalizer has changed its spec.
+        scenario.checks or _reacts(scenario, run, number) or (one.id in edited and _FINALIZERS not in one.fields)
+        for number, state in enumerate(run.states)
+        if number and state
+        for one in state.objects
+        if one.id in own and not _failure(one)
+    )
+
+
+def _edits_custom_resource(write: OperatorCall) -> bool:
+    return write.verb in ("patch", "update") and "." in write.group
+
+
+def _failure(one: ComparedObject) -> str:
+    """Return the field in which an object's status reports a failure, or an empty text."""
+    paths = (path for path, value in sorted(one.fields.items()) if _FAILED_STATUS.match(f"{path}={value}"))
+    return next(paths, "")
+
+
+def _reported_failures(run: TrialRecord) -> Iterator[tuple[str, str]]:
+    own = {call.object for call in _writes(run)}
+    for one in (one for state in filter(None, run.states) for one in state.objects):
+        if one.id in own and (path := _failure(one)):
+            field = f"{path} of {label_of(one.id)}"
+            yield field, f"{field} is {shown(one.fields[path])}"
 
 
 def _is_users(scenario: Scenario, name: ObjectName) -> bool:
@@ -157,11 +211,19 @@ def _idle_steps(scenario: Scenario, run: TrialRecord) -> Iterator[tuple[str, str
 def _reacts(scenario: Scenario, run: TrialRecord, number: int) -> bool:
     """Whether the operator does more in a step than to acknowledge it with a finalizer or the observed generation."""
     step, before, after = scenario.steps[number - 1], run.states[number - 1], run.states[number]
-    writes = [call for call in run.calls if call.step == number and call.changed and not call.is_noise]
-    if any(not is_about(step, call.kind, call.name) or "." not in call.group for call in writes):
+    writes = [call for call in _writes(run) if call.step == number]
+    if any(not is_about(step, call.kind, call.name) or not _edits_custom_resource(call) for call in writes):
         return True
+    if before is None or after is None:
+        return False
     own = {call.object for call in writes}
-    return before is not None and after is not None and not _results(after, own) <= _results(before, own)
+    applied = {
+        f"metadata.{part}.{name}"
+        for manifest in step.values.get("manifests", ())
+        for part in ("labels", "annotations")
+        for name in at(manifest, "metadata", part) or ()
+    }
+    return any(path not in applied for path, _ in _results(after, own) - _results(before, own))
 
 
 def _results(state: StepState, names: set[ObjectName]) -> set[tuple[str, str]]:
@@ -176,10 +238,14 @@ def _results(state: StepState, names: set[ObjectName]) -> set[tuple[str, str]]:
     }
 
 
-def _logged_errors(run: TrialRecord, repeats_min: int = _REPEATS_MIN) -> Iterator[tuple[str, str]]:
+def _logged_errors(
+    run: TrialRecord, repeats_min: int = _REPEATS_MIN, *, only_fatal: bool = False
+) -> Iterator[tuple[str, str]]:
     """Find the errors that repeat in the end of the operator's output."""
     texts: dict[str, list[str]] = defaultdict(list)
     for line in _COLOURS.sub("", run.log).splitlines():
+        if only_fatal and not _FATAL_ERROR.search(line):
+            continue
         if (level := _ERROR_LINE.search(line)) and not _ORDINARY_ERROR.search(line):
             value = _ERROR_VALUE.search(line)
             text = _short(value[1].replace('\\"', '"') if value else line[level.start() :])

@@ -47,7 +47,8 @@ _PATIENCES_FOR_A_FINDING: Final = 1.5
 #: Many operators wait a minute after an error and then recover, so only the first wrong state is repeated early.
 _OFTEN_REPAIRED: Final = (OperatorFault.REFUSED, OperatorFault.LOST_ANSWER, OperatorFault.DEAD_LEADER)
 _OBSTACLE_ADVICE: Final = "Fix that in the operator, its flags or the sample, or --apply the objects that it needs."
-_IDLE_ADVICE: Final = (
+_IDLE: Final = (
+    "the operator does no work even without faults: it writes at most a finalizer, or a status that reports a failure. "
     "Check that it watches the kind and the namespace of your resource, and --apply the objects that it waits for."
 )
 
@@ -156,7 +157,9 @@ class OperatorSweep:
         self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
         self._warnings, result.unconfirmed = {}, {}
         trials = self._spawn(self._try_all())
-        await asyncio.gather(*(self._spawn(self._learn(one, rank)) for rank, one in enumerate(scenarios)))
+        # Operators lose data mostly in the steps after a deletion, so such scenarios follow the first one.
+        others = sorted(scenarios[1:], key=lambda one: all(step.action != "delete" for step in one.steps[:-1]))
+        await asyncio.gather(*(self._spawn(self._learn(one, rank)) for rank, one in enumerate([scenarios[0], *others])))
         if not self._has_worked:
             result.trials = {}
         elif options.replay:
@@ -299,7 +302,7 @@ class OperatorSweep:
             if self._options.made_up and scenario.name == "create":  # the other scenarios begin with it
                 self._stop()
         elif not result.no_work:
-            result.no_work = f"the operator writes nothing in the scenarios, even without faults. {_IDLE_ADVICE}"
+            result.no_work = _IDLE
 
     def _reject(self, scenario: Scenario, runs: list[TrialRecord]) -> None:
         """Report a scenario that goes wrong without faults."""

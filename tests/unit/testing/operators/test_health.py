@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 
 from controlplane.testing.operators.health import health_of
-from controlplane.testing.operators.scenario import Scenario, apply_step
+from controlplane.testing.operators.scenario import Scenario, ScenarioCondition, apply_step
 from tests.unit.testing.operators.support import call, run, state
 
-SCENARIO = Scenario("create", (apply_step([{"kind": "Page", "metadata": {"name": "a"}}]),))
+SCENARIO = Scenario("create", (apply_step([{"kind": "Page", "metadata": {"name": "a", "labels": {"app": "a"}}}]),))
 FINALIZER = call("patch", "Page/a", group="example.com")
 STATUS = FINALIZER._replace(resource="pages/status")
 CREATED = call("create", "Secret/a", code=201)
@@ -19,9 +21,10 @@ def failed(verb, reference, code, **fields):
     return call(verb, reference, code=code, changed=False, **{"message": "because"} | fields)
 
 
-def health(*calls, **fields):
-    page = state({"Page/a": {"status.phase": '"Done"'} if STATUS in calls else {}})
-    return health_of(SCENARIO, [run(page, calls=[call("watch", "Page", 0), *calls], **fields)] * 3)
+def health(*calls, status=("status.phase", '"Done"'), scenario=SCENARIO, **fields):
+    written = [status] * (STATUS in calls) + [("metadata.finalizers", '["a"]')] * (FINALIZER in calls)
+    page = state({"Page/a": {"metadata.labels.app": '"a"'} | dict(written)})
+    return health_of(scenario, [run(page, calls=[call("watch", "Page", 0), *calls], **fields)] * 3)
 
 
 def warnings(*calls, **fields):
@@ -34,17 +37,43 @@ def warnings(*calls, **fields):
         ([], "", False),
         ([call("create", "Secret/own", 0), call("create", "Event/a", is_noise=True)], "", False),
         ([STATUS], "", True),
-        ([FINALIZER], "", True),
+        ([FINALIZER], "", False),
+        ([FINALIZER._replace(verb="update")], "", True),  # the object has no finalizer, so its spec has changed
+        ([FINALIZER, FINALIZER._replace(verb="delete")], "", True),
         ([FINALIZER, STATUS, failed("create", "Pod/a", 422)], "", False),
         ([CREATED, failed("create", "Pod/a", 422)], "", True),
         ([STATUS, failed("create", "Event/a", 422, is_noise=True)], "", True),
         ([STATUS], NO_KIND * 3, False),
         ([STATUS], "ERROR no metrics\n" * 3, True),
+        ([STATUS], 'ERROR Reconciler error {"error": "no cloud"}\n' * 3, False),
         ([FINALIZER], "ERROR no cloud\n", False),
     ],
 )
-def test_a_status_or_a_finalizer_is_work_only_if_nothing_else_fails(calls, log, has_worked) -> None:
+def test_a_write_to_the_users_object_is_work_only_if_nothing_fails(calls, log, has_worked) -> None:
     assert health(*calls, log=log).has_worked is has_worked
+
+
+@pytest.mark.parametrize(
+    "status",
+    [
+        ("status.conditions[Ready].status", '"False"'),
+        ("status.conditions[Stalled].status", '"True"'),
+        ("status.phase", '"Failed"'),
+        ("status.state", '"pending"'),
+        ("status.lastError", '"no cloud"'),
+    ],
+)
+def test_a_status_that_reports_a_failure_is_no_work(status) -> None:
+    """Regression: an operator that only reported a missing Secret has passed without a warning."""
+    found = health(FINALIZER, STATUS, failed("get", "Secret/key", 404), status=status)
+    assert not found.has_worked
+    assert list(found.warnings.values()) == ["{} of Page/a is {}".format(*status)]
+    assert health(CREATED, STATUS, status=status).has_worked
+
+
+def test_a_finalizer_is_work_if_the_user_checks_the_outcome() -> None:
+    checked = dataclasses.replace(SCENARIO, checks=(ScenarioCondition(command="./check-the-cloud"),))
+    assert health(FINALIZER, scenario=checked).has_worked
 
 
 @pytest.mark.parametrize(
