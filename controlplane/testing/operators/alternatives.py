@@ -7,8 +7,9 @@ example in an immutable field. A trial is therefore also compared with a run of 
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from controlplane.api.patches.patch import merge_patch
 from controlplane.testing.operators.faults import WATCH_FAULTS, FaultPoint, OperatorFault
@@ -16,6 +17,8 @@ from controlplane.testing.operators.records import TrialRecord
 from controlplane.testing.operators.scenario import Manifest, Scenario, ScenarioStep, apply_step, reference_to
 
 __all__ = ["AlternativeSteps", "alternative_to", "is_about"]
+
+_SHORT_NAME: Final = re.compile(r"[a-z]{2,5}|deploy|netpol")
 
 
 class AlternativeSteps(NamedTuple):
@@ -62,7 +65,10 @@ def is_about(step: ScenarioStep, kind: str, name: str) -> bool:
         return any(reference_to(one) == f"{kind}/{name}" for one in step.values["manifests"])
     word, _, target = step.target.partition("/")
     forms = (kind, f"{kind}s", f"{kind}es", f"{kind[:-1]}ies")
-    is_kind = word.partition(".")[0].lower() in map(str.lower, forms)
+    word = word.partition(".")[0]
+    # A short name, such as sts, consists of letters of the kind in their order.
+    is_short = _SHORT_NAME.fullmatch(word) is not None and re.match(".*".join(word), kind.lower()) is not None
+    is_kind = is_short or word.lower() in map(str.lower, forms)
     return step.action in ("patch", "delete") and target == name and is_kind
 
 

@@ -107,19 +107,21 @@ class RightOutcome:
             elif count.harm == Harm.LOST_DATA and name not in found.fields:
                 wrong = [one for one in wrong if one.key != key]
                 wrong.append(count._replace(key=key, text=f"{label_of(name)} is deleted, but should exist"))
-        is_stale = point is not None and point.fault == OperatorFault.STALE_LIST
+        fault = point.fault if point else None
         for other in _states_of(self._alternatives, step):
             also = {one.key for _, one in _differences(found, [self._grouped(other)], earlier, direct)}
             for what in ("created", "deleted"):
                 ours, theirs = (self._counted(one, what) for one in (state, other))
                 also |= {f"{label_of(name)} {what}" for name in {*ours, *theirs} if ours[name] != theirs[name]}
-            # A user who returns to an old spec may delete objects with that. A stale list must not.
+            # A user who returns to an old spec may delete objects with that. A stale list must not. Merged steps may
+            # need less work, but an operator that has completed the first step must do all work of the second.
             wrong = [
                 one
                 for one in wrong
                 if one.key in also
                 or any(key.endswith(" exists") and one.key.startswith(key.removesuffix("exists")) for key in also)
-                or (is_stale and (one.harm == Harm.LOST_DATA or one.is_final))
+                or (fault == OperatorFault.STALE_LIST and (one.harm == Harm.LOST_DATA or one.is_final))
+                or (fault in _SEES_EVERY_STEP and one.harm == Harm.SKIPPED_WORK)
             ]
         return sorted(wrong)
 

@@ -33,6 +33,8 @@ CREATE = apply(page(size=1))
     [
         ("1:missed-state=two-steps:Page", [CREATE, patch(size=2), DELETE], [apply(page(size=2)), DELETE]),
         ("1:missed-state=two-steps:Pod", [CREATE, patch("pages/a", size=2)], [apply(page(size=2))]),
+        ("1:missed-state=two-steps:Page", [CREATE, patch("pg/a", size=2)], [apply(page(size=2))]),
+        ("1:missed-state=two-steps:Page", [CREATE, patch("cm/a", size=2)], [patch("cm/a", size=2), CREATE]),
         ("1:refused=500:create/Pod/a", [CREATE, apply(page(size=2))], [apply(page(size=2))]),
         ("2:missed-state=two-steps:Page", [CREATE, patch(size=2), patch(a=None)], [CREATE, patch(size=2, a=None)]),
         ("1:missed-state=two-steps:Page", [apply(SECRET, page()), DELETE], [apply(SECRET)]),

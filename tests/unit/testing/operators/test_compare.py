@@ -156,6 +156,14 @@ def test_an_outcome_is_right_in_each_field_that_an_alternative_run_reaches() -> 
     assert [one.text for one in outcome.discrepancies(1, found, None, ())] == ["spec.size of Page/a is 1 instead of 2"]
 
 
+def test_no_alternative_excuses_a_skipped_restart_if_the_operator_has_seen_every_step() -> None:
+    """Regression: merged steps need no restart, so an operator that forgot it in a crash has passed."""
+    restarted, kept = state({"Pod/a": {}}, again=("Pod/a",)), state({"Pod/a": {}})
+    outcome = RightOutcome([run(restarted), run(restarted), run(kept, is_alternative=True)])
+    found = outcome.discrepancies(1, kept, FaultPoint("s", 1, "crash", "create/Pod/a"), [call("create", "Pod/a")])
+    assert [one.text for one in found] == ["Pod/a is not deleted, which happens once without the fault"]
+
+
 CLAIM = "PersistentVolumeClaim/a"
 
 
