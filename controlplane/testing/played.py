@@ -314,7 +314,8 @@ class SimulatedProber:
         self._find = find
         self._status = status
         self._clock = clock
-        self._last: dict[str, bool] = {}
+        #: The last answer for each id, and its container. After a restore, another container may have the same id.
+        self._last: dict[str, tuple[ContainerInfo, bool]] = {}
 
     async def check(self, probe: Probe, target: ProbeTarget) -> ProbeResult:
         """Return as soon as the answer has changed."""
@@ -324,8 +325,9 @@ class SimulatedProber:
             age_s = (self._clock.wall_ms() - info.started_at_ms) / 1000
             left_s = (part.ready_after_s or 0.0) - age_s
             ready = left_s <= 0
-            if self._last.get(info.id) is not ready:
-                self._last[info.id] = ready
+            probed, was_ready = self._last.get(info.id, (None, False))
+            if probed is not info or was_ready != ready:
+                self._last[info.id] = info, ready
                 return ProbeResult(ready, "" if ready else "the test requested it")
             waits = [self._script.change()]
             if 0 < left_s < float("inf"):
