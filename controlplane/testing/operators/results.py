@@ -62,7 +62,7 @@ class OperatorFinding:
     def is_like(self, other: OperatorFinding) -> bool:
         if self.point is None or other.point is None:
             return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
-        return self._effects() == other._effects() and self.point.fault == other.point.fault
+        return (self._effects(), self.harm, self.point.fault) == (other._effects(), other.harm, other.point.fault)
 
     def _effects(self) -> set[str]:
         """Return the keys of the discrepancies without ordinals, because a bug hits each replica in the same way."""

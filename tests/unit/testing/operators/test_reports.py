@@ -116,6 +116,14 @@ def test_the_same_effect_on_another_replica_is_the_same_finding() -> None:
     assert not first.is_like(other)
 
 
+def test_a_missing_and_a_leaked_object_are_two_findings() -> None:
+    missing, leaked = (
+        dataclasses.replace(failed().findings[0], discrepancies=[Discrepancy(1, "Secret/a exists", "", harm=harm)])
+        for harm in (Harm.MISSING_OBJECT, Harm.LEAKED_OBJECT)
+    )
+    assert not missing.is_like(leaked)
+
+
 def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:
     calls = [call("list", "Pod", namespace=""), call("list", "Pod"), call("patch", "Secret/a", code=201)]
     cluster_role, role = yaml.safe_load_all(roles_yaml(permissions_in(calls)))
