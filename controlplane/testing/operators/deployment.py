@@ -19,6 +19,7 @@ _OPERATOR_WORD: Final = re.compile(r"operator|controller|manager")
 _HELPER_WORD: Final = re.compile(r"proxy|webhook|cainjector|cert-manager")
 #: The words after these programs are not the operator's arguments.
 _WRAPPER: Final = re.compile(r"(ba|a|da)?sh|env|tini|dumb-init|python[\d.]*|java|node|dotnet|kopf|.*\.sh")
+_SETTINGS_SUFFIXES: Final = (".yaml", ".yml", ".json", ".toml", ".conf", ".properties")
 #: The fields that refer to a Secret or ConfigMap, with its kind.
 _REFERENCES: Final = {
     "secret": "Secret", "secretRef": "Secret", "secretKeyRef": "Secret",
@@ -58,8 +59,11 @@ class OperatorDeployment:
     def _absolute(self, word: str) -> str:
         """Complete a relative path of a mounted file, because the process does not run in the container's folder."""
         flag, equals, value = word.rpartition("=")
-        path = str(PurePosixPath(self.container.get("workingDir") or "/", value))
+        folder = PurePosixPath(self.container.get("workingDir") or "/")
+        path = str(folder / value)
         mounts = [str(at(one, "mountPath")) for one in items_at(self.container, "volumeMounts")]
+        if not value.endswith(_SETTINGS_SUFFIXES):  # any word would lie in a volume that contains the folder
+            mounts = [one for one in mounts if not folder.is_relative_to(one)]
         # A plain word may be a subcommand that is named like a volume.
         is_mounted = re.search("[./]", value) and any(PurePosixPath(path).is_relative_to(one) for one in mounts)
         return f"{flag}{equals}{path}" if is_mounted and not value.startswith("/") else word

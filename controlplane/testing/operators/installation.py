@@ -22,7 +22,7 @@ from controlplane.testing.operators.webhooks import OperatorWebhooks
 __all__ = ["OperatorInstallation", "plan_installation"]
 
 _LEADER_ELECTION: Final = re.compile(r"--?(leader-elect|enable-leader-election)(=true)?")
-_WEBHOOKS_OFF: Final = re.compile(r"-{0,2}enable[-_]webhooks?=false", re.IGNORECASE)
+_WEBHOOKS_OFF: Final = re.compile(r"(^|\s)-{0,2}enable[-_]webhooks?=false\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ def plan_installation(
     if overridden := [name for name, value in variables.items() if os.environ.get(name, value) != value]:
         notes.append(f"Your environment overrides the container's {', '.join(overridden)}.")
     settings = [*command, *arguments, *(f"{name}={value}" for name, value in (variables | os.environ).items())]
-    webhooks = OperatorWebhooks(manifests, own, is_enabled=not any(map(_WEBHOOKS_OFF.fullmatch, settings)))
+    webhooks = OperatorWebhooks(manifests, own, is_enabled=not any(map(_WEBHOOKS_OFF.search, settings)))
     if webhooks.left_out:
         notes.append(f"Left out, because the operator does not serve them: webhooks {', '.join(webhooks.left_out)}.")
     if problem := mount_problem():
@@ -71,7 +71,7 @@ def plan_installation(
     pod = _startable(own, manifests, notes) if own else None
     return OperatorInstallation(
         _served(manifests, served, notes),
-        OperatorPod(pod, arguments, webhooks.certificate, sorted(webhooks.ports)),
+        OperatorPod(pod, arguments, webhooks.certificate, sorted(webhooks.ports), webhooks.is_routed),
         notes,
     )
 
@@ -93,35 +93,32 @@ def _arguments(own: OperatorDeployment, command: Sequence[str], notes: list[str]
 
 
 def _startable(own: OperatorDeployment, manifests: Sequence[Manifest], notes: list[str]) -> Manifest:
-    """Return the operator's pod, in which missing Secrets and ConfigMaps are optional. A job may create them."""
+    """Return the operator's pod, in which Secrets, ConfigMaps and their keys are optional. A job may create them."""
     pod, present = copy.deepcopy(own.pod()), set(map(reference_to, manifests))
     missing = set()
     for kind, name, reference in object_references(pod["spec"]):
         if f"{kind}/{name}" not in present and not reference.get("optional"):
-            reference["optional"] = True
             missing.add(f"{kind}/{name}")
+        reference["optional"] = True
     if missing := missing - {"ConfigMap/kube-root-ca.crt"}:
         notes.append(f"The operator starts without {', '.join(sorted(missing))}; pass what it needs with --apply.")
     return pod
 
 
 def _served(manifests: Sequence[Manifest], served: Iterable[Kind], notes: list[str]) -> list[Manifest]:
-    """Leave out the objects for other programs, such as cert-manager and Prometheus, whose definitions are absent."""
-    known = {(kind.group, kind.kind) for kind in served}
-    known |= {
-        (str(at(one, "spec", "group")), str(at(one, "spec", "names", "kind")))
-        for one in manifests
-        if one["kind"] == "CustomResourceDefinition"
-    }
-    groups = {group for group, _ in known}
+    """Leave out the objects for other programs, such as cert-manager and Prometheus, whose definitions are absent,
+    and those of beta versions that Kubernetes has removed."""
+    versions = {kind.api_version for kind in served}
+    defined = {str(at(one, "spec", "group")) for one in manifests if one["kind"] == "CustomResourceDefinition"}
+    groups = defined | {one.rpartition("/")[0] for one in versions}
 
     def is_foreign(manifest: Manifest) -> bool:
-        group = manifest["apiVersion"].rpartition("/")[0]
-        # An unknown kind of a known group is a mistake, which the API reports, unless Kubernetes has removed the kind.
-        return group not in groups or manifest["kind"] == "PodSecurityPolicy"
+        group, _, version = manifest["apiVersion"].rpartition("/")
+        is_removed = "beta" in version and group not in defined and manifest["apiVersion"] not in versions
+        return group not in groups or is_removed  # any other unknown kind is a mistake, which the API reports
 
     if kinds := sorted({f"{one['kind']} ({one['apiVersion']})" for one in manifests if is_foreign(one)}):
-        notes.append(f"Left out, because no definition serves them: {', '.join(kinds)}.")
+        notes.append(f"Left out, because the API does not serve them: {', '.join(kinds)}.")
     return [one for one in manifests if not is_foreign(one)]
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import read_text
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
+from controlplane.kube.encoding.values import items_at
 
 __all__ = ["Manifest", "checked_manifests", "mappings_in", "read_manifests", "reference_to"]
 
@@ -45,15 +46,15 @@ def read_manifests(path: Path) -> list[Manifest]:
         ConfigError: there are no objects, or one is invalid.
     """
     folder = path.parent if path.name in (*_KUSTOMIZATIONS, "Chart.yaml") and path.is_file() else path
-    if any((folder / name).is_file() for name in _KUSTOMIZATIONS):
+    kustomization = next((folder / name for name in _KUSTOMIZATIONS if (folder / name).is_file()), None)
+    files = _listed_files(kustomization) if kustomization else []
+    if files is None:
         texts = {str(folder): _kustomize(folder)}
     elif (folder / "Chart.yaml").is_file() or path.suffix == ".tgz":
         raise ConfigError(f"{path} is a Helm chart; {_helm_advice(folder)}")
     else:
-        files = [path]
-        if path.is_dir():
-            files = [one for one in path.iterdir() if one.suffix.lower() in _SUFFIXES and one.stem != "kustomizeconfig"]
-        texts = {str(file): read_text(file, bytes_max=_FILE_BYTES_MAX) for file in sorted(files)}
+        files = files or (sorted(filter(_has_objects, folder.iterdir())) if folder.is_dir() else [path])
+        texts = {str(file): read_text(file, bytes_max=_FILE_BYTES_MAX) for file in files}
     found = [one for where, text in texts.items() for one in checked_manifests(_documents(text, where), where)]
     if not found:
         hint = "; subfolders are not read" if path.is_dir() else ""
@@ -81,6 +82,20 @@ def checked_manifests(documents: Iterable[Any], where: str) -> Iterator[Manifest
         yield one
 
 
+def _has_objects(file: Path) -> bool:
+    return file.suffix.lower() in _SUFFIXES and file.stem not in ("kustomization", "kustomizeconfig")
+
+
+def _listed_files(kustomization: Path) -> list[Path] | None:
+    """Return the files of a kustomization that only lists files, which needs no program. None: it does more."""
+    documents = _documents(read_text(kustomization, bytes_max=DOCUMENT_BYTES_MAX), str(kustomization))
+    settings = documents[0] if documents else {}
+    if not isinstance(settings, dict) or settings.keys() - {"apiVersion", "kind", "resources"}:
+        return None
+    files = [kustomization.parent / str(one) for one in items_at(settings, "resources")]
+    return files if all(one.is_file() for one in files) else None
+
+
 def _helm_advice(chart: Path | str) -> str:
     return f"render it with `helm template operator {chart} --include-crds > operator.yaml`, and pass that file"
 
@@ -89,8 +104,10 @@ def _documents(text: str, where: str) -> list[Any]:
     text = text.removesuffix("\x1a")
     # The limit is for one object. A text is split only if necessary, because errors then count lines from the split.
     parts = _SEPARATOR.split(text) if len(text) > DOCUMENT_BYTES_MAX else [text]
+    # Charts often repeat a key, such as a label. Helm takes the last value.
+    repeated: list[str] | None = [] if "\n# Source: " in text else None
     try:
-        return [document for part in parts for document in load_yaml_documents(part)]
+        return [document for part in parts for document in load_yaml_documents(part, repeated=repeated)]
     except DocumentError as error:
         hint = f". If this is a template of a Helm chart, {_helm_advice('CHART')}" if "{{" in text else ""
         raise ConfigError(f"{where}: {error.message}{hint}") from None

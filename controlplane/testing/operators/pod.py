@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, cast
 
+import psutil
+
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.jsonpb import MessageReader
@@ -52,12 +54,14 @@ class OperatorPod:
         arguments: are appended to the command.
         certificate: the files of a serving certificate, by name.
         webhook_ports: the operator has started when it listens on these ports.
+        has_webhooks: webhooks lead to the operator, and trust only ``certificate``.
     """
 
     manifest: Manifest | None = None
     arguments: list[str] = field(default_factory=list)
     certificate: dict[str, str] = field(default_factory=dict)
     webhook_ports: list[int] = field(default_factory=list)
+    has_webhooks: bool = False
 
 
 @functools.cache
@@ -81,7 +85,9 @@ class OperatorSandbox:
         self._pod.metadata.uid = "operator"
         self.namespace = self._pod.metadata.namespace = self._pod.metadata.namespace or namespace
         self._layout = Layout(folder)
-        self._facts = LocalPodInfo("node-1", "127.0.0.1", POD_ADDRESS, folder, "")
+        # A container without limits gets these from the downward API, often as GOMAXPROCS and GOMEMLIMIT.
+        allocatable = {"cpu": str(os.cpu_count() or 1), "memory": str(psutil.virtual_memory().total)}
+        self._facts = LocalPodInfo("node-1", "127.0.0.1", POD_ADDRESS, folder, "", allocatable)
         self._sources = ApiSources(cast(SourceClient, _ClusterReader(replicas)), SystemClock())
         self._volumes = PodVolumes(self._layout, self._sources, SystemClock())
         self._revision = 0
@@ -98,23 +104,29 @@ class OperatorSandbox:
         except ContainerConfigError as error:
             raise ConfigError(f"the pod of the operator's Deployment cannot start: {error}") from None
         words = [*command, *(expand(one, variables) for one in self._given.arguments)]
-        # A volume must not hide the program or the trial's files. The machine's folder serves instead.
-        needed = [Path(_TMP), Path.cwd(), self._folder, Path(shutil.which(command[0]) or ".").absolute()]
-
-        def hides(target: str) -> bool:
-            return any(one.is_relative_to(target) for one in needed)
-
-        sources = {one.path: one.source / one.inside for one in mounts if not hides(one.path)}
+        # A mount must not hide the program or the trial's files, and a volume no file that the user's command names.
+        needed = [_TMP, ".", str(self._folder), shutil.which(command[0]) or "."]
+        named = [path for word in command if "/" in (path := word.rpartition("=")[2]) and os.path.exists(path)]
+        sources = {one.path: one.source / one.inside for one in mounts if not _hides(one.path, [*needed, *named])}
         sources = {target: source for target, source in sources.items() if source.exists()}
-        for target in (_CERTIFICATES, *map(os.path.abspath, _FOLDER_FLAG.findall(" ".join(words)))):
-            if not hides(target) and not any(_overlap(target, one) for one in sources):
-                sources[target] = self._certificate_folder(words)
+        folders = [os.path.abspath(one) for one in _FOLDER_FLAG.findall(" ".join(words))]
+        for target in (_CERTIFICATES, *folders):
+            if not _hides(target, needed) and not any(_overlap(target, one) for one in sources):
+                is_users = not self._given.has_webhooks and any(Path(target).glob("*"))
+                sources[target] = Path(target) if is_users else self._certificate_folder(words)
         sources[_ACCOUNT] = self._write("account", {"namespace": self.namespace})
         variables = {name: value for name, value in variables.items() if name not in _IMAGE_VARIABLES}
         if mount_problem():
             return self._without_mounts(words, variables, sources)
+        # A mount point in /tmp makes new files there private, and each restart would lose them. TMPDIR avoids that.
+        wanted = [*folders, *(one.path for one in mounts)]
+        if self._given.has_webhooks or any(_overlap(_CERTIFICATES, one) for one in wanted):
+            variables["TMPDIR"] = _TMP
+        else:
+            variables |= self._temporary_folder(sources)
+            sources.pop(_CERTIFICATES, None)
         pairs = [str(word) for target, source in sources.items() for word in (source, target)]
-        return [*_LAUNCHER, str(self._write("root", {})), *pairs, "--", *words], variables | {"TMPDIR": _TMP}
+        return [*_LAUNCHER, str(self._write("root", {})), *pairs, "--", *words], variables
 
     async def refresh(self) -> None:
         """Update the mounted Secrets and ConfigMaps, as a kubelet does."""
@@ -157,22 +169,29 @@ class OperatorSandbox:
                 (folder / file).write_text(text)
         return folder
 
-    def _without_mounts(
-        self, words: list[str], variables: dict[str, str], sources: dict[str, Path]
-    ) -> tuple[list[str], dict[str, str]]:
-        """Link the files into a folder for TMPDIR, and replace their paths in arguments and variables."""
+    def _temporary_folder(self, sources: Mapping[str, Path]) -> dict[str, str]:
+        """Link the sources for /tmp into a folder of the trial, and return the variables that name this folder."""
         temporary = self._write("tmp", {})
         for target in sorted(one for one in sources if one.startswith(f"{_TMP}/")):
             if not os.path.lexists(link := temporary / os.path.relpath(target, _TMP)):
                 link.parent.mkdir(parents=True, exist_ok=True)
                 link.symlink_to(sources[target])
+        variables = {"TMPDIR": str(temporary)}
+        if os.statvfs(temporary).f_flag & os.ST_NOEXEC:  # as /dev/shm in Docker; `go run` starts its program from there
+            variables["GOTMPDIR"] = os.environ.get("GOTMPDIR") or tempfile.gettempdir()
+        return variables
+
+    def _without_mounts(
+        self, words: list[str], variables: dict[str, str], sources: dict[str, Path]
+    ) -> tuple[list[str], dict[str, str]]:
+        """Offer the files through TMPDIR, and replace their paths in arguments and variables."""
         targets = "|".join(map(re.escape, sorted(sources, key=len, reverse=True)))
 
         def moved(text: str) -> str:
             return re.sub(rf"(?<![^=,\s])({targets})(?![^/,\s])", lambda found: str(sources[found[1]]), text)
 
         variables = {name: moved(value) for name, value in variables.items()}
-        return [words[0], *map(moved, words[1:])], variables | {"TMPDIR": str(temporary)}
+        return [words[0], *map(moved, words[1:])], variables | self._temporary_folder(sources)
 
 
 class _ClusterReader:
@@ -189,7 +208,8 @@ class _ClusterReader:
 
 
 def _parsed(manifest: Manifest) -> Pod:
-    """Read a pod. Volumes that do not come from objects become empty folders, so no path of the machine is mounted."""
+    """Read a pod. Volumes that do not come from objects become empty folders, so no path of the machine is mounted.
+    A hostPath is left out where the machine has something at its mount path, such as /etc/localtime."""
 
     def supported(volume: dict[str, Any]) -> dict[str, Any]:
         if projected := volume.get("projected"):
@@ -200,7 +220,17 @@ def _parsed(manifest: Manifest) -> Pod:
     spec = manifest["spec"] | {"volumes": [supported(one) for one in manifest["spec"].get("volumes", ())]}
     pod = Pod()
     MessageReader(unknown=[]).read(manifest | {"spec": spec}, pod)  # the API has validated the Deployment
+    of_host = {one["name"] for one in manifest["spec"].get("volumes", ()) if one.get("hostPath")}
+    mounts = pod.spec.containers[0].volumeMounts
+    for mount in [one for one in mounts if one.name in of_host and os.path.exists(one.mountPath)]:
+        mounts.remove(mount)
     return pod
+
+
+def _hides(target: str, paths: Sequence[str]) -> bool:
+    """Whether a mount at ``target`` would cover one of the paths, or the file to which it links."""
+    places = (place(one) for one in paths for place in (os.path.abspath, os.path.realpath))
+    return any(Path(one).is_relative_to(target) for one in places)
 
 
 def _overlap(one: str, other: str) -> bool:

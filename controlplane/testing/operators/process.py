@@ -22,6 +22,7 @@ _TAIL_BYTES: Final = 32 << 10
 _LISTENING: Final = "0A"
 #: Clients prefer these variables to a kubeconfig, and would reach another cluster.
 _OTHER_CLUSTER: Final = ("KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT", "KUBERNETES_MASTER")
+_NO_PROXY: Final = ("NO_PROXY", "no_proxy")
 
 
 class OperatorProcess:
@@ -32,7 +33,7 @@ class OperatorProcess:
         self._log = log
         self.environment = {name: value for name, value in os.environ.items() if name not in _OTHER_CLUSTER}
         self.environment |= {"PYTHONUNBUFFERED": "1", **variables}
-        for name in ("NO_PROXY", "no_proxy"):
+        for name in _NO_PROXY:
             self.environment[name] = ",".join(filter(None, (os.environ.get(name), "127.0.0.1")))
         self._process: subprocess.Popen[bytes] | None = None
         #: The parent of each process of the machine, as it was when the process was first seen.
@@ -43,7 +44,8 @@ class OperatorProcess:
 
     def start(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
         """Start the operator with the additional variables of its pod. Raises ConfigError if it cannot run."""
-        added = {name: value for name, value in variables.items() if name not in (*_OTHER_CLUSTER, *self._variables)}
+        reserved = (*_OTHER_CLUSTER, *_NO_PROXY, *self._variables)
+        added = {name: value for name, value in variables.items() if name not in reserved}
         try:
             with self._log.open("ab") as log:
                 self._process = subprocess.Popen(

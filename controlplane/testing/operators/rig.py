@@ -149,13 +149,12 @@ class OperatorRig:
         self._opened.clear()
         self._watches_due_s = self.now_s() + _WATCHES_S
 
-    def check_webhooks(self) -> None:
-        """Raise ConfigError if the operator has started without serving its webhooks."""
-        if self._closed_ports:
-            raise ConfigError(
-                f"the operator does not listen on port {min(self._closed_ports)}, to which its webhooks lead. Switch "
-                "its webhook server on, or set ENABLE_WEBHOOKS=false to leave the webhooks out"
-            )
+    def give_up_webhooks(self) -> int | None:
+        """Return a port of the webhooks that the operator has not opened, if any. Later starts then await no port."""
+        port = min(self._closed_ports, default=None)
+        if port is not None:
+            self._webhook_ports, self._closed_ports = set(), set()
+        return port
 
     async def poll(self) -> None:
         """Keep the operator running, and update ``state``. Raises ConfigError if the operator does not start."""

@@ -28,6 +28,7 @@ from controlplane.testing.operators.results import SweepResult
 from controlplane.testing.operators.rig import REST_S, OperatorRig
 from controlplane.testing.operators.sweep import OperatorSweep
 from controlplane.testing.operators.user import ScenarioUser
+from controlplane.testing.operators.webhooks import WEBHOOK_KINDS, closed_port_note, without_admission
 from controlplane.testing.site import InProcessCluster
 
 __all__ = ["OperatorTester", "RunningOperator"]
@@ -199,7 +200,9 @@ class RunningOperator:
         try:
             await rig.start()
             await self._settle(REST_S)
-            rig.check_webhooks()
+            if port := rig.give_up_webhooks():
+                _tell(closed_port_note(port))
+                await rig.user.prepare([without_admission(one) for one in manifests if one["kind"] in WEBHOOK_KINDS])
         except (ConfigError, AssertionError) as error:
             raise type(error)(f"{error}{explain_output(rig.process.log(whole=True))}") from None
         rig.should_watch = rig.relay.watched()

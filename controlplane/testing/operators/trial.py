@@ -92,8 +92,9 @@ async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell:
     Args:
         tell: is called with ``working``, whenever the trial begins or ceases to need a processor, and with ``idle``,
             the number of a step after which the trial only waits for a repair, together with ``wrong``.
+            A run without steps tells a ``closed_port`` if the operator does not serve its admission webhooks.
     """
-    record = TrialRecord()
+    record, is_probe = TrialRecord(), not order.scenario.steps
     replicas = 3 if order.point and order.point.fault == OperatorFault.DEAD_LEADER else 1
     try:
         async with prepared_cluster(setup, folder, replicas=replicas, namespace=_namespace(order.scenario)) as made:
@@ -104,8 +105,9 @@ async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell:
             rig.on_working = lambda is_working: tell(working=is_working)
             try:
                 await _Trial(setup, order, rig, folder).run(record)
+                if is_probe and not record.discrepancies and (port := rig.give_up_webhooks()):
+                    tell(closed_port=port)
             finally:
-                is_probe = not order.scenario.steps
                 record.log = rig.process.log(whole=is_probe or not record.states)
                 record.ports = rig.process.ports() if is_probe else []
                 await rig.stop()
@@ -144,8 +146,6 @@ class _Trial:
                 self._fault = injection
                 injection.begin()
             wrong = await self._step(number)
-            if number == 0 and point is None and not wrong:
-                rig.check_webhooks()
             record.states.append(None if wrong is None else rig.state)
             if wrong:
                 record.discrepancies = sorted(wrong)

@@ -6,6 +6,7 @@ import asyncio
 import json
 import math
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
 from urllib.parse import quote
@@ -36,9 +37,10 @@ _FIRST: Final = ("Namespace", "CustomResourceDefinition")
 _WEBHOOK_S: Final = 60.0
 _WEBHOOK_RETRY_S: Final = 0.2
 _WEBHOOK_AWAY: Final = re.compile("failed calling webhook|conversion webhook for .* failed: Post")
-#: The applied workloads have their pods when the store has not changed for this time. It is asked this often at most.
-_CALM_S: Final = 0.3
-_CALM_TRIES: Final = 30
+#: The applied workloads have their pods when this many polls in a row find the store unchanged. One long sleep would
+#: also end after a time in which the cluster had no processor.
+_CALM_POLLS: Final = 15
+_CALM_POLLS_MAX: Final = 450
 
 
 class StepRefusedError(ConfigError):
@@ -77,11 +79,12 @@ class ScenarioUser:
         others = [one for one in manifests if one["kind"] not in WEBHOOK_KINDS]
         await self.install(others)
         # Pods must not begin to run while the operator starts in one trial, and before that in another.
-        store, revision = self._site.replicas.one().app.kv, 0
-        for _ in range(_CALM_TRIES if any('"containers": [' in json.dumps(one) for one in others) else 0):
-            if revision == (revision := store.revision):
+        store, revisions = self._site.replicas.one().app.kv, Counter[int]()
+        for _ in range(_CALM_POLLS_MAX if any('"containers": [' in json.dumps(one) for one in others) else 0):
+            revisions[store.revision] += 1
+            if revisions[store.revision] > _CALM_POLLS:
                 break
-            await asyncio.sleep(_CALM_S)
+            await asyncio.sleep(_RETRY_S)
         await self.install(webhooks)
         self.written.clear()
 

@@ -7,6 +7,7 @@ its own ``caBundle``. The Service gets an endpoint on loopback, where the proces
 from __future__ import annotations
 
 import base64
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.deployment import WORKLOADS, OperatorDeployment, object_references
 from controlplane.testing.operators.manifests import Manifest
 
-__all__ = ["POD_ADDRESS", "WEBHOOK_KINDS", "OperatorWebhooks"]
+__all__ = ["POD_ADDRESS", "WEBHOOK_KINDS", "OperatorWebhooks", "closed_port_note", "without_admission"]
 
 #: The operator's address. The API accepts loopback addresses as endpoints only in the range of pods.
 POD_ADDRESS: Final = "127.255.255.254"
@@ -35,6 +36,7 @@ class OperatorWebhooks:
     Attributes:
         certificate: the files ``tls.crt``, ``tls.key`` and ``ca.crt``.
         ports: the ports at which the operator must serve admission webhooks.
+        is_routed: an admission or conversion webhook leads to the operator, which therefore needs ``certificate``.
         left_out: the names of the admission webhooks that nothing would answer.
     """
 
@@ -42,13 +44,15 @@ class OperatorWebhooks:
         self._manifests = manifests
         self._own = own
         self.ports: set[int] = set()
+        self.is_routed = False
         self.left_out: list[str] = []
         self.certificate = _certificate(manifests)
         self._supply_secrets()
         self._injects_authority = not self._issues_own_certificate()
         for manifest in list(manifests):
             if manifest["kind"] in WEBHOOK_KINDS and isinstance(manifest.get("webhooks"), list):
-                manifest["webhooks"] = [one for one in manifest["webhooks"] if self._keep(one, is_enabled=is_enabled)]
+                is_served = is_enabled and manifest["apiVersion"].endswith("/v1")
+                manifest["webhooks"] = [one for one in manifest["webhooks"] if self._keep(one, is_enabled=is_served)]
             elif _service_of(conversion := at(manifest, "spec", "conversion", "webhook")):
                 self._route(conversion["clientConfig"])
 
@@ -92,6 +96,7 @@ class OperatorWebhooks:
             self._manifests.append(endpoints)
         if self._injects_authority:
             client["caBundle"] = _encoded(_certificates_in(client.get("caBundle")) + self.certificate["ca.crt"])
+        self.is_routed = True
         return target
 
     def _is_foreign(self, selector: Any) -> bool:
@@ -113,14 +118,21 @@ class OperatorWebhooks:
                 return one
         return None
 
-    def _mounted_certificates(self) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the name and the reference of each mounted Secret that seems to be for a certificate."""
+    def _mounted_certificates(self) -> Iterator[tuple[str, dict[str, Any], list[str]]]:
+        """Yield each mounted Secret that seems to be for a certificate: its name, its reference, and the keys that the
+        volume, the arguments or the variables name."""
         for volume in self._own.volumes() if self._own else ():
             mounts = items_at(self._own and self._own.container, "volumeMounts")
             paths = [at(one, "mountPath") for one in mounts if at(one, "name") == volume["name"]]
             for kind, name, reference in object_references(volume):
                 if kind == "Secret" and any(word in f"{name} {volume['name']} {paths}" for word in ("cert", "tls")):
-                    yield name, reference
+                    keys = [str(at(one, "key")) for one in items_at(reference, "items")]
+                    yield name, reference, keys or self._files_named_in(paths)
+
+    def _files_named_in(self, folders: Sequence[Any]) -> list[str]:
+        words = str([at(self._own and self._own.container, key) for key in ("command", "args", "env")])
+        patterns = (rf"['=]{re.escape(str(one).rstrip('/'))}/(\w[\w.-]*)'" for one in folders)
+        return [name for pattern in patterns for name in re.findall(pattern, words)]
 
     def _supply_secrets(self) -> None:
         """Create the Secrets of Certificates, and those without which the operator's pod could not start."""
@@ -130,9 +142,9 @@ class OperatorWebhooks:
             for one in self._manifests
             if one["kind"] == "Certificate" and "cert-manager" in one["apiVersion"] and at(one, "spec", "secretName")
         }
-        for name, reference in self._mounted_certificates():
+        for name, reference, keys in self._mounted_certificates():
             if (name, home) in wanted or not (reference.get("optional") or self._find("Secret", name, home)):
-                wanted.setdefault((name, home), []).extend(str(at(one, "key")) for one in items_at(reference, "items"))
+                wanted.setdefault((name, home), []).extend(keys)
         for (name, namespace), keys in wanted.items():
             if (secret := self._find("Secret", name, namespace)) is None:
                 metadata = {"name": name} | ({"namespace": namespace} if namespace else {})
@@ -144,8 +156,22 @@ class OperatorWebhooks:
     def _issues_own_certificate(self) -> bool:
         """Whether the operator mounts only empty Secrets for certificates. It then also writes the ``caBundle``."""
         home = self._own.namespace if self._own else ""
-        secrets = [self._find("Secret", name, home) for name, _ in self._mounted_certificates()]
+        secrets = [self._find("Secret", name, home) for name, *_ in self._mounted_certificates()]
         return bool(secrets) and all(one and not one.get("data") and not one.get("stringData") for one in secrets)
+
+
+def without_admission(manifest: Manifest) -> Manifest:
+    """Return an object without the admission webhooks that lead to a Service."""
+    if manifest["kind"] not in WEBHOOK_KINDS:
+        return manifest
+    return manifest | {"webhooks": [one for one in items_at(manifest, "webhooks") if not _service_of(one)]}
+
+
+def closed_port_note(port: int) -> str:
+    return (
+        f"The admission webhooks were left out, because the operator does not listen on port {port}. Switch its "
+        "webhook server on, or set ENABLE_WEBHOOKS=false to save the wait for it."
+    )
 
 
 def _service_of(webhook: Any) -> dict[str, Any] | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import dataclasses
 import fcntl
 import gc
 import json
@@ -34,6 +35,7 @@ from controlplane.testing.operators.launcher import enter_namespaces
 from controlplane.testing.operators.pod import mount_problem
 from controlplane.testing.operators.records import OperatorSetup, TrialOrder, TrialRecord, json_line
 from controlplane.testing.operators.trial import prepared_cluster, run_trial
+from controlplane.testing.operators.webhooks import without_admission
 
 _NEW_NETWORK: Final = 0x40000000
 _SET_INTERFACE_FLAGS: Final = 0x8914
@@ -100,7 +102,11 @@ def _run_child(connection: socket.socket, setup: OperatorSetup, parent: Path) ->
 
     try:
         with connection.makefile("rb") as lines, tempfile.TemporaryDirectory(dir=parent) as folder:
-            order = TrialOrder.from_json(json.loads(lines.readline()))
+            values, has_admission = json.loads(lines.readline())
+            order = TrialOrder.from_json(values)
+            if not has_admission:
+                manifests = [without_admission(one) for one in setup.manifests]
+                setup = dataclasses.replace(setup, manifests=manifests, pod=setup.pod | {"webhook_ports": []})
             if order.isolated and (problem := _isolate()):
                 send(record=TrialRecord(error=problem))
             else:

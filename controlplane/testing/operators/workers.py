@@ -17,6 +17,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.testing.guard import memory_folder
 from controlplane.testing.operators.capacity import free_bytes, usable_cores
 from controlplane.testing.operators.records import Discrepancy, OperatorSetup, TrialOrder, TrialRecord, json_line
+from controlplane.testing.operators.webhooks import closed_port_note
 
 __all__ = ["TrialWorkers", "trial_workers"]
 
@@ -58,11 +59,18 @@ async def trial_workers(setup: OperatorSetup, jobs: int | None) -> AsyncIterator
 
 
 class TrialWorkers:
-    """Runs trials. ``jobs`` is the most that run at once; None starts more whenever the running ones only wait."""
+    """Runs trials. ``jobs`` is the most that run at once; None starts more whenever the running ones only wait.
+
+    If the first start of the operator shows that it serves no admission webhooks, all later trials run without them,
+    and ``on_note`` is told.
+    """
 
     def __init__(self, address: Path, jobs: int | None) -> None:
         self._address = address
         self.jobs = jobs
+        self.on_note: Callable[[str], None] = lambda note: None
+        self._has_admission = True
+        self._has_run_steps = False
         self._cores = usable_cores()
         self._clock = SystemClock()
         self._running = 0
@@ -87,18 +95,22 @@ class TrialWorkers:
         await self._wait_for_room(rank)
         self._running += 1
         self._working += 1
+        self._has_run_steps |= bool(order.scenario.steps)
         is_working = True
         try:
             on_start()
             reader, writer = await asyncio.open_unix_connection(self._address, limit=_RECORD_BYTES_MAX)
             try:
-                writer.write(json_line(order))
+                writer.write(json_line([order, self._has_admission]))
                 while (line := await reader.readline()).endswith(b"\n"):
                     match json.loads(line):
                         case {"record": record}:
                             return TrialRecord.from_json(record)
                         case {"idle": step, "wrong": wrong}:
                             on_idle(step, [Discrepancy(*one) for one in wrong])
+                        case {"closed_port": port} if not self._has_run_steps:  # all runs must be alike
+                            self._has_admission = False
+                            self.on_note(closed_port_note(port))
                         case {"working": works}:
                             self._working += works - is_working
                             is_working = works

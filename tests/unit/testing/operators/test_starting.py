@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import os
+import shutil
 import socket
 import sys
+import tempfile
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -24,6 +27,7 @@ from controlplane.testing.operators.scenario import Scenario, apply_step
 from controlplane.testing.operators.storage_classes import missing_classes
 from controlplane.testing.operators.trial import run_trial
 from controlplane.testing.operators.user import ScenarioUser
+from controlplane.testing.operators.workers import trial_workers
 from tests.unit.testing.operators.support import PAGE, call, small_operator
 
 INSTALLATION = """
@@ -251,7 +255,7 @@ def test_a_conversion_webhook_without_an_applied_service_leads_to_the_default_po
 
 def test_a_kustomization_is_rendered_by_the_program_that_is_installed(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    (tmp_path / "kustomization.yaml").touch()
+    (tmp_path / "kustomization.yaml").write_text("namePrefix: a-")
     with pytest.raises(ConfigError, match="neither kustomize nor kubectl"):
         read_manifests(tmp_path)
     program(tmp_path / "kubectl", 'echo "{apiVersion: v1, kind: Secret, metadata: {name: $1}}"')
@@ -304,3 +308,124 @@ async def test_reopened_watches_resyncs_and_leases_do_not_restart_the_patience(t
     rig.relay.on_call(made)
     await rig.stop()
     assert rig._active_s == (after_s if is_progress else 0)
+
+
+def test_a_kustomization_that_only_lists_files_needs_no_program(tmp_path, monkeypatch) -> None:
+    """Such folders, like Kubebuilder's config/samples, worked before kustomizations were rendered."""
+    monkeypatch.setenv("PATH", str(tmp_path))
+    for name in "ab":
+        (tmp_path / f"{name}.yaml").write_text(f"{{apiVersion: v1, kind: Secret, metadata: {{name: {name}}}}}")
+    for text, names in (("resources: [b.yaml]", ["b"]), ("resources:\n# none yet", ["a", "b"]), ("", ["a", "b"])):
+        (tmp_path / "kustomization.yaml").write_text(text)
+        assert [one["metadata"]["name"] for one in read_manifests(tmp_path)] == names
+
+
+def test_objects_of_removed_beta_versions_are_left_out() -> None:
+    text = INSTALLATION.replace("admissionregistration.k8s.io/v1", "admissionregistration.k8s.io/v1beta1")
+    text += "---\n{apiVersion: policy/v1beta1, kind: PodDisruptionBudget, metadata: {name: a}}"
+    plan = plan_installation(["true"], objects(text))
+    assert not [one for one in plan.manifests if "beta" in one["apiVersion"]]
+    assert plan.pod.webhook_ports == []
+
+
+def test_a_shell_command_can_switch_the_webhooks_off() -> None:
+    assert plan_installation(["sh", "-c", "ENABLE_WEBHOOKS=false exec true"], objects()).pod.webhook_ports == []
+
+
+def test_a_supplied_secret_has_the_files_that_the_arguments_name() -> None:
+    text = INSTALLATION.replace('["PORT"', '[--key=/tmp/k8s-webhook-server/serving-certs/key, "PORT"')
+    data = planned(plan_installation(["true"], objects(text)), "Secret/serving-cert")["data"]
+    assert data["key"] == data["tls.key"]
+
+
+def test_an_address_does_not_become_a_path_in_a_mounted_working_directory() -> None:
+    text = INSTALLATION.replace('args: ["PORT"', 'workingDir: /tmp\n        args: ["--bind=127.0.0.1:80", a.yaml')
+    assert plan_installation(["true"], objects(text)).pod.arguments[:2] == ["--bind=127.0.0.1:80", "/tmp/a.yaml"]
+
+
+CHART = """
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: operator}
+spec:
+  selector: {matchLabels: {app: operator}}
+  template:
+    metadata: {labels: {app: operator}}
+    spec:
+      containers:
+      - name: operator
+        image: operator
+        env:
+        - {name: GOMEMLIMIT, valueFrom: {resourceFieldRef: {resource: limits.memory}}}
+        - {name: NO_PROXY, value: .svc}
+        - {name: TOKEN, valueFrom: {secretKeyRef: {name: filled-by-a-job, key: token}}}
+        volumeMounts: [{name: host, mountPath: FOLDER/localtime}, {name: settings, mountPath: FOLDER/settings}]
+      volumes: [{name: host, hostPath: {path: /etc/localtime}}, {name: settings, emptyDir: {}}]
+---
+{apiVersion: v1, kind: Secret, metadata: {name: filled-by-a-job}}
+"""
+
+
+@pytest.mark.slow
+def test_the_pod_of_a_chart_takes_nothing_from_the_user(quarterdeck_operator, tmp_path, monkeypatch) -> None:
+    """The operator keeps the machine's file, the user's settings and certificate, and a /tmp that others see."""
+    monkeypatch.delenv("GOMEMLIMIT", raising=False)
+    for name in ("localtime", "settings/own", "certs/tls.crt"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(f"{name} ")
+    (tmp_path / "chart.yaml").write_text(CHART.replace("FOLDER", str(tmp_path)))
+    (tmp_path / "definition.yaml").write_text(PAGE.read_text().partition("\n---\n")[0])
+    script = (
+        f"cat {tmp_path}/localtime $1 $3/tls.crt > $4/seen; echo $GOMEMLIMIT ${{NO_PROXY##*,}} >> $4/seen\n"
+        f"test -f $TMPDIR/k8s-webhook-server/serving-certs/tls.key && exec {' '.join(small_operator())}"
+    )
+    with tempfile.TemporaryDirectory(dir="/tmp") as parent:
+        shared = Path(f"{parent}.new")  # an entry directly in /tmp that does not exist at the start
+        command = [tmp_path / "settings/own", "--cert-dir", tmp_path / "certs", shared]
+        try:
+            quarterdeck_operator.start([program(tmp_path / "run", f"mkdir $4; {script}"), *command], apply=tmp_path)
+            *files, memory, direct = (shared / "seen").read_text().split()
+        finally:
+            shutil.rmtree(shared, ignore_errors=True)
+    assert (files, direct) == (["localtime", "settings/own", "certs/tls.crt"], "127.0.0.1")
+    assert int(memory) > 0
+
+
+@pytest.mark.slow
+def test_webhooks_are_left_out_if_the_operator_does_not_open_their_port(
+    quarterdeck, quarterdeck_operator, tmp_path, monkeypatch, capsys
+) -> None:
+    monkeypatch.setattr("controlplane.testing.operators.rig._WEBHOOKS_S", 0.1)
+    (tmp_path / "install.yaml").write_text(
+        PAGE.read_text().partition("\n---\n")[0] + "\n---" + INSTALLATION.replace("PORT", "9000")
+    )
+    rig = quarterdeck_operator.start(small_operator(), apply=tmp_path)._rig
+    assert "does not listen on port 9000" in capsys.readouterr().err
+    path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/labels"
+    assert not quarterdeck._do(lambda site: rig.user.request("GET", path))[1].get("webhooks")
+
+
+@pytest.mark.slow
+def test_trials_run_without_the_webhooks_that_the_first_start_has_not_served(tmp_path, monkeypatch) -> None:
+    # The trials run in other processes, whose wait for the port is shortened at their start.
+    shorten = "import controlplane.testing.operators.rig as rig; rig._WEBHOOKS_S = 0.1"
+    (tmp_path / "sitecustomize.py").write_text(shorten)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    plan = plan_installation(small_operator(), [read_manifests(PAGE)[0], *objects()])
+    setup = OperatorSetup(small_operator(), plan.manifests, 1, dataclasses.asdict(plan.pod))
+    metadata, notes = {"name": "new", "labels": {"wants": "labels"}}, []
+    step = apply_step([{"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}])
+
+    async def errors() -> list[str]:
+        async with trial_workers(setup, 1) as workers:
+            workers.on_note = notes.append
+            return [(await workers.run(TrialOrder(Scenario("create", steps), 0.3))).error for steps in ((), (step,))]
+
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        assert runner.run(errors()) == ["", ""]
+    assert ["port 9000" in one for one in notes] == [True]
+
+
+def test_the_output_of_helm_may_repeat_a_key(tmp_path) -> None:
+    (tmp_path / "all.yaml").write_text("---\n# Source: a.yaml\n{apiVersion: v1, kind: A, kind: B, metadata: {name: a}}")
+    assert reference_to(*read_manifests(tmp_path)) == "B/a"
