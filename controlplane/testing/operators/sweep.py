@@ -115,6 +115,7 @@ class OperatorSweep:
         """
         try:
             async with trial_workers(self._options.setup, self._options.jobs) as self._workers:
+                self._workers.on_note = self._note
                 self._budget = asyncio.timeout(self._options.budget_s - self._elapsed_s())
                 try:
                     async with self._budget:
