@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import AbstractAsyncContextManager
 from types import SimpleNamespace
 
 import psutil
@@ -43,13 +44,13 @@ def test_a_replica_behind_a_router_cannot_hold_the_address(address: str, other: 
 async def test_the_command_refuses_an_address_that_a_member_cannot_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the address was accepted, and was gone while that member led."""
 
-    class Members:
+    class Members(AbstractAsyncContextManager):
         def __init__(self, *_, **__) -> None: ...
 
         async def members(self):
             return [rpc_pb2.Member(peerURLs=[f"https://{ip}:7412"]) for ip in ("192.0.2.1", "203.0.113.2")]
 
-        async def close(self) -> None: ...
+        async def __aexit__(self, *_) -> None: ...
 
     monkeypatch.setattr(address_checks, "MembersClient", Members)
     with pytest.raises(ConfigError, match=r"replica at 203\.0\.113\.2 is outside the network of 192\.0\.2\.100"):
