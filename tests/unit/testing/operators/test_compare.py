@@ -133,12 +133,12 @@ def test_a_wrong_size_in_bytes_is_found_beside_a_time() -> None:
         lambda now: f"{datetime.fromtimestamp(now, UTC):%Y-%m-%d %H:%M:%S +0000}",
     ],
 )
-def test_a_time_is_no_finding_although_the_runs_without_faults_share_their_second(value_at) -> None:
+def test_a_timestamp_is_masked_even_if_the_reference_runs_agree_on_it(value_at) -> None:
     right, later = (page_state({"spec": {"at": value_at(now)}}, now) for now in (NOW - 1, NOW + 500))
     assert wrong([right] * 3, later) == []
 
 
-def test_a_name_with_a_time_is_no_finding_although_the_runs_without_faults_share_their_second() -> None:
+def test_a_timestamp_in_a_name_is_masked_even_if_the_reference_runs_agree_on_it() -> None:
     right, later = (state({f"Job/backup-{now}": {}})._replace(period_s=(now, now)) for now in (NOW, NOW + 500))
     assert wrong([right] * 3, later) == []
 

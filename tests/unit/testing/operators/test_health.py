@@ -63,7 +63,7 @@ def test_a_write_to_the_users_object_is_work_only_if_nothing_fails(calls, log, h
         ("status.lastError", '"no cloud"'),
     ],
 )
-def test_a_status_that_reports_a_failure_is_no_work(status) -> None:
+def test_a_failure_status_does_not_count_as_work(status) -> None:
     """Regression: an operator that only reported a missing Secret has passed without a warning."""
     found = health(FINALIZER, STATUS, failed("get", "Secret/key", 404), status=status)
     assert not found.has_worked

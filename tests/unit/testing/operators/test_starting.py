@@ -233,7 +233,7 @@ def test_another_applications_deployment_is_used_only_if_the_user_names_it() -> 
         plan_installation(["true"], database, "web")
 
 
-def test_the_user_learns_what_is_missing_or_left_out(monkeypatch) -> None:
+def test_notes_name_missing_and_skipped_objects(monkeypatch) -> None:
     monkeypatch.setenv("ENABLE_WEBHOOKS", "false")
     deny_namespaces(monkeypatch)
     plan = plan_installation(["true"], objects(INSTALLATION.replace('["PORT"', '[--leader-elect, "PORT"')))
