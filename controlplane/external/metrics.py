@@ -19,4 +19,6 @@ WATCH_RESUMES: Final = Counter(
     "quarterdeck_store_watch_resumes_total", "Watches on the external etcd that were resumed after their stream ended."
 )
 REVISION: Final = Gauge("quarterdeck_store_revision", "Newest revision in a response of the external etcd.")
-LEADING: Final = Gauge("quarterdeck_store_leading", "1 while this process is the leader and holds the leader's lease.")
+LEADING: Final = Gauge(
+    "quarterdeck_store_leading", "1 while etcd names this process as the leader. It does not change while etcd is down."
+)
