@@ -193,7 +193,7 @@ test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real 
 	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: setup-dev ## Run the other tests of CI; about 20 minutes
+test-all: setup-dev ## Run the other tests of CI; about 30 minutes
 	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),80)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100)

@@ -1,8 +1,8 @@
 """Rules for all tests.
 
-``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, or if it is
-not in one of the folders ``unit``, ``tidy`` and ``sim``. The unit tests that start many processes are slow, too. The
-marker ``quick`` overrules the folder. Only ``make test-long`` runs the tests with the marker ``long``: whole
+``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, if it is in
+``slow.txt`` (see ``slow.py``), or if it is not in one of the folders ``unit``, ``tidy`` and ``sim``. The marker
+``quick`` overrules the list and the folder. Only ``make test-long`` runs the tests with the marker ``long``: whole
 applications, drills, and Kubernetes' own programs.
 
 ``@pytest.mark.needs("etcdctl", "etcd-client")`` skips the test where the program is missing, and says which Debian
@@ -29,18 +29,13 @@ import pytest
 from hypothesis.internal.conjecture import providers
 
 from controlplane.local.hosts import missing
+from tests import slow
 
 #: Folders with programs that are not in an ordinary user's PATH.
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 
 _QUICK_FOLDERS = {"unit", "tidy", "sim"}
-_SLOW_UNIT_TESTS = (
-    "tests/unit/base/test_signals.py",
-    "tests/unit/cli/test_shell.py",
-    "tests/unit/node/runtime/",
-    "tests/unit/test_broken_builds.py",
-    "tests/unit/testing/",
-)
+_QUICK_ONLY = "not slow and not long"
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
 _FIRST_HALF = {
@@ -58,11 +53,9 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("any-speed")
 
-if hypothesis.settings.default.derandomize:
-    # Every run in CI must try the same examples. Hypothesis derives some of them from constants in the modules that
-    # have been imported. With the tests in another order, it would try other examples, and one of them might fail some
-    # day.
-    vars(providers)["_get_local_constants"] = providers.Constants
+# Hypothesis derives some examples from the constants of all imported modules. Reading them takes seconds. Besides,
+# every run in CI must try the same examples, and with the tests in another order it would try others.
+vars(providers)["_get_local_constants"] = providers.Constants
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # If a shell runs the tests in the background, they ignore Ctrl-C, and so do all programs that they start.
@@ -108,13 +101,24 @@ def pytest_runtest_protocol() -> Generator[None, object, object]:
         logging.captureWarnings(capture=False)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep ``make test`` from importing the files that have no quick test, which takes seconds."""
+    if config.option.markexpr != _QUICK_ONLY or not collection_path.match("test_*.py"):
+        return None
+    is_slow = _is_slow(collection_path.relative_to(config.rootpath).as_posix())
+    return True if is_slow and "mark.quick" not in collection_path.read_text() else None
+
+
+def _is_slow(node_id: str) -> bool:
+    return _QUICK_FOLDERS.isdisjoint(node_id.split("/")[1:2]) or slow.is_listed(node_id)
+
+
 @pytest.hookimpl(tryfirst=True)  # this runs before pytest selects tests by their markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     # The tests of applications share a cluster, so no other test may run between them.
     items.sort(key=lambda item: (not _times_clusters(item), "apps" in item.path.parts))
     for item in items:
-        is_in_slow_folder = _QUICK_FOLDERS.isdisjoint(item.path.parts) or item.nodeid.startswith(_SLOW_UNIT_TESTS)
-        if is_in_slow_folder and item.get_closest_marker("quick") is None:
+        if _is_slow(item.nodeid) and item.get_closest_marker("quick") is None:
             item.add_marker(pytest.mark.slow)
         item.add_marker(pytest.mark.xdist_group(_group(item)))
 

@@ -39,8 +39,6 @@ from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, VolumeJob, Vo
 from tests.sim.volumes.place import Place
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.slow
-
 DATABASE = """
 apiVersion: apps/v1
 kind: StatefulSet

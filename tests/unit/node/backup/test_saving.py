@@ -31,7 +31,6 @@ from node.runtime.base import ExecResult
 from tests.unit.node.backup.support import WritingPod, needs_restic
 from tools.bench.database_pause import scratch_file_system
 
-pytestmark = pytest.mark.slow
 PRE, POST = "pre.hook.backup.velero.io/", "post.hook.backup.velero.io/"
 SUMMARY = """echo '{"message_type": "summary", "snapshot_id": "abc"}'"""
 EXT4, XFS, BTRFS = (
