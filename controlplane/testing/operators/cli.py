@@ -110,7 +110,7 @@ def test(
         sweep = OperatorSweep(sweep_options(command, tell=partial(click.echo, err=True), **given), show)
         was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
         if sweep.result.scenarios or not was_interrupted:
-            click.echo(summary_text(sweep.result))
+            click.echo(summary_text(sweep.result, replay))
         _write(sweep.result, replay, html, junit, role)
     except QuarterdeckError as error:
         fail(str(error), EXIT_USAGE)

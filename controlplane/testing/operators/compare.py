@@ -240,7 +240,7 @@ def _differences(
         if len(counts) > 1:
             continue
         if count not in counts:
-            yield name, _of_existence(name, count, counts.pop(), is_direct=name in direct)
+            yield name, _of_existence(name, fields, counts.pop(), is_direct=name in direct)
             continue
         wrong = _wrong_originals(name, found, expected, earlier) | _wrong_fields(fields, right)
         for path, (values, wanted) in wrong.items():
@@ -250,13 +250,15 @@ def _differences(
             yield name, _of_field(name, path, values, wanted, is_direct=name in direct)
 
 
-def _of_existence(name: ObjectName, count: int, right: int, *, is_direct: bool) -> Discrepancy:
-    label = label_of(name)
+def _of_existence(name: ObjectName, fields: _Fields, right: int, *, is_direct: bool) -> Discrepancy:
+    label, count = label_of(name), len(fields.get("", ()))
     if count and right:
         text = f"there are {count} of {label} instead of {right}"
     else:
         text = f"{label} is left over" if count else f"{label} is missing"
-    harm = Harm.LEAKED_OBJECT if count > right else Harm.MISSING_OBJECT
+    owners = [values for path, values in fields.items() if path.startswith("metadata.ownerReferences.")]
+    is_owned = any(sum("a deleted" not in one for one in values) == count for values in owners)
+    harm = Harm.MISSING_OBJECT if count < right else Harm.SURPLUS_OBJECT if is_owned else Harm.LEAKED_OBJECT
     return Discrepancy(Rank.OBJECT if is_direct else Rank.SIDE_EFFECT, f"{label} exists", text, harm=harm)
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.alternatives import is_about
 from controlplane.testing.operators.compare import RightOutcome, label_of
-from controlplane.testing.operators.fields import name_of, shown
+from controlplane.testing.operators.fields import IgnoreRules, name_of, shown
 from controlplane.testing.operators.records import ComparedObject, ObjectName, OperatorCall, StepState, TrialRecord
 from controlplane.testing.operators.scenario import Scenario
 
@@ -21,6 +21,8 @@ _REPEATS_MIN: Final = 3
 _CONFLICTS_MIN: Final = 5
 _LOG_ERRORS_MAX: Final = 3
 _TEXT_CHARS_MAX: Final = 300
+#: The statuses with which the API refuses the content of a write.
+_INVALID: Final = (400, 413, 415, 422)
 _FINALIZERS: Final = "metadata.finalizers"
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: The error level of zap, klog, logrus, slog, and the loggers of Python, Java and Rust.
@@ -53,11 +55,13 @@ class ScenarioHealth(NamedTuple):
         warnings: the problems that at least two runs have.
         has_worked: the operator has done something for the scenario.
         obstacle: what has probably kept it from working, or an empty text.
+        invalid_write: a write that the API refuses as invalid in every run, or an empty text.
     """
 
     warnings: _Problems
     has_worked: bool
     obstacle: str
+    invalid_write: str
 
 
 def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth:
@@ -76,10 +80,12 @@ def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth
     failing = shared(lambda run: _failing_requests(run, right, first_step=0))
     warnings = failing | shared(lambda run: _waiting_objects(run, right)) | shared(_logged_errors)
     warnings |= shared(lambda run: _idle_steps(scenario, run))
+    invalid = min(set.intersection(*(_invalid_writes(scenario, run, right) for run in runs)), default="")
     writes = [call for run in runs for call in _writes(run)]
     if any(not _is_users(scenario, call.object) or call.resource.endswith("/exec") for call in writes):
-        return ScenarioHealth(warnings, True, "")
-    obstacles = [*shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values()]
+        return ScenarioHealth(warnings, True, "", invalid)
+    obstacles = [] if writes else [*shared(lambda run: _unwatched_objects(scenario, run)).values()]
+    obstacles += shared(lambda run: _failing_requests(run, right, first_step=1, with_noise=False)).values()
     # A client that knows that a kind is not served sends no request, and only logs the error.
     obstacles += shared(lambda run: _logged_errors(run, only_fatal=True)).values()
     if not any(_reacts(scenario, run, number) for run in runs for number in range(1, run.last_step + 1)):
@@ -87,7 +93,7 @@ def health_of(scenario: Scenario, runs: Sequence[TrialRecord]) -> ScenarioHealth
     has_result = any(_has_result(scenario, run) for run in runs)
     if not has_result:
         warnings |= shared(_reported_failures)
-    return ScenarioHealth(warnings, has_result and not obstacles, obstacles[0] if obstacles else "")
+    return ScenarioHealth(warnings, has_result and not obstacles, obstacles[0] if obstacles else "", invalid)
 
 
 def _writes(run: TrialRecord) -> list[OperatorCall]:
@@ -161,6 +167,31 @@ def _failing_requests(
             text = f"the operator asks for {path}, which the API does not serve"
             advice = "if it is a custom kind, pass its definition with --apply; otherwise Kubernetes has removed it"
             yield f"unserved {call.group} {call.resource or path}", f"{text} ({advice})"
+
+
+def _invalid_writes(scenario: Scenario, run: TrialRecord, right: RightOutcome) -> set[str]:
+    """Find the writes that the API refuses as invalid, unless the operator changes their object later.
+
+    A made-up change does not count, because the new value may be the mistake.
+    """
+    ignore = IgnoreRules(scenario.ignore)
+    refused: dict[tuple[ObjectName, str], str] = {}
+    for call in () if scenario.is_guess else run.calls:
+        written = right.pattern(call.object), call.resource
+        if call.changed:
+            refused.pop(written, None)
+        elif call.is_write and call.code in _INVALID and not call.is_noise and not ignore.has_object(call.object):
+            refused[written] = f"`{right.target(call).replace('/', ' ', 1)}`"
+    return set(refused.values())
+
+
+def _unwatched_objects(scenario: Scenario, run: TrialRecord) -> Iterator[tuple[str, str]]:
+    """Find the user's objects whose kind the operator watches only in other namespaces."""
+    for name in {one.id for state in filter(None, run.states) for one in state.objects if _is_users(scenario, one.id)}:
+        watches = [call for call in run.calls if call.verb == "watch" and call.kind == name.kind and "." in call.group]
+        if (watched := {call.namespace for call in watches}) and watched.isdisjoint(("", name.namespace)):
+            text = f"{name.kind}/{name.name} is in namespace {name.namespace}"
+            yield text, f"{text}, but the operator watches only {', '.join(sorted(watched))}"
 
 
 def _is_ordinary(call: OperatorCall, run: TrialRecord) -> bool:

@@ -16,12 +16,13 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.deployment import OperatorDeployment, find_deployment, object_references
 from controlplane.testing.operators.manifests import Manifest, reference_to
-from controlplane.testing.operators.pod import OperatorPod, mount_problem
+from controlplane.testing.operators.pod import OperatorPod, mount_problem, names_certificates
 from controlplane.testing.operators.webhooks import OperatorWebhooks
 
 __all__ = ["OperatorInstallation", "plan_installation"]
 
 _LEADER_ELECTION: Final = re.compile(r"--?(leader-elect|enable-leader-election)(=true)?")
+_PLAIN_PORT_MIN: Final = 1024
 _WEBHOOKS_OFF: Final = re.compile(r"(^|\s)-{0,2}enable[-_]webhooks?=false\b", re.IGNORECASE)
 
 
@@ -49,7 +50,7 @@ def plan_installation(
     """
     if not command:
         raise ConfigError("the operator's command is missing; put it after --")
-    if shutil.which(command[0]) is None:
+    if (program := shutil.which(command[0])) is None:
         raise ConfigError(f"cannot start the operator: {command[0]} does not exist or is not executable")
     manifests = [_slim(one) if one["kind"] == "CustomResourceDefinition" else copy.deepcopy(one) for one in applied]
     notes: list[str] = []
@@ -62,6 +63,11 @@ def plan_installation(
     webhooks = OperatorWebhooks(manifests, own, is_enabled=not any(map(_WEBHOOKS_OFF.search, settings)))
     if webhooks.left_out:
         notes.append(f"Left out, because the operator does not serve them: webhooks {', '.join(webhooks.left_out)}.")
+    if os.geteuid() and (port := min(webhooks.ports, default=_PLAIN_PORT_MIN)) < _PLAIN_PORT_MIN:
+        notes.append(
+            f"The webhooks lead to port {port}, on which most systems let only root listen. If the operator cannot, "
+            f"give it and its Service's targetPort a port from {_PLAIN_PORT_MIN} on, or run as root."
+        )
     if problem := mount_problem():
         notes.append(
             f"The operator gets no mount namespace ({problem}). It finds mounted files only through TMPDIR, its "
@@ -69,9 +75,10 @@ def plan_installation(
             "not taken from a Deployment. Allow user namespaces, or give the container CAP_SYS_ADMIN."
         )
     pod = _startable(own, manifests, notes) if own else None
+    in_tmp = names_certificates(program, settings)
     return OperatorInstallation(
         _served(manifests, served, notes),
-        OperatorPod(pod, arguments, webhooks.certificate, sorted(webhooks.ports), webhooks.is_routed),
+        OperatorPod(pod, arguments, webhooks.certificate, sorted(webhooks.ports), webhooks.is_routed, in_tmp),
         notes,
     )
 

@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.api.registry import BUILT_IN
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import read_text
 from controlplane.kube.encoding.documents import DOCUMENT_BYTES_MAX, DocumentError, load_yaml_documents
-from controlplane.kube.encoding.values import items_at
+from controlplane.kube.encoding.values import at, items_at
 
-__all__ = ["Manifest", "checked_manifests", "mappings_in", "read_manifests", "reference_to"]
+__all__ = ["Manifest", "checked_manifests", "mappings_in", "read_manifests", "reference_to", "webhooks_in"]
 
 Manifest = dict[str, Any]
 
@@ -39,6 +40,12 @@ def mappings_in(value: Any) -> Iterator[dict[str, Any]]:
         yield from mappings_in(inner)
 
 
+def webhooks_in(manifests: Iterable[Manifest]) -> Iterator[Any]:
+    """Yield the admission and conversion webhooks of objects. Some values may be None or invalid."""
+    for one in manifests:
+        yield from (*items_at(one, "webhooks"), at(one, "spec", "conversion", "webhook"))
+
+
 def read_manifests(path: Path) -> list[Manifest]:
     """Read the objects of a file, of a kustomization, or of the YAML and JSON files directly in a folder.
 
@@ -59,7 +66,23 @@ def read_manifests(path: Path) -> list[Manifest]:
     if not found:
         hint = "; subfolders are not read" if path.is_dir() else ""
         raise ConfigError(f"{path}: there are no Kubernetes objects in it{hint}")
-    return found
+    return _in_release_namespace(found)
+
+
+def _in_release_namespace(manifests: list[Manifest]) -> list[Manifest]:
+    """Give the objects of a rendered chart the namespace into which Helm would install them.
+
+    Helm leaves that namespace out of most objects, but a webhook must name it for the chart's Service.
+    """
+    unplaced = [one for one in manifests if not one["metadata"].get("namespace")]
+    services = [one["metadata"]["name"] for one in unplaced if one["kind"] == "Service"]
+    named = (at(webhook, "clientConfig", "service") for webhook in webhooks_in(manifests))
+    if namespace := next((at(one, "namespace") for one in named if at(one, "name") in services), None):
+        namespaced = [(kind.api_version, kind.kind) for kind in BUILT_IN if kind.namespaced]
+        for one in unplaced:
+            if (one["apiVersion"], one["kind"]) in namespaced:
+                one["metadata"]["namespace"] = namespace
+    return manifests
 
 
 def checked_manifests(documents: Iterable[Any], where: str) -> Iterator[Manifest]:

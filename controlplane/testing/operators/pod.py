@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import mmap
 import os
 import re
 import shutil
@@ -29,9 +30,10 @@ from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env
 from node.storage.pod_sources import ApiSources, SourceClient
 from node.storage.volumes import PodVolumes, mounts_of
 
-__all__ = ["OperatorPod", "OperatorSandbox", "mount_problem"]
+__all__ = ["OperatorPod", "OperatorSandbox", "mount_problem", "names_certificates"]
 
 _LAUNCHER: Final = (sys.executable, "-IS", str(Path(__file__).with_name("launcher.py")))
+_MOUNT_S: Final = 60.0
 _ACCOUNT: Final = "/var/run/secrets/kubernetes.io/serviceaccount"
 _TMP: Final = "/tmp"  # noqa: S108 - a path in the operator's own view of the files
 #: Where controller-runtime looks for the certificate of its webhook server.
@@ -41,6 +43,8 @@ _FILE_FLAG: Final = re.compile(r"(?:^| )--?(?:webhook|metrics)-cert-(name|key)[=
 _FROM_OBJECTS: Final = ("secret", "configMap", "projected", "downwardAPI")
 #: The agent sets these variables in every container, but a kubelet does not.
 _AGENT_VARIABLES: Final = ("POD_NAME", "POD_NAMESPACE", "POD_UID", "POD_IP", "NODE_NAME")
+#: A program of the old Operator SDK that finds a namespace file looks for its own Pod, unless it runs in this mode.
+_LOCAL_MODE: Final = {"OSDK_FORCE_RUN_MODE": "local"}
 #: These variables describe the image, which the process does not run in.
 _IMAGE_VARIABLES: Final = ("PATH", "HOME", "TMPDIR", "LD_LIBRARY_PATH", "LD_PRELOAD", "PYTHONPATH", "JAVA_HOME")
 
@@ -55,6 +59,7 @@ class OperatorPod:
         certificate: the files of a serving certificate, by name.
         webhook_ports: the operator has started when it listens on these ports.
         has_webhooks: webhooks lead to the operator, and trust only ``certificate``.
+        names_certificates: the operator looks for its certificate in /tmp, whatever TMPDIR says.
     """
 
     manifest: Manifest | None = None
@@ -62,6 +67,18 @@ class OperatorPod:
     certificate: dict[str, str] = field(default_factory=dict)
     webhook_ports: list[int] = field(default_factory=list)
     has_webhooks: bool = False
+    names_certificates: bool = False
+
+
+def names_certificates(program: str, settings: Sequence[str]) -> bool:
+    """Whether a program, its arguments or its variables contain the usual path of the webhook certificate."""
+    path = os.path.dirname(_CERTIFICATES)
+    try:
+        with open(program, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            is_in_program = content.find(path.encode()) >= 0
+    except (OSError, ValueError):  # the program is empty, or may only be executed
+        is_in_program = False
+    return is_in_program or any(path in one for one in settings)
 
 
 @functools.cache
@@ -70,7 +87,10 @@ def mount_problem() -> str:
     with tempfile.TemporaryDirectory(prefix="quarterdeck-") as folder:
         (root := Path(folder, "root")).mkdir()
         words = [*_LAUNCHER, str(root), folder, _ACCOUNT, folder, _CERTIFICATES, "--"]
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        try:
+            done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=_MOUNT_S)
+        except subprocess.TimeoutExpired:
+            return f"mounting takes more than {_MOUNT_S:g} s"
     return (done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}") if done.returncode else ""
 
 
@@ -98,7 +118,7 @@ class OperatorSandbox:
             if self._given.manifest and not self._revision:
                 await self._take_identity()
             self._revision = self._replicas.one().app.kv.revision
-            variables = await self._variables() if self._given.manifest else {}
+            variables = await self._variables() if self._given.manifest else _unless_set(_LOCAL_MODE)
             await self._volumes.make(self._pod, self._facts)
             mounts = mounts_of(self._layout, self._pod, self._pod.spec.containers[0], variables)
         except ContainerConfigError as error:
@@ -120,7 +140,8 @@ class OperatorSandbox:
             return self._without_mounts(words, variables, sources)
         # A mount point in /tmp makes new files there private, and each restart would lose them. TMPDIR avoids that.
         wanted = [*folders, *(one.path for one in mounts)]
-        if self._given.has_webhooks or any(_overlap(_CERTIFICATES, one) for one in wanted):
+        needs_tmp = self._given.has_webhooks or self._given.names_certificates
+        if needs_tmp or any(_overlap(_CERTIFICATES, one) for one in wanted):
             variables["TMPDIR"] = _TMP
         else:
             variables |= self._temporary_folder(sources)
@@ -225,6 +246,10 @@ def _parsed(manifest: Manifest) -> Pod:
     for mount in [one for one in mounts if one.name in of_host and os.path.exists(one.mountPath)]:
         mounts.remove(mount)
     return pod
+
+
+def _unless_set(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if name not in os.environ}
 
 
 def _hides(target: str, paths: Sequence[str]) -> bool:

@@ -174,9 +174,11 @@ class Harm(IntEnum):
     MISSING_OBJECT = 2
     WRONG_CONFIGURATION = 3
     LEAKED_OBJECT = 4
-    SKIPPED_WORK = 5
-    REPEATED_WORK = 6
-    WRONG_STATUS = 7
+    #: The object is left over, but the garbage collector will remove it with its owner.
+    SURPLUS_OBJECT = 5
+    SKIPPED_WORK = 6
+    REPEATED_WORK = 7
+    WRONG_STATUS = 8
 
     @property
     def label(self) -> str:

@@ -17,6 +17,7 @@ __all__ = [
     "TimelineRow",
     "coverage_table",
     "finding_text",
+    "headline",
     "remarks",
     "replay_command",
     "summary_text",
@@ -76,13 +77,23 @@ def where(finding: OperatorFinding) -> str:
 
 
 def finding_text(number: int, finding: OperatorFinding, replay: Replay) -> str:
-    lines = [f"FINDING {number} ({finding.point.fault if finding.point else 'no fault'}): {finding.sentence}"]
+    lines = [f"FINDING {number} ({', '.join(finding.faults) or 'no fault'}): {finding.sentence}"]
     lines += [f"  Harm: {finding.harm.label}", ""]
     lines += [f"  Timeline of scenario {finding.scenario.name}:", *_excerpt(timeline(finding)), ""]
     lines += [f"  Wrong at the end of {finding.scenario.describe_step(finding.record.last_step)}:"]
     lines += _some([f"    {one.text}" for one in finding.discrepancies], _DIFFERENCES_SHOWN, "    ")
-    lines += ["", f"  Confirmed after {finding.confirmed_s:.0f} s. Replay: {replay(finding.point)}", ""]
-    return "\n".join(map(printable, lines))
+    lines += ["", f"  Confirmed after {finding.confirmed_s:.0f} s. Replay: {replay(finding.point)}"]
+    return "\n".join(map(printable, [*lines, *_replay_lines(finding, replay)[1:], ""]))
+
+
+def _replay_lines(finding: OperatorFinding, replay: Replay) -> list[str]:
+    return [f"  Replay with {fault}: {replay(point)}" for fault, point in finding.faults.items()]
+
+
+def headline(number: int, finding: OperatorFinding) -> str:
+    """Return a finding's line in a summary."""
+    others = ", ".join(list(finding.faults)[1:])
+    return f"Finding {number}, {finding.harm.label}: {finding.sentence}" + (others and f" Also caused by: {others}.")
 
 
 def _excerpt(rows: list[TimelineRow]) -> Iterator[str]:
@@ -169,6 +180,9 @@ def verdict_line(result: SweepResult) -> str:
         return "PASS: no finding" + (f", but {warned}" if result.warnings else "") + f"; {extent}"
     if result.no_work:
         return f"NO VERDICT: {result.no_work}"
+    if result.invalid_write:
+        advice = "fix the operator or the sample, or --ignore that object"
+        return f"NO VERDICT: even without faults, the API refuses {result.invalid_write} as invalid; {advice}; {extent}"
     if result.may_lose_data or (result.is_replay and undecided):
         what = "a trial has lost data, but" if result.may_lose_data else "the trial looks wrong, but"
         advice = "raise --budget or lower --patience" if result.is_replay else "run it with --replay"
@@ -181,8 +195,8 @@ def verdict_line(result: SweepResult) -> str:
     return f"NO VERDICT: {why}; {extent}"
 
 
-def summary_text(result: SweepResult) -> str:
-    """Return everything that follows the findings."""
+def summary_text(result: SweepResult, replay: Replay | None = None) -> str:
+    """Return everything that follows the findings. With ``replay``, a finding of several faults lists their replays."""
     lines = []
     if result.permissions:
         lines += ["Permissions that the operator used:", "", *roles_yaml(result.permissions).splitlines(), ""]
@@ -194,5 +208,8 @@ def summary_text(result: SweepResult) -> str:
     lines += [*remarks(result), ""]
     if result.warnings:
         lines += [*(f"WARNING: {line}" for line in warning_lines(result)), ""]
-    lines += [f"Finding {number}, {one.harm.label}: {one.sentence}" for number, one in result.by_harm()]
+    if len(result.findings) > 1:
+        lines.append("Findings, the most harmful first:")
+    for number, one in result.by_harm():
+        lines += [headline(number, one), *(_replay_lines(one, replay) if replay and len(one.faults) > 1 else ())]
     return "\n".join(printable(line, keep="\n") for line in [*lines, verdict_line(result)])

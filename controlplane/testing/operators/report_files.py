@@ -12,6 +12,7 @@ from controlplane.testing.operators.report import (
     Replay,
     coverage_table,
     finding_text,
+    headline,
     remarks,
     timeline,
     unconfirmed_text,
@@ -48,12 +49,7 @@ def html_report(result: SweepResult, replay: Replay) -> str:
     header, *rows = coverage_table(result)
     colour = "fail" if result.exit_code else "warn" if result.warnings else "pass"
     links = [
-        element(
-            "li",
-            element("a", f"Finding {number}, {one.harm.label}", href=f"#{number}"),
-            ": ",
-            *_with_code(one.sentence),
-        )
+        element("li", element("a", *_with_code(headline(number, one)), href=f"#{number}"))
         for number, one in result.by_harm()
     ]
     warnings = [element("li", *_with_code(line)) for line in warning_lines(result)]
@@ -92,14 +88,14 @@ def _finding(number: int, finding: OperatorFinding, replay: Replay) -> Element:
     ]
     return element(
         "section",
-        element("h2", f"Finding {number}, {finding.harm.label}: ", *_with_code(finding.sentence), id=number),
+        element("h2", *_with_code(headline(number, finding)), id=number),
         element("h3", f"Wrong in {where(finding)}"),
         element("ul", *(element("li", *_with_code(one.text)) for one in finding.discrepancies)),
         element("h3", "Timeline"),
         element("label", element("input", type="checkbox"), " show reads, and writes that changed nothing"),
         element("table", *rows, class_="timeline"),
         element("h3", f"Replay (confirmed after {finding.confirmed_s:.0f} s)"),
-        element("pre", replay(finding.point)),
+        *(element("pre", replay(point)) for point in finding.faults.values() or (None,)),
         element("details", element("summary", "The end of the operator's output"), element("pre", _log(finding))),
     )
 

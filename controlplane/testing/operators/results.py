@@ -6,8 +6,9 @@ import re
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
+from fnmatch import fnmatchcase
 
-from controlplane.testing.operators.faults import FaultPoint
+from controlplane.testing.operators.faults import WATCH_FAULTS, FaultPoint, OperatorFault
 from controlplane.testing.operators.records import Discrepancy, DiscrepancyRank, Harm, TrialRecord
 from controlplane.testing.operators.role import UsedPermission
 from controlplane.testing.operators.scenario import Scenario
@@ -36,7 +37,7 @@ class OperatorFinding:
 
     Attributes:
         point: None if the bug needs no fault.
-        also: other points with the same effect.
+        also: other points that show the same bug, also those of other faults.
         confirmed_s: the time from the start of the sweep to the confirmation.
     """
 
@@ -56,17 +57,51 @@ class OperatorFinding:
     @property
     def harm(self) -> Harm:
         """The worst harm of the discrepancies, without those that probably follow from others."""
-        causes = [one for one in self.discrepancies if one.rank < DiscrepancyRank.WAIT]
-        return Harm(min(one.harm for one in causes or self.discrepancies))
+        return Harm(min(one.harm for one in self._causes()))
+
+    @property
+    def faults(self) -> dict[str, FaultPoint]:
+        """The faults that cause the bug, each with its first point."""
+        faults: dict[str, FaultPoint] = {}
+        for point in filter(None, (self.point, *self.also)):
+            faults.setdefault(point.fault, point)
+        return faults
 
     def is_like(self, other: OperatorFinding) -> bool:
+        """Whether two findings show one bug: the same differences come from the same fault or the same request."""
         if self.point is None or other.point is None:
             return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
-        return (self._effects(), self.harm, self.point.fault) == (other._effects(), other.harm, other.point.fault)
+        is_same = (self._effects(), self.harm) == (other._effects(), other.harm)
+        return is_same and not self._roots().isdisjoint(other._roots())
+
+    def _causes(self) -> list[Discrepancy]:
+        return [one for one in self.discrepancies if one.rank < DiscrepancyRank.WAIT] or self.discrepancies
 
     def _effects(self) -> set[str]:
-        """Return the keys of the discrepancies without ordinals, because a bug hits each replica in the same way."""
-        return {re.sub(r"-\d+(?= )", "-*", one.key, count=1) for one in self.discrepancies}
+        return {_without_ordinal(one.key) for one in self._causes()}
+
+    def _roots(self) -> set[str]:
+        """Return the faults and their targets. If the fault has shown the operator an old state, add the operator's
+        later writes to the wrong objects."""
+        roots = set()
+        for point in filter(None, (self.point, *self.also)):
+            # An operator handles the errors of each kind separately, but several crashes can expose the same gap.
+            roots |= {point.target, f"refused {point.kind}" if point.fault == OperatorFault.REFUSED else point.fault}
+        if self.point and self.point.fault in (*WATCH_FAULTS, OperatorFault.STALE_LIST):
+            fault_s = min((mark.at_s for mark in self.record.marks if mark.sort == "fault"), default=0.0)
+            patterns = {one.key.partition(" ")[0] for one in self._causes()}
+            roots |= {
+                call.target(pattern.partition("/")[2])
+                for call in self.record.calls
+                for pattern in patterns
+                if call.changed and call.at_s >= fault_s and fnmatchcase(f"{call.kind}/{call.name}", pattern)
+            }
+        return set(map(_without_ordinal, roots))
+
+
+def _without_ordinal(text: str) -> str:
+    """Mask the ordinal of the name in a key or a request, because a bug hits each replica in the same way."""
+    return re.sub(r"^(\S*?)-\d+(?=[ /]|$)", r"\1-*", text)
 
 
 @dataclass(slots=True)
@@ -79,6 +114,7 @@ class SweepResult:
         unconfirmed: what was wrong in the trials that are undecided or not repeatable.
         warnings: what is wrong in the runs without faults.
         no_work: if the operator has done no work in these runs, the reason and what to do.
+        invalid_write: a write that the API refuses as invalid in all runs of a scenario without faults.
         is_replay: the sweep has only one trial, which the user has named.
         inapplicable: the faults that have no point with this operator.
         has_learned: the runs without faults are complete.
@@ -100,6 +136,7 @@ class SweepResult:
     warnings: list[str] = field(default_factory=list)
     no_work: str = ""
     is_replay: bool = False
+    invalid_write: str = ""
 
     def by_harm(self) -> list[tuple[int, OperatorFinding]]:
         """Return the findings with their numbers, the most harmful first."""
@@ -115,7 +152,7 @@ class SweepResult:
             return 1
         counts = self.counts()
         is_incomplete = counts[TrialStatus.FAILED] or self.lacks_time or self.may_lose_data or not self.has_learned
-        return 0 if counts[TrialStatus.PASSED] and not is_incomplete and not self.no_work else 2
+        return 0 if counts[TrialStatus.PASSED] and not (is_incomplete or self.no_work or self.invalid_write) else 2
 
     @property
     def may_lose_data(self) -> bool:

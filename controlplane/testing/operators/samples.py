@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from controlplane.api.patches.patch import merge_patch
 from controlplane.kube.encoding.values import at
 from controlplane.testing.operators.scenario import Manifest, Scenario, ScenarioStep, apply_step, reference_to
 
@@ -40,6 +42,9 @@ def usual_scenarios(sample: Sequence[Manifest], setup: Sequence[Manifest]) -> li
 
     All objects of the sample are created. The first custom resource is the one that changes and is deleted.
     """
+    if all(one["metadata"].get("namespace") in (None, "", "default") for one in sample):
+        # Objects without a namespace also go to default, but can follow an operator that watches only another one.
+        sample = [one | {"metadata": merge_patch(one["metadata"], {"namespace": None})} for one in sample]
     subject = (custom_resources(sample, setup) or [one for one in sample if "." in one["apiVersion"]] or sample)[0]
     target, namespace = reference_to(subject), subject["metadata"].get("namespace", "")
     create, delete = apply_step(list(sample)), ScenarioStep("delete", target, namespace)
@@ -113,7 +118,18 @@ def _change(path: tuple[str, ...], value: Any, schema: dict[str, Any]) -> _Chang
         return _Change(1 if _STORAGE.search(name) else 7, path, value, doubled)
     if name.lower().endswith(("image", "version", "tag")) and (number := re.search(r"\d+(?=\D*$)", value)):
         return _Change(3, path, value, f"{value[: number.start()]}{int(number[0]) + 1}{value[number.end() :]}")
-    return None if _REFERENCE.search(name) or "format" in schema else _Change(2, path, value, f"{value}2")
+    return None if _REFERENCE.search(name) or "format" in schema else _Change(2, path, value, _longer(path, value))
+
+
+def _longer(path: tuple[str, ...], text: str) -> str:
+    """Append a digit to a text, or to its content if the text is base64."""
+    try:
+        content = base64.b64decode(text, validate=True)
+    except ValueError:
+        return f"{text}2"
+    # Many plain words are valid base64 too.
+    is_encoded = text.endswith("=") or "data" in path or re.fullmatch(rb"[\s!-~]+", content)
+    return base64.b64encode(content + b"2").decode() if is_encoded else f"{text}2"
 
 
 def _nested(path: Sequence[str], value: Any) -> Any:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
+from controlplane.kube.encoding.values import items_at
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.testing.operators.manifests import Manifest, mappings_in
 
@@ -16,8 +17,14 @@ _STORAGE_FIELD: Final = re.compile(r"storage|persisten|volume|pvc", re.IGNORECAS
 
 
 def missing_classes(values: Any) -> set[str]:
-    """Return the storage classes that objects or patches name at any depth, without those that they define."""
+    """Return the storage classes that objects or patches name at any depth, without those that they define.
+
+    Return none if a role among the objects may create storage classes, because that is then the operator's work.
+    """
     mappings = list(mappings_in(values))
+    rules = (one for one in mappings if "storageclasses" in items_at(one, "resources"))
+    if any(verb in ("create", "*") for rule in rules for verb in items_at(rule, "verbs")):
+        return set()
     defined = {
         name for one in mappings if one.get("kind") == "StorageClass" for name in _names(one.get("metadata"), "name")
     }

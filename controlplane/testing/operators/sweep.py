@@ -156,7 +156,7 @@ class OperatorSweep:
         """Return when all scenarios are learned, with the task that runs the trials."""
         options, result = self._options, self.result
         self._learned, result.scenarios, result.trials, result.has_learned = {}, [], {}, False
-        self._warnings, result.unconfirmed = {}, {}
+        self._warnings, result.unconfirmed, result.invalid_write = {}, {}, ""
         trials = self._spawn(self._try_all())
         # Operators lose data mostly in the steps after a deletion, so such scenarios follow the first one.
         others = sorted(scenarios[1:], key=lambda one: all(step.action != "delete" for step in one.steps[:-1]))
@@ -295,6 +295,7 @@ class OperatorSweep:
         health, result = health_of(scenario, runs), self.result
         self._warnings |= {key: text for key, text in health.warnings.items() if key not in self._warnings}
         result.warnings = list(self._warnings.values())
+        result.invalid_write = result.invalid_write or health.invalid_write
         self._has_worked |= health.has_worked
         if self._has_worked:
             result.no_work = ""

@@ -16,7 +16,7 @@ from controlplane.base.identity import member
 from controlplane.base.pki import Authority
 from controlplane.kube.encoding.values import at, items_at
 from controlplane.testing.operators.deployment import WORKLOADS, OperatorDeployment, object_references
-from controlplane.testing.operators.manifests import Manifest
+from controlplane.testing.operators.manifests import Manifest, webhooks_in
 
 __all__ = ["POD_ADDRESS", "WEBHOOK_KINDS", "OperatorWebhooks", "closed_port_note", "without_admission"]
 
@@ -181,12 +181,8 @@ def _service_of(webhook: Any) -> dict[str, Any] | None:
 
 def _certificate(manifests: Sequence[Manifest]) -> dict[str, str]:
     """Issue one certificate for the Services of all webhooks."""
-    webhooks = [
-        webhook
-        for one in manifests
-        for webhook in (*items_at(one, "webhooks"), at(one, "spec", "conversion", "webhook"))
-    ]
-    hosts = {f"{service['name']}.{service['namespace']}.svc" for one in webhooks if (service := _service_of(one))}
+    services = filter(None, map(_service_of, webhooks_in(manifests)))
+    hosts = {f"{service['name']}.{service['namespace']}.svc" for service in services}
     now_ms = SystemClock().wall_ms()
     authority = Authority.create("qd operator test", now_ms=now_ms)
     pair = authority.issue(member("operator"), names=[*sorted(hosts), "localhost", "127.0.0.1"], now_ms=now_ms)

@@ -326,3 +326,9 @@ def test_controllers_work_on_after_somebody_has_deleted_the_leader_key(quarterde
     urllib.request.urlopen(request, timeout=30).close()
     quarterdeck.advance("1m")  # the leader notices the deletion when it renews its Leases
     quarterdeck.pods("app=web").wait_ready(2)
+
+
+def test_real_nodes_are_refused_on_another_system(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.base.system.is_linux", lambda: False)
+    with pytest.raises(ValueError, match='nodes="real" needs Linux'):
+        cluster(nodes="real")

@@ -1,7 +1,7 @@
 """An operator for Pages that starts in milliseconds. Each Page gets a ConfigMap, and then a Secret.
 
-The argument switches a bug on: crash, restless, spinning, leak, stuck, restore or invalid. With ``immutable``,
-the ConfigMap keeps its first text. ``listen PORT`` opens a port.
+The argument switches a bug on: crash, restless, spinning, leak, stuck, restore, invalid or invalid-secret. With
+``immutable``, the ConfigMap keeps its first text. ``listen PORT`` opens a port.
 """
 
 import http.client
@@ -45,7 +45,8 @@ def reconcile(page):
     if not is_new and BUG != "immutable":
         send("PATCH", f"{CORE}/configmaps/{name}", text)
     if is_new or BUG != "crash":
-        send("POST", f"{CORE}/secrets", {"metadata": child, "stringData": {"token": os.urandom(8).hex()}})
+        key = "not a key" if BUG == "invalid-secret" else "token"
+        send("POST", f"{CORE}/secrets", {"metadata": child, "stringData": {key: os.urandom(8).hex()}})
     if BUG == "stuck":
         send("PATCH", f"{PAGES}/{name}", {"metadata": {"finalizers": ["example.com/cleanup"]}})
     if BUG == "restless":

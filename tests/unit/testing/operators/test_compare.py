@@ -255,3 +255,10 @@ def test_two_spellings_of_a_quantity_are_equal() -> None:
         {"spec": {"cpu": "2", "memory": "1Gi"}}
     )
     assert comparable({"spec": {"cpu": "200m"}}) != comparable({"spec": {"cpu": "2"}})
+
+
+@pytest.mark.parametrize(("owner", "harm"), [("the Page", Harm.SURPLUS_OBJECT), ("a deleted Page", Harm.LEAKED_OBJECT)])
+def test_a_leftover_with_a_living_owner_is_less_harmful_than_a_leak(owner: str, harm: Harm) -> None:
+    found = state({"Secret/a": {"metadata.ownerReferences.Page": f'"<uid of {owner}>"'}})
+    assert [one.harm for one in RightOutcome([run(state({}))] * 2).discrepancies(1, found, None, ())] == [harm]
+    assert Harm.LEAKED_OBJECT < Harm.SURPLUS_OBJECT

@@ -120,3 +120,32 @@ def test_pending_pods_and_unbound_claims_are_reported_with_their_reasons() -> No
 def test_a_step_that_gets_only_a_finalizer_is_reported() -> None:
     assert "changes nothing after step 1 (apply Page/a)" in str(health(FINALIZER).warnings)
     assert health(FINALIZER, STATUS).warnings == {}
+
+
+INVALID = failed("create", "Pod/a", 422)
+
+
+@pytest.mark.parametrize(
+    ("calls", "changes", "text"),
+    [
+        ([INVALID], {}, "`create Pod/a`"),
+        ([STATUS._replace(code=400, changed=False), FINALIZER], {}, "`patch Page/a/status`"),
+        ([INVALID._replace(verb="update"), call("delete", "Pod/a"), call("create", "Pod/a")], {}, ""),
+        ([INVALID._replace(is_noise=True), INVALID._replace(code=404)], {}, ""),
+        ([INVALID], {"is_guess": True}, ""),
+        ([INVALID], {"ignore": ("Pod/a",)}, ""),
+    ],
+)
+def test_a_write_that_is_always_invalid_is_named_although_other_writes_succeed(calls, changes, text) -> None:
+    assert health(CREATED, *calls, scenario=dataclasses.replace(SCENARIO, **changes)).invalid_write == text
+
+
+def test_a_write_that_is_invalid_in_only_some_runs_is_not_named() -> None:
+    runs = [run(state({}), calls=[CREATED, *calls]) for calls in ([INVALID], [INVALID], [])]
+    assert health_of(SCENARIO, runs).invalid_write == ""
+
+
+def test_a_resource_outside_the_watched_namespaces_is_named_as_the_obstacle() -> None:
+    runs = [run(state({"Page/a": {}}), calls=[call("watch", "Page", 0, group="example.com", namespace="own")])] * 3
+    assert health_of(SCENARIO, runs).obstacle == "Page/a is in namespace default, but the operator watches only own"
+    assert health().obstacle == ""

@@ -85,6 +85,7 @@ def test_lost_data_is_listed_first_and_html_has_no_backticks() -> None:
     result = failed()
     result.findings.append(dataclasses.replace(result.findings[0], point=POINTS[1], discrepancies=[LOSS]))
     for report in (summary_text(result), page := html_report(result, REPLAY)):
+        assert report.index("most harmful first") < report.index("Finding 2, lost data")
         assert report.index("Finding 2, lost data") < report.index("Finding 1, malfunction")
     assert page.index('href="#1"') < page.index("<section>")
     assert "`" not in page
@@ -122,6 +123,52 @@ def test_a_missing_and_a_leaked_object_are_two_findings() -> None:
         for harm in (Harm.MISSING_OBJECT, Harm.LEAKED_OBJECT)
     )
     assert not missing.is_like(leaked)
+
+
+def claim_finding(trial: str, *calls, key: str = "Claim/db-0 exists") -> OperatorFinding:
+    record = run(state({}), calls=list(calls), marks=[TimelineMark(1.0, "fault", "")])
+    return OperatorFinding(Scenario("s", ()), FaultPoint.parse(trial), record, [Discrepancy(1, key, "")])
+
+
+@pytest.mark.parametrize(
+    ("other", "is_same"),
+    [
+        (claim_finding("s:1:lost-answer:delete/Claim/db-0"), True),
+        (claim_finding("t:3:crash:delete/Claim/db-1", key="Claim/db-1 exists"), True),
+        (claim_finding("s:1:stale-list=end-of-1:Page", call("delete", "Claim/db-0", at_s=2.0)), True),
+        (claim_finding("s:1:stale-list=end-of-1:Page", call("delete", "Claim/db-0", at_s=0.5)), False),
+        (claim_finding("s:1:stale-list=end-of-1:Page", call("create", "StatefulSet/db", at_s=2.0)), False),
+        (claim_finding("s:1:crash:update/Page/a", call("delete", "Claim/db-0", at_s=2.0)), False),
+        (claim_finding("s:1:crash:delete/Claim/db-0", key="Claim/db-0 spec.size"), False),
+        (claim_finding("s:1:crash:delete/Claim/db-0", key="Claim/web-0 exists"), False),
+    ],
+)
+def test_two_faults_show_one_bug_if_the_difference_and_the_request_are_the_same(other, is_same: bool) -> None:
+    first = claim_finding("s:1:two-leaders:delete/Claim/db-0")
+    assert (first.is_like(other), other.is_like(first)) == (is_same, is_same)
+
+
+def test_refused_requests_for_different_kinds_show_different_bugs() -> None:
+    create, get, other = (claim_finding(f"s:1:refused=500:{one}") for one in ("create/Pod/a", "get/Pod/a", "list/Node"))
+    assert create.is_like(get)
+    assert not create.is_like(other)
+
+
+def test_every_report_has_a_replay_for_each_fault_of_a_finding() -> None:
+    result = failed()
+    lost = FaultPoint("create", 1, "lost-answer", "create/Pod/b")
+    result.findings[0].also += [POINTS[1], lost]
+    assert finding_text(1, result.findings[0], REPLAY).startswith("FINDING 1 (crash, lost-answer): ")
+    for report in (summary_text(result, REPLAY), html_report(result, REPLAY), junit_report(result, REPLAY)):
+        assert REPLAY(POINTS[0]) in report
+        assert REPLAY(lost) in report
+        assert REPLAY(POINTS[1]) not in report
+
+
+def test_an_invalid_write_without_faults_prevents_a_pass_but_no_finding() -> None:
+    result = SweepResult(trials={POINTS[0]: TrialStatus.PASSED}, has_learned=True, invalid_write="`create Pod/a`")
+    assert (result.exit_code, dataclasses.replace(result, findings=failed().findings).exit_code) == (2, 1)
+    assert "NO VERDICT: even without faults, the API refuses `create Pod/a` as invalid" in summary_text(result)
 
 
 def test_requests_across_namespaces_need_a_cluster_role_and_are_not_repeated_in_the_role() -> None:

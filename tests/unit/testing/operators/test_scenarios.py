@@ -139,3 +139,19 @@ def test_every_point_can_be_replayed_by_its_name() -> None:
 def test_an_invalid_name_of_a_trial_is_refused(name: str) -> None:
     with pytest.raises(ConfigError):
         FaultPoint.parse(name)
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new"),
+    [("data", "/+8=", "/+8y"), ("data", "////", "////Mg=="), ("spec", "aGV5", "aGV5Mg=="), ("spec", "info", "info2")],
+)
+def test_a_changed_base64_value_is_valid_base64(path: str, old: str, new: str) -> None:
+    sample = {"apiVersion": "example.com/v1", "kind": "Queue", "metadata": {"name": "a"}, path: {"key": old}}
+    assert usual_scenarios([sample], [])[1].steps[1].values["patch"] == {path: {"key": new}}
+
+
+@pytest.mark.parametrize(("given", "kept"), [("default", ""), ("other", "other")])
+def test_a_sample_in_default_may_move_to_the_watched_namespace(tmp_path: Path, given: str, kept: str) -> None:
+    (tmp_path / "page.yaml").write_text(PAGE.read_text().replace("name: hello", f"name: hello\n  namespace: {given}"))
+    create, delete, _ = sweep_options(small_operator(), apply=[tmp_path]).scenarios[-1].steps
+    assert create.values["manifests"][0]["metadata"].get("namespace", "") == delete.namespace == kept

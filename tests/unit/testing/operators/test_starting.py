@@ -429,3 +429,45 @@ def test_trials_run_without_the_webhooks_that_the_first_start_has_not_served(tmp
 def test_the_output_of_helm_may_repeat_a_key(tmp_path) -> None:
     (tmp_path / "all.yaml").write_text("---\n# Source: a.yaml\n{apiVersion: v1, kind: A, kind: B, metadata: {name: a}}")
     assert reference_to(*read_manifests(tmp_path)) == "B/a"
+
+
+@pytest.mark.parametrize(("verb", "classes"), [("get", {"fast"}), ("create", set()), ("*", set())])
+def test_no_storage_class_is_supplied_if_a_role_lets_the_operator_create_it(verb: str, classes: set[str]) -> None:
+    role = {"kind": "ClusterRole", "rules": [{"resources": ["storageclasses"], "verbs": [verb]}]}
+    assert missing_classes([role, {"storageClassName": "fast"}]) == classes
+
+
+def test_objects_without_a_namespace_go_to_the_one_that_their_webhook_names(tmp_path) -> None:
+    rendered = objects()
+    for one in rendered:
+        one["metadata"].pop("namespace", None)
+    (tmp_path / "chart.yaml").write_text(yaml.safe_dump_all(rendered))
+    found = {one["kind"]: one["metadata"].get("namespace") for one in read_manifests(tmp_path)}
+    assert {found[kind] for kind in ("Deployment", "ConfigMap", "Service")} == {"system"}
+    assert found["MutatingWebhookConfiguration"] is None
+
+
+@pytest.mark.parametrize(("user", "is_told"), [(1000, True), (0, False)])
+def test_a_plain_user_is_told_about_a_privileged_webhook_port(monkeypatch, user: int, is_told: bool) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    notes = plan_installation(["true"], objects(INSTALLATION.replace("PORT", "443"))).notes
+    assert any("port 443" in one for one in notes) is is_told
+
+
+def test_a_mount_that_hangs_is_a_mount_problem(monkeypatch) -> None:
+    monkeypatch.setattr(pod, "_LAUNCHER", ("sh", "-c", "exec sleep 5"))
+    monkeypatch.setattr(pod, "_MOUNT_S", 0.01)
+    assert "takes more than" in pod.mount_problem.__wrapped__()
+
+
+@pytest.mark.parametrize("names_path", [False, True])
+async def test_a_program_without_a_deployment_gets_local_mode_and_the_certificate_that_it_names(
+    tmp_path, monkeypatch, names_path: bool
+) -> None:
+    monkeypatch.setattr(pod, "mount_problem", lambda: "")
+    folder = "/tmp/k8s-webhook-server/serving-certs"
+    command = [str(program(tmp_path / "manager", f"cat {folder}/tls.crt" if names_path else "true"))]
+    sandbox = pod.OperatorSandbox(MagicMock(), plan_installation(command, []).pod, "default", tmp_path / "pod")
+    words, variables = await sandbox.prepare(command)
+    assert (folder in words) is names_path
+    assert variables["OSDK_FORCE_RUN_MODE"] == "local"

@@ -65,20 +65,29 @@ def test_a_sweep_finds_a_crash_bug_without_a_hint(quarterdeck_operator, tmp_path
 
 
 @pytest.mark.long
-def test_the_command_finds_a_crash_bug_and_passes_the_other_crash(tmp_path: Path, definition: Path) -> None:
-    words = ["test", "--apply", definition, "--scenario", scenario(tmp_path), "--faults", "crash", "--quiet", "0.5"]
-    words += ["--patience", "1", "--junit", tmp_path / "junit.xml", "--", *small_operator("crash")]
+def test_the_command_reports_one_bug_for_two_faults_and_passes_the_others(tmp_path: Path, definition: Path) -> None:
+    words = ["test", "--apply", definition, "--scenario", scenario(tmp_path), "--faults", "crash,lost-answer"]
+    words += ["--quiet", "0.5", "--patience", "1", "--junit", tmp_path / "junit.xml", "--", *small_operator("crash")]
     result = CliRunner().invoke(operator, list(map(str, words)))
-    assert "When the operator crashes after `create ConfigMap/a`, Secret/a is missing." in result.stdout, result.output
-    assert "--replay steps:1:crash:create/ConfigMap/a --" in result.stdout
-    assert 'tests="2" ' in (tmp_path / "junit.xml").read_text()
-    assert "FAIL: 1 finding; 2 of 2 trials" in result.stdout
+    assert ", Secret/a is missing. Also caused by: " in result.stdout, result.output
+    for fault in ("crash", "lost-answer"):
+        assert f"--replay steps:1:{fault}:create/ConfigMap/a --" in result.stdout
+    assert 'tests="4" ' in (tmp_path / "junit.xml").read_text()
+    assert "FAIL: 1 finding; 4 of 4 trials" in result.stdout
     assert result.exit_code == 1
 
 
+@pytest.mark.timeout(300)
 def test_an_operator_whose_writes_are_refused_gets_no_verdict(quarterdeck_operator, tmp_path, definition) -> None:
     with pytest.raises(AssertionError, match=r"NO VERDICT: .*`create ConfigMap/a` fails with status 422.*not a key"):
         quarterdeck_operator.sweep(small_operator("invalid"), apply=definition, scenario=scenario(tmp_path), **FAST)
+
+
+@pytest.mark.long
+def test_an_operator_with_one_invalid_write_gets_trials_but_no_verdict(quarterdeck_operator, tmp_path, definition):
+    command = small_operator("invalid-secret")
+    with pytest.raises(AssertionError, match=r"NO VERDICT: .*refuses `create Secret/a` as invalid.*1 of 1 trials"):
+        quarterdeck_operator.sweep(command, apply=definition, scenario=scenario(tmp_path), faults="crash", **FAST)
 
 
 @pytest.mark.long
