@@ -1,6 +1,7 @@
 """Tools for the development of Quarterdeck. They need a clone, and the wheel leaves them out.
 
-* ``bench``, ``drill``: ``make bench``, ``make scale`` and ``make dr-drill``
+* ``bench``, ``drill``: ``make bench``, ``make scale`` and ``make dr-drill``. ``harness`` has the code
+  that they share with the end-to-end tests.
 * ``native``, ``wheel``, ``version``: compile the modules and build the wheel. ``pythons`` tries the wheel.
 * ``release_check``: everything that CI has no time for
 * ``image``, with ``debian`` and ``oci``: the container image

@@ -16,7 +16,8 @@ from tests.e2e.seaweedfs import locked_bucket
 from tests.e2e.support import Qd
 from tests.golden.make_place import APPLICATION
 from tests.ports import free_port
-from tools.drill.site import DrillSite, until
+from tools.drill.site import DrillSite
+from tools.harness.waiting import until
 
 pytestmark = [pytest.mark.needs("restic", "restic"), pytest.mark.hosts, pytest.mark.timeout(600)]
 

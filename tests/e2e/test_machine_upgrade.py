@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from controlplane.machine.settings import pki_of
-from controlplane.transport.tls import Reloader
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on, release
 from tests.e2e.support import wait_until
-from tests.e2e.upgrades import SteadyClient, container_pids
+from tests.e2e.upgrades import container_pids, no_write_fails
 from tests.unit.cli.commands import qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(600)]
@@ -52,17 +51,17 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
         machines.install(name, installed)
         machines.type(name, *joining.split()[1:], "--no-node")
         machines.wait_said(name, "the replica votes")
-    endpoints = [f"{machines.hosts.address(name)}:7410" for name in _NAMES]
+    endpoint = f"{machines.hosts.address('m1')}:7410"
     admin = pki_of(machines.folder / "m1").admin
     (machines.folder / "pods.yaml").write_text(_PODS)
     files = ("--ca", str(admin.ca), "--cert", str(admin.cert), "--key", str(admin.key))
-    applied = qd("--endpoints", endpoints[0], *files, "apply", "-f", str(machines.folder / "pods.yaml"))
+    applied = qd("--endpoints", endpoint, *files, "apply", "-f", str(machines.folder / "pods.yaml"))
     assert applied.exit_code == 0, applied.output
     wait_until(lambda: len(container_pids(machines, "m1")) == 2, PATIENCE_S)
     pods = container_pids(machines, "m1")
 
-    with SteadyClient(endpoints, Reloader(admin)) as client:
-        wait_until(lambda: client.acknowledged > 0, PATIENCE_S)
+    with no_write_fails(machines, _NAMES) as writer:
+        wait_until(lambda: bool(writer.acknowledged), PATIENCE_S)
         name, upgraded = "m2", []
         while name:
             machines.install(name, new)
@@ -71,6 +70,4 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
             name = said.partition("next: ")[2][:2]
     assert upgraded == ["m2", "m1"], "the one that leads is the last"
     assert "every machine is upgraded" in said
-    assert not client.failed
-    assert client.kept == client.acknowledged
     assert container_pids(machines, "m1") == pods, "pods did not run on"

@@ -16,11 +16,9 @@ import pytest
 
 from chaos import releases
 from controlplane.local.hosts import Hosts
-from controlplane.machine.settings import pki_of
-from controlplane.transport.tls import Reloader
 from tests.e2e.machines import PATIENCE_S, Machines, machines_on
 from tests.e2e.support import REPOSITORY, wait_until
-from tests.e2e.upgrades import SteadyClient, container_pids
+from tests.e2e.upgrades import container_pids, no_write_fails
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1_500)]
 
@@ -168,9 +166,8 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
         with machines.calling(node, address) as warming:
             wait_until(lambda: [line[:2] for line in warming.read_text().splitlines()[-20:]] == ["ok"] * 20, PATIENCE_S)
 
-    endpoints = [f"{machines.hosts.address(name)}:7410" for name in ALL]
     with (
-        SteadyClient(endpoints, Reloader(pki_of(machines.folder / "m1").admin)) as client,
+        no_write_fails(machines, ALL) as writer,
         machines.calling("m1", address) as first,
         machines.calling("m2", address) as second,
     ):
@@ -185,8 +182,7 @@ def test_upgrade_and_way_back_lose_no_write_restart_no_pod_and_refuse_no_connect
         if version == WAY_BACK:
             machines.move_to(old)
 
-    assert (client.failed, client.kept) == ([], client.acknowledged)
     assert (machines.pods(), [container_pids(machines, node) for node in NODES]) == (pods, pids)
     calls = [f"{file.name}: {line}" for file in (first, second) for line in file.read_text().splitlines()]
-    assert min(client.acknowledged, len(calls)) > 50
+    assert min(len(writer.acknowledged), len(calls)) > 50
     assert [line for line in calls if ": ok " not in line] == []

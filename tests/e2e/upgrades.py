@@ -4,48 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import json
-import threading
-from typing import Self
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 
 from controlplane.client import EtcdClient
-from controlplane.client.etcd_client import Acknowledged
+from controlplane.machine.settings import pki_of
 from controlplane.transport.tls import Reloader
 from tests.e2e.machines import Machines
+from tools.harness.writer import TimedWriter
 
 #: The limit for the acknowledgement of each write. It is generous, because the machine may be busy.
-_WRITE_S_MAX = 60.0
+_WRITE_MS_MAX = 60_000
 
 
-class SteadyClient:
-    """Writes one key after the other in a thread of its own, during a ``with`` block."""
-
-    def __init__(self, endpoints: list[str], admin: Reloader) -> None:
-        self._endpoints = endpoints
-        self._admin = admin
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._run()))
-        self.acknowledged = 0
-        self.failed: list[object] = []
-        self.kept = 0
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stopped.set()
-        self._thread.join()
-
-    async def _run(self) -> None:
-        async with EtcdClient(self._endpoints, credentials=self._admin, timeout_ms=int(_WRITE_S_MAX * 1000)) as client:
-            while not self._stopped.is_set():
-                outcome = await client.put(b"upgrade/%d" % self.acknowledged, b"x")
-                if isinstance(outcome, Acknowledged):
-                    self.acknowledged += 1
-                else:
-                    self.failed.append(outcome)
-                await asyncio.sleep(0.2)
-            self.kept = len((await client.get_prefix(b"upgrade/")).kvs)
+@contextmanager
+def no_write_fails(machines: Machines, names: Sequence[str]) -> Iterator[TimedWriter]:
+    """Write to these machines during the block. Check that every write is acknowledged, and exists afterwards."""
+    endpoints = [f"{machines.hosts.address(name)}:7410" for name in names]
+    admin = Reloader(pki_of(machines.folder / names[0]).admin)
+    client = partial(EtcdClient, endpoints, credentials=admin, timeout_ms=_WRITE_MS_MAX)
+    with TimedWriter([client()], b"upgrade/", pause_s=0.2).in_thread() as writer:
+        yield writer
+    assert writer.unacknowledged == []
+    assert asyncio.run(writer.lost(client())) == []
 
 
 def container_pids(machines: Machines, name: str) -> list[int]:

@@ -12,7 +12,8 @@ import tempfile
 from pathlib import Path
 from unittest.mock import patch
 
-from tools.drill.site import DrillSite, until
+from tools.drill.site import DrillSite
+from tools.harness.waiting import until
 
 APPLICATION = """
 apiVersion: v1

@@ -11,7 +11,6 @@ import logging
 import random
 import signal
 import time
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -27,6 +26,7 @@ from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository, clusters
 from controlplane.store.store import Store
 from tests.integration.rolling_upgrade_support import Fleet, running
+from tools.harness.writer import TimedWrite, TimedWriter
 
 log = logging.getLogger(__name__)
 
@@ -38,43 +38,6 @@ _PATIENCE_S = 60.0
 _KILLS = 2
 
 
-@dataclass(frozen=True, slots=True)
-class Write:
-    key: bytes
-    revision: int
-    at_s: float
-
-
-class Writers:
-    """Write each key once, with the key as its value."""
-
-    def __init__(self, endpoints: list[str]) -> None:
-        self.acknowledged: list[Write] = []
-        self._clients = [EtcdClient(endpoints, first=first) for first in endpoints]
-        self._tasks = [asyncio.create_task(self._write(n, client)) for n, client in enumerate(self._clients)]
-
-    async def _write(self, number: int, client: EtcdClient) -> None:
-        for count in range(1_000_000):
-            key = b"w/%d/%d" % (number, count)
-            outcome = await client.put(key, key)
-            if isinstance(outcome, Acknowledged):
-                self.acknowledged.append(Write(key, outcome.revision, time.monotonic()))
-            else:
-                await asyncio.sleep(0.05)
-
-    async def more(self, count: int) -> None:
-        enough = len(self.acknowledged) + count
-        async with asyncio.timeout(_PATIENCE_S):
-            while len(self.acknowledged) < enough:  # noqa: ASYNC110 - polls the progress of other tasks
-                await asyncio.sleep(0.02)
-
-    async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await asyncio.gather(*(client.close() for client in self._clients))
-
-
 def keys_of(found: RestoredState) -> dict[bytes, tuple[bytes, int]]:
     _, chunks = read_snapshot_file(found.path)
     store = Store()
@@ -83,7 +46,7 @@ def keys_of(found: RestoredState) -> dict[bytes, tuple[bytes, int]]:
     return {kv.key: (kv.value, kv.mod_revision) for kv in rows}
 
 
-def check(found: RestoredState, acknowledged: list[Write]) -> None:
+def check(found: RestoredState, acknowledged: list[TimedWrite]) -> None:
     """Check that the restored state contains every acknowledged write up to its revision, at the right revision, and
     nothing later."""
     rows = keys_of(found)
@@ -115,8 +78,8 @@ async def test_the_loss_of_all_disks_costs_only_writes_that_the_archive_had_no_t
     chance = random.Random(seed)
     archive = tmp_path / "archive"
     async with running(tmp_path, None, "--archive", str(archive), "--archive-snapshot-every", "5s") as fleet:
-        writers = Writers(fleet.endpoints)
-        try:
+        clients = [EtcdClient(fleet.endpoints, first=first) for first in fleet.endpoints]
+        async with TimedWriter(clients, b"w/", retry_s=0.05) as writers:
             await writers.more(20)
             for _ in range(_KILLS):
                 await asyncio.sleep(chance.random())
@@ -129,15 +92,14 @@ async def test_the_loss_of_all_disks_costs_only_writes_that_the_archive_had_no_t
             killed_at = time.monotonic()
             for name in names:
                 fleet.cluster.processes.signal(name, signal.SIGKILL)
-        finally:
-            await writers.close()
+            writers.abandon()
         for name in names:
             await asyncio.to_thread(fleet.cluster.processes.wait_gone, name)
             await asyncio.to_thread(fleet.cluster.destroy_replica_data, name)
     acknowledged = writers.acknowledged
     found = await asyncio.to_thread(materialize, str(archive), scratch=tmp_path / "found")
     lost = [write for write in acknowledged if write.revision > found.revision]
-    oldest_s = max((killed_at - write.at_s for write in lost), default=0.0)
+    oldest_s = max((killed_at - write.ended_s for write in lost), default=0.0)
     text = "seed %d: %d writes acknowledged, %d lost, the oldest acknowledged %.2f s before the end"
     log.info(text, seed, len(acknowledged), len(lost), oldest_s)
     assert found.revision >= kept, f"seed {seed}"

@@ -11,36 +11,32 @@ from pathlib import Path
 import grpc
 import pytest
 
+from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.pb.etcd import rpc_pb2
 from tests.integration.membership_support import PATIENCE_S, Member, answered
+from tools.harness.writer import TimedWriter
 
 pytestmark = pytest.mark.slow
 
 
-class Writer:
-    """Writes one key after the other through any member that answers, and records the acknowledged ones."""
+class RoundRobin:
+    """A client that sends each write once, to the next one of ``members``."""
 
     def __init__(self, members: list[Member]) -> None:
         self.members = members
-        self.acknowledged: list[bytes] = []
-        self.stopping = False
+        self._count = 0
 
-    async def run(self) -> None:
-        n = 0
-        while not self.stopping:
-            key = f"k{n}".encode()
-            member = self.members[n % len(self.members)]
-            n += 1
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                await member.kv.Put(rpc_pb2.PutRequest(key=key, value=key), timeout=3)
-                self.acknowledged.append(key)
-            await asyncio.sleep(0.005)
+    async def put(self, key: bytes, value: bytes) -> Outcome[rpc_pb2.PutResponse]:
+        self._count += 1
+        member = self.members[self._count % len(self.members)]
+        try:
+            response = await member.kv.Put(rpc_pb2.PutRequest(key=key, value=value), timeout=3)
+        except grpc.aio.AioRpcError as error:
+            return Unknown(str(error.details()))
+        return Acknowledged(response.header.revision, response)
 
-    async def more(self, count: int = 30) -> None:
-        enough = len(self.acknowledged) + count
-        async with asyncio.timeout(PATIENCE_S):
-            while len(self.acknowledged) < enough:  # noqa: ASYNC110 - polls the progress of the other task
-                await asyncio.sleep(0.02)
+    async def close(self) -> None:
+        """The members own the connections."""
 
 
 @pytest.fixture
@@ -87,69 +83,65 @@ async def test_a_learner_joins_and_is_promoted_and_the_leader_is_removed_while_w
     cluster = ",".join(m.spec for m in founders)
     for member in founders:
         await member.start(cluster)
-    writer = Writer(list(founders))
-    writing = asyncio.create_task(writer.run())
-    await writer.more()
+    client = RoundRobin(list(founders))
+    async with TimedWriter([client], b"k", pause_s=0.005) as writer:
+        await writer.more(30)
 
-    add = rpc_pb2.MemberAddRequest(peerURLs=[f"http://{r4.peer}"], isLearner=True)
-    made = await answered(lambda: founders[1].cluster.MemberAdd(add, timeout=PATIENCE_S, wait_for_ready=True))
-    added = made.member.ID
-    await r4.start(r4.spec, "--initial-cluster-state", "existing", "--join", ",".join(m.client for m in founders))
-    async with asyncio.timeout(PATIENCE_S):
-        while not await _promoted(founders[1], added):  # noqa: ASYNC110 - until another process is in sync
-            await asyncio.sleep(0.1)
-    await writer.more()
+        add = rpc_pb2.MemberAddRequest(peerURLs=[f"http://{r4.peer}"], isLearner=True)
+        made = await answered(lambda: founders[1].cluster.MemberAdd(add, timeout=PATIENCE_S, wait_for_ready=True))
+        added = made.member.ID
+        await r4.start(r4.spec, "--initial-cluster-state", "existing", "--join", ",".join(m.client for m in founders))
+        async with asyncio.timeout(PATIENCE_S):
+            while not await _promoted(founders[1], added):  # noqa: ASYNC110 - until another process is in sync
+                await asyncio.sleep(0.1)
+        await writer.more(30)
 
-    leader, leader_id = await _leading(founders, r4)
-    other = next(member for member in founders if member is not leader)
-    remove = rpc_pb2.MemberRemoveRequest(ID=leader_id)
-    await answered(lambda: other.cluster.MemberRemove(remove, timeout=PATIENCE_S, wait_for_ready=True))
-    assert await leader.exit_code() == 1
-    assert f"member {leader.name} " in leader.log
-    assert "was removed from the cluster at index" in leader.log
-    writer.members = [m for m in fleet if m is not leader]
-    await writer.more()
+        leader, leader_id = await _leading(founders, r4)
+        other = next(member for member in founders if member is not leader)
+        remove = rpc_pb2.MemberRemoveRequest(ID=leader_id)
+        await answered(lambda: other.cluster.MemberRemove(remove, timeout=PATIENCE_S, wait_for_ready=True))
+        assert await leader.exit_code() == 1
+        assert f"member {leader.name} " in leader.log
+        assert "was removed from the cluster at index" in leader.log
+        client.members = [m for m in fleet if m is not leader]
+        await writer.more(30)
 
-    # The replica reads its identity and the other members from its data directory. Its settings name only itself.
-    assert r4.process is not None
-    r4.process.kill()
-    await r4.process.wait()
-    await r4.start(r4.spec)
-    await writer.more()
-    writer.stopping = True
-    await writing
+        # The replica reads its identity and the other members from its data directory. Its settings name only itself.
+        assert r4.process is not None
+        r4.process.kill()
+        await r4.process.wait()
+        await r4.start(r4.spec)
+        await writer.more(30)
 
     assert sorted(m.name for m in await r4.members()) == sorted(m.name for m in fleet if m is not leader)
-    assert set(writer.acknowledged) <= await r4.keys()
+    assert {write.key for write in writer.acknowledged} <= await r4.keys()
 
 
 async def test_a_lone_replica_takes_in_a_voter_that_starts_late_and_serves_all_the_while(fleet: list[Member]) -> None:
     """Regression: `etcdctl member add` cost a cluster of one its quorum for good, and the new member could not join."""
     r1, r2 = fleet[:2]
     await r1.start(r1.spec)
-    writer = Writer([r1])
-    writing = asyncio.create_task(writer.run())
-    await writer.more()
+    client = RoundRobin([r1])
+    async with TimedWriter([client], b"k", pause_s=0.005) as writer:
+        await writer.more(30)
 
-    add = rpc_pb2.MemberAddRequest(peerURLs=[f"http://{r2.peer}"])
-    answer = await answered(lambda: r1.cluster.MemberAdd(add, timeout=PATIENCE_S, wait_for_ready=True))
-    assert list(answer.member.peerURLs) == [f"http://{r2.peer}"]
-    await writer.more()
-    assert r1.process is not None
-    r1.process.kill()
-    await r1.process.wait()
-    await r1.start(r1.spec)
-    await writer.more()
+        add = rpc_pb2.MemberAddRequest(peerURLs=[f"http://{r2.peer}"])
+        answer = await answered(lambda: r1.cluster.MemberAdd(add, timeout=PATIENCE_S, wait_for_ready=True))
+        assert list(answer.member.peerURLs) == [f"http://{r2.peer}"]
+        await writer.more(30)
+        assert r1.process is not None
+        r1.process.kill()
+        await r1.process.wait()
+        await r1.start(r1.spec)
+        await writer.more(30)
 
-    await r2.start(r2.spec, "--initial-cluster-state", "existing", "--join", r1.client)
-    async with asyncio.timeout(PATIENCE_S):
-        while sorted((m.name, m.isLearner) for m in await r1.members()) != [  # noqa: ASYNC110 - until r2 votes
-            ("r1", False),
-            ("r2", False),
-        ]:
-            await asyncio.sleep(0.05)
-    writer.members = [r1, r2]
-    await writer.more()
-    writer.stopping = True
-    await writing
-    assert set(writer.acknowledged) <= await r2.keys()
+        await r2.start(r2.spec, "--initial-cluster-state", "existing", "--join", r1.client)
+        async with asyncio.timeout(PATIENCE_S):
+            while sorted((m.name, m.isLearner) for m in await r1.members()) != [  # noqa: ASYNC110 - until r2 votes
+                ("r1", False),
+                ("r2", False),
+            ]:
+                await asyncio.sleep(0.05)
+        client.members = [r1, r2]
+        await writer.more(30)
+    assert {write.key for write in writer.acknowledged} <= await r2.keys()

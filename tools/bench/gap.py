@@ -4,14 +4,15 @@ members."""
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from chaos.flood.h2client import H2Client, connect
+from chaos.flood.h2client import CallFailedError, H2Client, connect
+from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.pb.etcd import rpc_pb2
 from tools.bench.peers import PUT
+from tools.harness.writer import TimedWriter
 
 __all__ = ["longest_gap"]
 
@@ -22,6 +23,8 @@ _STEADY_S: Final = 1.0
 _STEADY_GAP_S: Final = 0.25
 #: A fault waits for this number of acknowledged writes.
 _WRITES_BEFORE: Final = 10
+#: The timeout is much longer than a write takes on a healthy cluster, like that of a real client.
+_TIMEOUT_S: Final = 0.25
 
 
 async def longest_gap(
@@ -34,57 +37,39 @@ async def longest_gap(
     The fault is injected after ``before_s``. The observation ends when writes have been steady for a second. It lasts
     at least ``_WATCH_MIN_S`` and at most ``max_s`` after the fault.
     """
-    acknowledged: list[float] = []
-    stop = asyncio.Event()
-    tasks = [asyncio.create_task(_write_on(endpoint, i, acknowledged, stop)) for i, endpoint in enumerate(endpoints)]
-    try:
+    clients = [_MemberClient(endpoint) for endpoint in endpoints]
+    async with TimedWriter(clients, b"bench/gap/", pause_s=0.002, retry_s=0.005, overwrite=True) as writer:
         await asyncio.sleep(before_s)
-        end = time.perf_counter() + max_s
-        while len(acknowledged) < _WRITES_BEFORE:
-            if time.perf_counter() > end:
-                raise RuntimeError("too few writes before the fault, so this trial measured nothing")
-            await asyncio.sleep(0.05)
-        struck = time.perf_counter()
+        await writer.more(_WRITES_BEFORE - len(writer.acknowledged), timeout_s=max_s)
+        last_s, struck_s = writer.acknowledged[-1].ended_s, time.monotonic()
         result = strike()
         if asyncio.iscoroutine(result):
             await result
-        while not _steady(acknowledged, struck) and time.perf_counter() < struck + max_s:
+        while (now_s := time.monotonic()) < struck_s + max_s:
+            if now_s >= struck_s + _WATCH_MIN_S and writer.longest_gap_s(now_s - _STEADY_S, now_s) < _STEADY_GAP_S:
+                break
             await asyncio.sleep(0.05)
-        end = time.perf_counter()
-    finally:
-        stop.set()
-        await asyncio.gather(*tasks)
-    before = [t for t in acknowledged if t <= struck]
-    times = [before[-1], *(t for t in acknowledged if struck < t <= end), end]
-    return max(later - earlier for earlier, later in itertools.pairwise(times))
+    return writer.longest_gap_s(last_s, now_s)
 
 
-async def _write_on(endpoint: str, who: int, acknowledged: list[float], stop: asyncio.Event) -> None:
-    """Write repeatedly, one write at a time, and record the time of each acknowledgement."""
-    client: H2Client | None = None
-    key, n = b"bench/gap/%d" % who, 0
-    while not stop.is_set():
+class _MemberClient:
+    """A client of one member. It makes one attempt for each write, and treats our store and etcd alike."""
+
+    def __init__(self, endpoint: str) -> None:
+        self._endpoint = endpoint
+        self._client: H2Client | None = None
+
+    async def put(self, key: bytes, value: bytes) -> Outcome[rpc_pb2.PutResponse]:
         try:
-            # The timeout is much longer than a write takes on a healthy cluster, like that of a real client.
-            async with asyncio.timeout(0.25):
-                if client is None or client.closed.done():
-                    client = await connect(endpoint)
-                n += 1
-                await client.unary(PUT, rpc_pb2.PutRequest(key=key, value=b"%d" % n).SerializeToString())
-            acknowledged.append(time.perf_counter())
-        except Exception:  # noqa: BLE001 - any error means that the write was not acknowledged
-            await asyncio.sleep(0.005)
-        await asyncio.sleep(0.002)
-    if client is not None:
-        client.close()
+            async with asyncio.timeout(_TIMEOUT_S):
+                if self._client is None or self._client.closed.done():
+                    self._client = await connect(self._endpoint)
+                answer = await self._client.unary(PUT, rpc_pb2.PutRequest(key=key, value=value).SerializeToString())
+        except (OSError, CallFailedError) as error:  # TimeoutError is an OSError
+            return Unknown(repr(error), self._endpoint)
+        response = rpc_pb2.PutResponse.FromString(answer)
+        return Acknowledged(response.header.revision, response, self._endpoint)
 
-
-def _steady(acknowledged: Sequence[float], struck: float) -> bool:
-    """Report whether the effect of the fault has ended: the minimum time has passed, and there was no long gap in the
-    last second."""
-    now = time.perf_counter()
-    if now - struck < _WATCH_MIN_S:
-        return False
-    recent = list(itertools.takewhile(lambda t: t > now - _STEADY_S, reversed(acknowledged)))
-    times = [now, *recent, now - _STEADY_S]
-    return max(later - earlier for later, earlier in itertools.pairwise(times)) < _STEADY_GAP_S
+    async def close(self) -> None:
+        if self._client is not None:
+            self._client.close()

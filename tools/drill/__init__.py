@@ -3,7 +3,7 @@ the original data.
 
 Start with ``__main__``, which runs the drills and prints a ``row`` for each.
 
-- ``drills`` damage the control plane of a ``fleet``. ``load`` and ``ticks`` write meanwhile, to show what was lost.
+- ``drills`` damage the control plane of a ``fleet``. A timed writer shows what was lost.
 - ``data_drills`` damage a ``database`` and its volume, on the machines of a ``site``.
 - ``beside`` compares the recovery with that of etcd.
 """

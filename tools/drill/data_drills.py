@@ -25,7 +25,8 @@ import psutil
 from controlplane.kube.backups import FAILOVER_S
 from tools.drill.database import CLAIM, NAMESPACE, WAL_CLAIM, DrillDatabase, claim_manifest, find_postgres
 from tools.drill.row import DrillRow, DrillVerdict
-from tools.drill.site import DrillSite, expect, until
+from tools.drill.site import DrillSite, expect
+from tools.harness.waiting import until
 
 __all__ = ["DATA_DRILLS", "DataDrills", "missing_programs"]
 

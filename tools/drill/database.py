@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.kube.backups import FAILOVER
-from tools.drill.site import expect, until
+from tools.drill.site import expect
+from tools.harness.waiting import until
 
 __all__ = ["CLAIM", "NAMESPACE", "WAL_CLAIM", "DrillDatabase", "claim_manifest", "find_postgres"]
 

@@ -12,14 +12,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.client import EtcdClient
 from tools.drill.fleet import OWN, CommandResult, DrillFailedError, Fleet
-from tools.drill.load import DrillLoad
 from tools.drill.row import DrillRow
-from tools.drill.ticks import TickWriter, lost_s
+from tools.harness.writer import TimedWrite, TimedWriter
 
 __all__ = ["DRILLS"]
 
 _LOAD_S: Final = 2.0
+#: The load during a restore into the running cluster: its key range, and the number of its clients.
+_LOAD, _LOAD_END, _LOAD_CLIENTS = b"load/", b"load0", 6
 _ARCHIVED_S: Final = 2.5
 #: The archive is written every second. The remaining time is a tolerance for a busy machine.
 _POINT_MAX_S: Final = 3.0
@@ -113,15 +115,16 @@ async def all_lost(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     """All replicas and their disks are lost while pods run."""
     file = folder / "all-lost.qdsnap"
     row.point = "the snapshot"
-    ticks = TickWriter(fleet.cluster.spec.endpoints, OWN + b"all-lost")
-    async with ticks.running():
+    async with _ticks(fleet, b"all-lost/") as ticks:
+        await ticks.more(1)
         began_s = time.monotonic()
         await fleet.ok("snapshot", "save", str(file))
         await asyncio.sleep(_LOAD_S)
         before = fleet.processes()
         dead_s = await asyncio.to_thread(fleet.lose_everything)
+        ticks.abandon()
     await _restored(fleet, row, dead_s, str(file))
-    row.point_s = lost_s(ticks.acknowledged, await ticks.found(), dead_s)
+    row.point_s = recovery_point_s(await ticks.lost(EtcdClient(fleet.cluster.spec.endpoints)), dead_s)
     if row.point_s > dead_s - began_s:
         raise DrillFailedError("a write that was acknowledged before the snapshot began is missing from it")
     await _as_it_was(fleet, row, file, before)
@@ -135,11 +138,12 @@ async def newest_is_damaged(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     cluster_id = _cluster_id(await fleet.ok("snapshot", "verify", str(file)))
     await _two_archived(fleet, cluster_id)
     await fleet.ok("snapshot", "save", str(file))
-    ticks = TickWriter(fleet.cluster.spec.endpoints, OWN + b"damaged")
-    async with ticks.running():
+    async with _ticks(fleet, b"damaged/") as ticks:
+        await ticks.more(1)
         await asyncio.sleep(_ARCHIVED_S)
         before = fleet.processes()
         dead_s = await asyncio.to_thread(fleet.lose_everything)
+        ticks.abandon()
     newest = _archived(fleet, cluster_id)[-1]
     data = bytearray(newest.read_bytes())
     data[len(data) // 2] ^= 0x10
@@ -149,10 +153,20 @@ async def newest_is_damaged(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     if newest.name not in done.err or "taking the snapshot before it" not in done.err:
         raise DrillFailedError(f"the command did not report the damage: {done.err.strip()}")
     row.notes.append("the damaged snapshot was reported, and the one before it was restored, with the log")
-    row.point_s = lost_s(ticks.acknowledged, await ticks.found(), dead_s)
+    row.point_s = recovery_point_s(await ticks.lost(EtcdClient(fleet.cluster.spec.endpoints)), dead_s)
     if row.point_s > _POINT_MAX_S:
         raise DrillFailedError(f"a write acknowledged {row.point_s:.2f} s before the loss is missing")
     await _as_it_was(fleet, row, file, before)
+
+
+def _ticks(fleet: Fleet, prefix: bytes) -> TimedWriter:
+    """Return a writer whose lost writes show the recovery point, with a resolution of 20 ms."""
+    return TimedWriter([EtcdClient(fleet.cluster.spec.endpoints)], OWN + prefix, pause_s=0.02)
+
+
+def recovery_point_s(lost: Sequence[TimedWrite], disaster_s: float) -> float:
+    """Return how long before the disaster the oldest lost write was acknowledged, or 0 if no write was lost."""
+    return max((disaster_s - write.ended_s for write in lost), default=0.0)
 
 
 async def _restored(fleet: Fleet, row: DrillRow, dead_s: float, *source: str) -> CommandResult:
@@ -274,30 +288,42 @@ async def swapped_live(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     saved_s = time.monotonic()
     await fleet.ok("snapshot", "save", str(file))
     before = fleet.processes()
-    load = DrillLoad(fleet.cluster.spec.endpoints)
-    running = asyncio.create_task(load.run())
+    endpoints = fleet.cluster.spec.endpoints
+    clients = [EtcdClient(endpoints[number % len(endpoints) :]) for number in range(_LOAD_CLIENTS)]
+    watching, began_s = asyncio.create_task(_watch_until_compacted(endpoints)), time.monotonic()
     try:
-        await asyncio.sleep(_LOAD_S)
-        row.point_s = time.monotonic() - saved_s
-        done = await fleet.ok("snapshot", "restore", str(file), "--yes")
-        found = re.search(r"going on at revision (\d+)", done.err)
-        if found is None:
-            raise DrillFailedError(f"the restore did not report its new revision: {done.err.strip()}")
-        swapped = int(found[1])
-        await asyncio.sleep(_LOAD_S)
+        async with TimedWriter(clients, _LOAD, value_bytes=200) as load:
+            await asyncio.sleep(_LOAD_S)
+            row.point_s = time.monotonic() - saved_s
+            done = await fleet.ok("snapshot", "restore", str(file), "--yes")
+            found = re.search(r"going on at revision (\d+)", done.err)
+            if found is None:
+                raise DrillFailedError(f"the restore did not report its new revision: {done.err.strip()}")
+            await asyncio.sleep(_LOAD_S)
+            row.gap_s = load.longest_gap_s(began_s, time.monotonic())
     finally:
-        load.stopped = True
-        await running
-    row.command_s, row.recovery_s, row.gap_s = done.seconds, done.seconds, load.gap_s
-    lost = await load.lost_since(swapped)
+        watching.cancel()
+        (watched,) = await asyncio.gather(watching, return_exceptions=True)
+    row.command_s = row.recovery_s = done.seconds
+    lost = sum(write.revision >= int(found[1]) for write in await load.lost(EtcdClient(endpoints)))
     row.notes.append(f"{_keys(done)} keys restored and compared")
-    row.notes.append(f"{load.acked} writes acknowledged; {lost} of them were lost after the state was replaced")
-    if lost or load.failed:
-        raise DrillFailedError(f"{lost} acknowledged writes are missing, {load.failed} writes failed")
-    if not load.told:
-        raise DrillFailedError("the watcher was not told to list again")
-    await load.clear()
+    acknowledged = len(load.acknowledged)
+    row.notes.append(f"{acknowledged} writes acknowledged; {lost} of them were lost after the state was replaced")
+    if lost or load.unacknowledged:
+        raise DrillFailedError(f"{lost} acknowledged writes are missing, {len(load.unacknowledged)} writes failed")
+    if watched is not None:
+        raise DrillFailedError(f"the watcher was not told to list again; it ended with {watched!r}")
+    async with EtcdClient(endpoints) as client:
+        await client.delete(_LOAD, range_end=_LOAD_END)
     await _as_it_was(fleet, row, file, before)
+
+
+async def _watch_until_compacted(endpoints: Sequence[str]) -> None:
+    """Watch the keys of the load until the cluster tells the watcher to list again. Raises ApiError."""
+    async with EtcdClient(endpoints) as client, client.watch(_LOAD, range_end=_LOAD_END) as stream:
+        async for response in stream:
+            if response.compact_revision > 0:
+                return
 
 
 def _archived(fleet: Fleet, cluster_id: str) -> list[Path]:

@@ -7,42 +7,23 @@ import contextlib
 import os
 import signal
 import sys
-import time
-from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import psutil
 
 from controlplane.base.directories import unmount_below
-from controlplane.base.errors import QuarterdeckError
+from tools.harness.waiting import PATIENCE_S, HarnessError, until
 
-__all__ = ["DataDrillError", "DrillSite", "expect", "until"]
+__all__ = ["DrillSite", "expect"]
 
 _QD: Final = str(Path(sys.executable).with_name("qd"))
-#: A generous limit, because the host may be busy.
-_PATIENCE_S: Final = 180.0
 _PORTS: Final = 10
-
-
-class DataDrillError(QuarterdeckError):
-    """The cluster has not done what a drill expects."""
 
 
 def expect(holds: object, otherwise: str) -> None:
     if not holds:
-        raise DataDrillError(otherwise)
-
-
-async def until(what: str, look: Callable[[], object], period_s: float = 0.2) -> Any:
-    """Return the first true result of ``look``. Raises DataDrillError if there is none in time."""
-    deadline_s = time.monotonic() + _PATIENCE_S
-    while True:
-        found = look()
-        if result := await found if isinstance(found, Awaitable) else found:
-            return result
-        expect(time.monotonic() < deadline_s, f"waited {_PATIENCE_S:.0f} s in vain until {what}")
-        await asyncio.sleep(period_s)
+        raise HarnessError(otherwise)
 
 
 class DrillSite:
@@ -110,10 +91,10 @@ class DrillSite:
             stderr=asyncio.subprocess.STDOUT,
         )  # fmt: skip
         try:
-            async with asyncio.timeout(_PATIENCE_S):
+            async with asyncio.timeout(PATIENCE_S):
                 output = (await command.communicate())[0].decode()
         except TimeoutError:
-            raise DataDrillError(f"qd {' '.join(words)} has not ended in {_PATIENCE_S:.0f} s") from None
+            raise HarnessError(f"qd {' '.join(words)} has not ended in {PATIENCE_S:.0f} s") from None
         finally:
             if command.returncode is None:
                 command.kill()

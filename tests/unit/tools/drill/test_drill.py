@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 from controlplane.base.errors import ConfigError
+from controlplane.client.etcd_client import Acknowledged
 from tools.drill import __main__ as command
 from tools.drill.__main__ import _beside, _drill, _missing_etcd
-from tools.drill.drills import DRILLS, inside, outside
+from tools.drill.drills import DRILLS, inside, outside, recovery_point_s
 from tools.drill.fleet import CommandResult, DrillFailedError, Fleet
-from tools.drill.load import DrillLoad
 from tools.drill.row import DrillRow, DrillVerdict, print_table, verdict_of
-from tools.drill.ticks import lost_s
+from tools.harness.writer import TimedWrite
 
 NOBODY = cast(Fleet, None)
 
@@ -113,9 +113,10 @@ async def test_what_falls_short_beside_etcd_is_a_line_too(monkeypatch: pytest.Mo
     assert [(row.verdict, row.notes) for row in rows] == [(DrillVerdict.FAIL, ["299 of 300 keys"])]
 
 
-@pytest.mark.parametrize(("found", "lost"), [(2, 0.0), (1, 1.0), (0, 3.0), (None, 4.0)])
-def test_a_recovery_point_is_the_age_of_the_first_write_that_is_gone(found: int | None, lost: float) -> None:
-    assert lost_s({0: 6.0, 1: 7.0, 2: 9.0}, found, 10.0) == lost
+@pytest.mark.parametrize(("ends_s", "point_s"), [([], 0.0), ([9.0], 1.0), ([6.0, 7.0, 9.0], 4.0)])
+def test_the_recovery_point_is_the_age_of_the_oldest_lost_write(ends_s: list[float], point_s: float) -> None:
+    lost = [TimedWrite(b"key", end_s - 0.5, end_s, Acknowledged(1, None)) for end_s in ends_s]
+    assert recovery_point_s(lost, 10.0) == point_s
 
 
 class OnlyPods(Fleet):
@@ -147,7 +148,6 @@ async def test_a_pod_counts_as_restarted_if_its_processes_or_the_api_say_so() ->
 
 def test_every_drill_says_what_it_is_about() -> None:
     assert all(drill.__doc__ for drill in DRILLS.values())
-    assert not DrillLoad(["127.0.0.1:1"]).told
 
 
 def difference(kind: str, namespace: str, name: str, *paths: str) -> dict[str, Any]:
