@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -13,6 +14,9 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+
+from controlplane.local.cluster import LocalCluster
+from tools.harness.cluster import ClusterUnderTest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 WEB = REPOSITORY / "examples" / "web.yaml"
@@ -79,6 +83,22 @@ class Qd:
             silent = [replica for replica in found["replicas"] if replica["role"] == "unreachable"]
             if (found["leader"] is not None and not silent) or time.monotonic() > deadline_s:
                 return found
+
+    def wait_healthy(self) -> None:
+        """Wait until ``qd status`` reports every replica as healthy."""
+        wait_until(lambda: all(replica["healthy"] for replica in self.status()["replicas"]), PATIENCE_S)
+
+    def members(self) -> ClusterUnderTest:
+        """The cluster as the folder describes it now."""
+        return ClusterUnderTest(LocalCluster.open(self.root))
+
+    def leader(self) -> str:
+        """The leader's name. Coroutines use :meth:`members` instead."""
+        return asyncio.run(self.members().leader())
+
+    def kill_leader(self) -> str:
+        """Kill the leader, and return its name. Coroutines use :meth:`members` instead."""
+        return asyncio.run(self.members().kill_leader())
 
     def processes(self) -> list[str]:
         """Command lines of all processes that belong to this folder: those that work in it or have it as an argument.

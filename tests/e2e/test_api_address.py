@@ -12,7 +12,7 @@ from typing import Self
 import pytest
 
 from tests.e2e.kubectl_support import Kubectl
-from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
+from tests.e2e.support import PATIENCE_S, WEB, Qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
@@ -68,11 +68,11 @@ def test_each_replica_is_killed_and_started_and_the_user_sees_no_error(qd: Qd) -
     rollout = kubectl.start("rollout", "status", "deployment/web")
     try:
         with Lister(kubectl) as lister:
-            for name in (*REPLICAS, qd.status()["leader"]):
+            for name in (*REPLICAS, qd.leader()):
                 qd.ok("local", "kill", name)
                 time.sleep(1)
                 qd.ok("local", "start", name)
-                wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
+                qd.wait_healthy()
             assert rollout.poll() is None
         failed = [f"{answer.returncode} {answer.stderr}" for answer in lister.answers if answer.returncode]
         assert (failed, len(lister.answers) > 10) == ([], True)

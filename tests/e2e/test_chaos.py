@@ -65,7 +65,7 @@ def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refu
     assert "undid 1 fault;" in healed.stdout
     assert not stopped()
     assert undo_list(qd) == []
-    wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
+    qd.wait_healthy()
     assert "nothing to undo" in qd.ok("chaos", "heal").stdout
 
 
@@ -77,7 +77,7 @@ def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
     assert [activity["status"] for activity in journal["run"] + journal["rollbacks"]] == ["succeeded"] * 5
     assert journal["run"][0]["output"]["victims"] == [before]
     assert undo_list(qd) == []
-    wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
+    qd.wait_healthy()
     assert qd.status()["leader"] != before
 
 
@@ -203,4 +203,4 @@ def test_ctrl_c_in_mid_fault_heals(qd: Qd) -> None:
     assert code == 130, text
     assert "undoing: kill -9" in text
     assert undo_list(qd) == []
-    wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
+    qd.wait_healthy()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support import PATIENCE_S, SLACK, WEB, Qd, wait_until
+from tests.e2e.support import SLACK, WEB, Qd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -72,7 +72,7 @@ def test_one_screen_tells_the_three_promises_with_the_figures_of_the_report(demo
 
 def test_the_cluster_is_left_as_it_was(demo: Demo) -> None:
     # A busy machine answers late, so the test waits for the state.
-    wait_until(lambda: all(replica["healthy"] for replica in demo[0].status()["replicas"]), PATIENCE_S)
+    demo[0].wait_healthy()
     found = demo[0].status()
     assert [(node["name"], node["ready"]) for node in found["nodes"]] == [(f"node-{n}", True) for n in (1, 2, 3)]
     assert found["pods_ready"] == 6

@@ -182,7 +182,7 @@ def test_a_torn_end_of_a_log_is_cut_and_told(qd: Qd) -> None:
     with segment.open("ab") as log:
         log.write(b"\x01\x02\x03\x04\x05")
     qd.ok("local", "start", victim)
-    wait_until(lambda: all(r["healthy"] for r in qd.status()["replicas"]), PATIENCE_S)
+    qd.wait_healthy()
     assert {r["name"]: r["torn_bytes"] for r in qd.status()["replicas"]}[victim] == 5
     assert (
         f"{victim}: the last log record was incomplete and was removed at the start (5 bytes)" in qd.ok("status").stdout
@@ -210,4 +210,4 @@ def test_a_replica_whose_log_was_damaged_refuses_to_start_and_the_others_serve_o
     finally:
         segment.write_bytes(whole)
         qd.ok("local", "start", victim)
-        wait_until(lambda: all(r["healthy"] for r in qd.status()["replicas"]), PATIENCE_S)
+        qd.wait_healthy()

@@ -70,7 +70,7 @@ async def test_a_command_runs_through_every_replica(qd: Qd) -> None:
 
 
 async def test_a_command_outlives_the_leader_that_it_does_not_run_through(qd: Qd) -> None:
-    leader = qd.status()["leader"]
+    leader = await qd.members().leader()
     follower = next(name for name in ("r1", "r2", "r3") if name != leader)
     async with running(qd, follower, "cat") as socket:
         await socket.receive()

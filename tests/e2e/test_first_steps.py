@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 from collections.abc import Iterator
 
@@ -51,8 +50,7 @@ def test_objects_and_keys_outlive_the_leader(qd: Qd) -> None:
     assert etcdctl(qd, "put", "greeting", "hello") == "OK\n"
 
     before = qd.status()
-    leader = next(replica for replica in before["replicas"] if replica["name"] == before["leader"])
-    os.kill(leader["pid"], signal.SIGKILL)
+    qd.kill_leader()
 
     kubectl("scale", "deployment/web", "--replicas=7")
     kubectl("rollout", "status", "deployment/web")

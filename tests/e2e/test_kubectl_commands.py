@@ -672,7 +672,7 @@ def test_kubectl_prints_what_the_transcript_says(transcript: str, kubectl: Shell
 
 def test_what_is_under_way_goes_on_when_the_leader_is_killed(kubectl: Shell) -> None:
     replicas = kubectl.qd.status()["replicas"]
-    leader = kubectl.qd.status()["leader"]
+    leader = kubectl.qd.leader()
     context = kubectl("config", "current-context")
     kubectl("config", "use-context", next(r["name"] for r in replicas if r["name"] != leader))
     kubectl("create", "deployment", "slow", "--image=host", "--replicas=3", "--", "sleep", "1000")

@@ -51,7 +51,7 @@ def test_a_manager_alone_follows_the_leader_and_is_replaced_when_it_dies(tmp_pat
             apply(kubectl, workload("Deployment", "web", replicas=1))
             eventually(lambda: len(running_pods(kubectl)) == 1)
             before = works()
-            qd.ok("leader", "move", "r2" if qd.status()["leader"] == "r1" else "r1")
+            qd.ok("leader", "move", "r2" if qd.leader() == "r1" else "r1")
             eventually(lambda: (now := works()) != before and now.startswith("quarterdeck/far/"))
             kubectl("scale", "deployment/web", "--replicas=2")
             eventually(lambda: len(running_pods(kubectl)) == 2)

@@ -55,8 +55,7 @@ def test_every_query_of_the_dashboard_has_data_and_targets_follow_the_cluster(qd
         get(ingress_address(qd), "/")
         prometheus.wait_for_targets("kubelet", "node-1 up", "node-2 up", "node-3 up")
 
-        leader = qd.status()["leader"]
-        qd.ok("local", "kill", leader)
+        leader = qd.kill_leader()
         qd.ok("local", "kill", "node-2")
         qd.ok("local", "remove-node", "node-3")
         prometheus.wait_for_targets(

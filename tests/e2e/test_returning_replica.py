@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 from pathlib import Path
 
 import pytest
@@ -32,8 +31,7 @@ async def test_the_first_client_of_a_restarted_follower_finds_its_caches_filled(
     async with started(OURS, tmp_path, PORT_BASE) as ours:
         await working(of_replicas(ours))
         follower = min(set(ours.endpoints) - {await ours.leader()})
-        ours.signal(follower, signal.SIGKILL)
-        await ours.gone(follower)
+        await ours.kill(follower)
         ours.cluster.start(follower)
         reader, writer = await first_connection(ours.endpoints[follower])
         writer.write(b"GET /readyz/caches HTTP/1.1\r\nHost: replica\r\nConnection: close\r\n\r\n")

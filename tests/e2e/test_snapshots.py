@@ -298,7 +298,7 @@ def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     assert "no replica answers (127.0.0.1:1)" in nobody.stderr
     for name in "r1", "r2", "r3":
         qd.ok("local", "start", name)
-    wait_until(lambda: all(replica["healthy"] for replica in qd.status()["replicas"]), PATIENCE_S)
+    qd.wait_healthy()
     assert found(qd, "stays") == "new"
 
     done = qd.ok("snapshot", "restore", str(foreign), "--yes", "--force")

@@ -12,40 +12,19 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from controlplane.client import ApiError, OperatorClient
+from controlplane.client import ApiError
 from controlplane.client.members_client import MembersClient
-from controlplane.client.operator_client import leader_of
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import NodeSpec, ReplicaSpec, plan
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from tests.integration.etcd_rig import free_port
+from tools.harness.cluster import ClusterUnderTest
 
 _TIMEOUT_S = 60.0
 
 
-class Fleet:
-    """Three replicas without TLS (0.1 does not support it), possibly agents, and the view of their operators."""
-
-    def __init__(self, cluster: LocalCluster) -> None:
-        self.cluster = cluster
-        self.endpoints = cluster.spec.endpoints
-
-    async def status(self, replica: ReplicaSpec) -> operator_pb2.StatusResponse | None:
-        async with OperatorClient(replica.client, timeout_ms=1_000) as client:
-            try:
-                return await client.status()
-            except ApiError:
-                return None
-
-    async def leader(self) -> str:
-        """The name of the leader, once a majority agrees on one."""
-        async with asyncio.timeout(_TIMEOUT_S):
-            while True:
-                answers = [a for r in self.cluster.spec.replicas if (a := await self.status(r)) is not None]
-                name, _ = leader_of(answers, len(self.cluster.spec.replicas))
-                if name is not None:
-                    return name
-                await asyncio.sleep(0.1)
+class Fleet(ClusterUnderTest):
+    """Three replicas without TLS (0.1 does not support it) and possibly agents, whose code can be replaced."""
 
     async def ready(self, name: str) -> None:
         """Return when the health port of the replica or agent reports that it is ready."""
@@ -60,14 +39,14 @@ class Fleet:
         """Return the state when all three replicas have the same revision and hash."""
         async with asyncio.timeout(_TIMEOUT_S):
             while True:
-                answers = [a for r in self.cluster.spec.replicas if (a := await self.status(r)) is not None]
+                answers = list((await self.statuses()).values())
                 if len(answers) == 3 and len({(a.revision, a.state_hash) for a in answers}) == 1:
                     return answers[0]
                 await asyncio.sleep(0.1)
 
     async def lead(self, name: str) -> None:
         """Transfer the leadership to this replica."""
-        client = MembersClient(self.endpoints)
+        client = MembersClient(self.clients)
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 ids = {member.name: member.ID for member in await client.members()}
@@ -90,8 +69,7 @@ class Fleet:
     async def replace(self, name: str, source: Path | None) -> None:
         """Stop a process in order (a leader transfers its leadership first), and start it on its data with the code of
         ``source``. None: this source tree."""
-        forced = await asyncio.to_thread(self.cluster.processes.stop, [name], timeout_s=_TIMEOUT_S)
-        assert not forced, f"{name} did not stop by itself:\n{self.cluster.processes.log_tail(name, 20)}"
+        await self.stop(name)
         if source is None:
             self.cluster.sources.pop(name, None)
         else:

@@ -9,14 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import signal
-import time
 from pathlib import Path
 
 import pytest
 
 from controlplane.base.errors import NotCoveredError
-from controlplane.client import EtcdClient
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.raft.snapshots import read_snapshot_file
@@ -25,7 +22,7 @@ from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.point_in_time import RestoredState, materialize
 from controlplane.recovery.repository import Repository, clusters
 from controlplane.store.store import Store
-from tests.integration.rolling_upgrade_support import Fleet, running
+from tests.integration.rolling_upgrade_support import running
 from tools.harness.writer import TimedWrite, TimedWriter
 
 log = logging.getLogger(__name__)
@@ -66,36 +63,23 @@ async def archived(archive: Path, revision: int) -> None:
             await asyncio.sleep(0.1)
 
 
-async def kill_the_leader(fleet: Fleet) -> None:
-    leader = await fleet.leader()
-    await asyncio.to_thread(fleet.cluster.kill, leader)
-    fleet.cluster.start(leader)
-    await fleet.ready(leader)
-
-
 async def test_the_loss_of_all_disks_costs_only_writes_that_the_archive_had_no_time_for(tmp_path: Path) -> None:
     seed = random.randrange(1 << 30)
     chance = random.Random(seed)
     archive = tmp_path / "archive"
     async with running(tmp_path, None, "--archive", str(archive), "--archive-snapshot-every", "5s") as fleet:
-        clients = [EtcdClient(fleet.endpoints, first=first) for first in fleet.endpoints]
+        clients = [fleet.client(first) for first in fleet.clients]
         async with TimedWriter(clients, b"w/", retry_s=0.05) as writers:
             await writers.more(20)
             for _ in range(_KILLS):
                 await asyncio.sleep(chance.random())
-                await kill_the_leader(fleet)
+                await fleet.restart(await fleet.kill_leader())
             await writers.more(100)
             kept = max(write.revision for write in writers.acknowledged)
             await archived(archive, kept)  # the writers continue meanwhile
             await asyncio.sleep(chance.random())
-            names = [replica.name for replica in fleet.cluster.spec.replicas]
-            killed_at = time.monotonic()
-            for name in names:
-                fleet.cluster.processes.signal(name, signal.SIGKILL)
+            killed_at = await fleet.lose_everything()
             writers.abandon()
-        for name in names:
-            await asyncio.to_thread(fleet.cluster.processes.wait_gone, name)
-            await asyncio.to_thread(fleet.cluster.destroy_replica_data, name)
     acknowledged = writers.acknowledged
     found = await asyncio.to_thread(materialize, str(archive), scratch=tmp_path / "found")
     lost = [write for write in acknowledged if write.revision > found.revision]
@@ -126,7 +110,7 @@ async def test_a_cluster_founded_again_does_not_go_on_in_the_archive_of_the_lost
     for life, writes in ((b"first", 200), (b"second", 5)):
         options = ("--archive", str(archive), "--cluster-token", "the-same")
         async with running(tmp_path / life.decode(), None, *options) as fleet:
-            client = EtcdClient(fleet.endpoints)
+            client = fleet.client()
             for count in range(writes):
                 assert isinstance(await client.put(b"w/%d" % count, life), Acknowledged)
             await client.close()

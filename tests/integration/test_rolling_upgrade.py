@@ -127,7 +127,7 @@ async def roll(
         half_way: called with each replaced replica while others are not replaced yet.
         service: the address that a client calls all the time; it may retry a request once.
     """
-    work = Load(fleet.endpoints, history, service)
+    work = Load(fleet.clients, history, service)
     try:
         await work.start()
         await work.more()
@@ -176,7 +176,7 @@ async def web(fleet: Fleet) -> tuple[str, int]:
 
 @asynccontextmanager
 async def api(fleet: Fleet) -> AsyncIterator[GrpcClient]:
-    client = GrpcClient(fleet.endpoints)
+    client = GrpcClient(fleet.clients)
     try:
         yield client
     finally:
@@ -218,7 +218,7 @@ async def nothing_deleted(client: GrpcClient) -> AsyncIterator[set[str]]:
 
 async def relocated(fleet: Fleet, *, nodes: int) -> None:
     """Return when all objects are at the keys that Kubernetes uses."""
-    client = EtcdClient(fleet.endpoints)
+    client = fleet.client()
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             while (await client.get_prefix(b"/registry/nodes/")).kvs:  # noqa: ASYNC110 - polls the leader's progress

@@ -17,7 +17,8 @@ from chaos.flood.simulated_agent import CAPACITY, SimulatedAgent, hold_session
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
 from node.link.session import MOVE_JITTER_S
-from tools.bench.peers import BenchCluster, tls_for_grpc
+from tools.bench.peers import BenchCluster
+from tools.harness.cluster import tls_for_grpc
 
 __all__ = ["CAPACITY", "PROCESS", "room_for", "start_agents"]
 

@@ -28,7 +28,8 @@ from chaos.flood.h2client import connect
 from controlplane.pb.etcd import rpc_pb2
 from tools.bench.checkperf import check_perf
 from tools.bench.load import closed_loop, put_of
-from tools.bench.peers import OURS, PEER, STATUS, BenchCluster
+from tools.bench.peers import OURS, PEER, BenchCluster, started
+from tools.harness.cluster import STATUS
 
 __all__ = ["Cost", "main", "measure"]
 
@@ -69,14 +70,8 @@ async def measure(kind: str, port_base: int, load: str, seconds: float, *, tls: 
     """Start a cluster, warm it up, apply the load, and stop the cluster. ``load`` is a number of clients, or a workload
     of `check perf`, which takes 60 s."""
     with tempfile.TemporaryDirectory(prefix="cost-") as folder:
-        peer = BenchCluster(kind, Path(folder), port_base, tls=tls)
-        try:
-            await peer.start()
-            for name in peer.endpoints:
-                await peer.serving(via=name)
+        async with started(kind, Path(folder), port_base, tls=tls) as peer:
             return await _loaded(peer, load, seconds)
-        finally:
-            await peer.stop()
 
 
 async def _loaded(peer: BenchCluster, load: str, seconds: float) -> Cost:

@@ -40,7 +40,7 @@ async def _gap(peer: BenchCluster, fault: str) -> float:
     if fault == "SIGSTOP":
         await peer.serving(via=leader)
     else:
-        await peer.gone(leader)
+        await peer.kill(leader)
         await peer.restart(leader)
     await asyncio.sleep(_REST_S)
     return gap

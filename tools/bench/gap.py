@@ -11,7 +11,7 @@ from typing import Final
 from chaos.flood.h2client import CallFailedError, H2Client, connect
 from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.pb.etcd import rpc_pb2
-from tools.bench.peers import PUT
+from tools.harness.cluster import PUT
 from tools.harness.writer import TimedWriter
 
 __all__ = ["longest_gap"]

@@ -20,7 +20,8 @@ from typing import Final
 
 from chaos.flood.h2client import H2Client, connect
 from controlplane.pb.etcd import rpc_pb2
-from tools.bench.peers import PUT, RANGE
+from tools.bench.peers import RANGE
+from tools.harness.cluster import PUT
 
 __all__ = [
     "Call",

@@ -1,5 +1,5 @@
-"""Starts and controls the two systems under test with the same interface: three replicas of our store, and an etcd
-cluster with three members.
+"""Creates, measures and removes the two systems under test: three replicas of our store, and an etcd cluster with
+three members.
 
 Commands that are still running are stopped when the benchmark ends. Both systems run on loopback with default settings
 and fsync on. Unless a case asks for TLS, they run without it, as is usual for `etcdctl check perf`.
@@ -8,22 +8,18 @@ and fsync on. Unless a case asks for TLS, they run without it, as is usual for `
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
-import shutil
 import signal
-import ssl
 import subprocess
-import time
 import urllib.request
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
 import psutil
 
-from chaos.flood.h2client import CallFailedError, connect
+from chaos.cluster.cluster import run_in_thread
 from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
 from controlplane.local import etcd, hints, ports
@@ -31,31 +27,27 @@ from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.hosts import Hosts
 from controlplane.local.restore import restore_replicas
 from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
-from controlplane.pb.etcd import rpc_pb2
-from controlplane.pb.quarterdeck.v1 import operator_pb2
 from tools.bench.looplag import LoopLag
 from tools.bench.release import Release
+from tools.harness.cluster import ClusterUnderTest
 
-__all__ = ["OURS", "PEER", "PUT", "RANGE", "RELEASE", "BenchCluster", "etcdctl", "started", "tls_for_grpc"]
+__all__ = ["OURS", "PEER", "RANGE", "RELEASE", "BenchCluster", "etcdctl", "started"]
 
 OURS: Final = "quarterdeck"
 PEER: Final = "etcd"
 #: An earlier release of Quarterdeck.
 RELEASE: Final = "release"
-PUT: Final = "/etcdserverpb.KV/Put"
 RANGE: Final = "/etcdserverpb.KV/Range"
-STATUS: Final = "/etcdserverpb.Maintenance/Status"
-_OUR_STATUS: Final = "/quarterdeck.v1.Operator/Status"
-
-#: This is long because a member may first have to read a million keys.
-_SERVING_S: Final = 300.0
 
 
-class BenchCluster:
+class BenchCluster(ClusterUnderTest):
     """One cluster of three members. ``kind`` is :data:`OURS`, :data:`PEER`, or :data:`RELEASE`, whose replicas run
     ``release``. With ``hosts``, each member runs in its own network namespace. ``tls`` enables TLS on all links.
     ``archive`` enables the backups of our store. `make cluster` enables both. With ``on_etcd``, our replicas keep
     their state in three more processes of etcd."""
+
+    #: This is long because a member may first have to read a million keys.
+    patience_s = 300.0
 
     def __init__(
         self,
@@ -77,71 +69,29 @@ class BenchCluster:
         spec = dataclasses.replace(spec, extra_replica_args=replica_args)
         if hosts is not None:
             spec = _on_hosts(spec, hosts)
-        self.cluster = LocalCluster.create(folder / kind / FOLDER, spec)
+        super().__init__(LocalCluster.create(folder / kind / FOLDER, spec), is_etcd=kind == PEER)
         if kind == RELEASE:
             assert release is not None
             self.cluster.python = release.python
             self.cluster.sources = {replica.name: release.sources for replica in spec.replicas}
         if hosts is not None:
             self.cluster.enter = hosts.enter
-        members = spec.replicas if kind != PEER else spec.store
-        #: Name of a member -> its client endpoint.
-        self.endpoints: dict[str, str] = {member.name: member.client for member in members}
-        self._client_tls = tls_for_grpc(self.cluster)
         self._etcd_below = [member.name for member in spec.store] if on_etcd else []
 
-    @property
-    def clients(self) -> list[str]:
-        """Client endpoints of all members."""
-        return list(self.endpoints.values())
+    # -- starting and removing -----------------------------------------------------------------------------------
 
-    def client_tls(self) -> ssl.SSLContext | None:
-        """Return the TLS settings for clients, or None without TLS."""
-        return self._client_tls
-
-    # -- starting and stopping -----------------------------------------------------------------------------------
-
-    async def start(self) -> float:
-        """Start all members that do not run. Return the seconds until a write was acknowledged."""
-        begin = time.monotonic()
+    async def start(self) -> None:
+        """Start all members that do not run, and wait until a write is acknowledged."""
         for name in (*self._etcd_below, *self.endpoints):
-            await self._start(name)
+            await run_in_thread(self._start, name)
         await self.serving()
-        return time.monotonic() - begin
 
-    async def serving(self, *, via: str | None = None) -> None:
-        """Wait until a write is acknowledged, through the member ``via`` or through any member. Replicas on etcd do
-        not serve its API, so they need only answer."""
-        end = time.monotonic() + _SERVING_S
-        put = rpc_pb2.PutRequest(key=b"bench/serving").SerializeToString()
-        method, message = (_OUR_STATUS, b"") if self._etcd_below else (PUT, put)
-        names = [via] if via is not None else list(self.endpoints)
-        while time.monotonic() < end:
-            self.cluster.check_alive(names)
-            for name in names:
-                with contextlib.suppress(OSError, CallFailedError, TimeoutError):
-                    async with asyncio.timeout(2.0):
-                        client = await connect(self.endpoints[name], self.client_tls())
-                        try:
-                            await client.unary(method, message)
-                        finally:
-                            client.close()
-                    return
-            await asyncio.sleep(0.005)
-        tail = self.cluster.processes.log_tail(names[0])
-        raise RuntimeError(f"{self.kind} does not serve after {_SERVING_S:g} s; the last output of {names[0]}:\n{tail}")
-
-    async def whole(self) -> None:
-        """Wait until every member serves. The first acknowledged write needs only two of them."""
-        for name in self.endpoints:
-            await self.serving(via=name)
-
-    async def stop(self) -> None:
+    async def remove(self) -> None:
         """Stop all processes, including those that a case has added, and delete the folder. A cancellation is
         raised only afterwards."""
-        await _finish(self._stop_now)
+        await run_in_thread(self._remove)
 
-    def _stop_now(self) -> None:
+    def _remove(self) -> None:
         processes = self.cluster.processes
         added = [name for name in processes.names() if name not in self.cluster.names]
         processes.stop(added, signum=signal.SIGKILL)
@@ -150,57 +100,12 @@ class BenchCluster:
 
     # -- members -------------------------------------------------------------------------------------------------
 
-    async def leader(self) -> str:
-        """Return the name of the current leader."""
-        for endpoint in self.endpoints.values():
-            with contextlib.suppress(OSError, CallFailedError):
-                client = await connect(endpoint, self.client_tls())
-                try:
-                    if self._etcd_below:
-                        if name := operator_pb2.StatusResponse.FromString(await client.unary(_OUR_STATUS, b"")).leader:
-                            return name
-                        continue
-                    status = rpc_pb2.StatusResponse.FromString(await client.unary(STATUS, b""))
-                finally:
-                    client.close()
-                if status.leader == 0:
-                    continue
-                for name, other in self.endpoints.items():
-                    if await self._member_id(other) == status.leader:
-                        return name
-        raise RuntimeError(f"{self.kind} has no leader")
-
     async def leader_first(self) -> list[str]:
         """Return the client endpoints, starting with the leader's. A single client uses the first one."""
         leader = self.endpoints[await self.leader()]
         return sorted(self.clients, key=lambda endpoint: endpoint != leader)
 
-    async def _member_id(self, endpoint: str) -> int:
-        with contextlib.suppress(OSError, CallFailedError):
-            client = await connect(endpoint, self.client_tls())
-            try:
-                return rpc_pb2.StatusResponse.FromString(await client.unary(STATUS, b"")).header.member_id
-            finally:
-                client.close()
-        return 0
-
-    def signal(self, name: str, signum: signal.Signals) -> None:
-        self.cluster.processes.signal(name, signum)
-
-    async def gone(self, name: str) -> None:
-        await asyncio.to_thread(self.cluster.processes.wait_gone, name, timeout_s=30.0)
-
-    async def restart(self, name: str, *, via: str | None = None) -> None:
-        """Start one member again, and wait until it serves, or until the member ``via`` does."""
-        await self._start(name)
-        await self.serving(via=via or name)
-
-    async def _start(self, name: str) -> None:
-        """Start one member. If the caller is cancelled meanwhile, the cancellation is raised after the member has
-        started. The caller must then stop the member."""
-        await _finish(lambda: self._start_now(name))
-
-    def _start_now(self, name: str) -> None:
+    def _start(self, name: str) -> None:
         """Start one member. etcd runs with its own defaults here, without the tuned settings that a local cluster uses
         for its etcd store."""
         if self.kind != PEER:
@@ -262,14 +167,6 @@ class BenchCluster:
         times = [psutil.Process(pid).cpu_times() for name in self.endpoints if (pid := self.pid(name))]
         return sum(t.user + t.system for t in times)
 
-    def pid(self, name: str) -> int | None:
-        return self.cluster.processes.pid(name)
-
-    def wipe(self, name: str) -> None:
-        """Delete the data directory of a stopped member."""
-        directory = self.cluster.replica_dir(name) if self.kind != PEER else self.cluster.store_dir(name)
-        shutil.rmtree(directory, ignore_errors=True)
-
 
 @asynccontextmanager
 async def started(
@@ -300,26 +197,7 @@ async def started(
         await peer.whole()
         yield peer
     finally:
-        await peer.stop()
-
-
-def tls_for_grpc(cluster: LocalCluster) -> ssl.SSLContext | None:
-    """Return the administrator's TLS settings for gRPC, or None without TLS."""
-    credentials = cluster.credentials()
-    if credentials is None:
-        return None
-    context = credentials.client
-    context.set_alpn_protocols(["h2"])
-    return context
-
-
-async def _finish(work: Callable[[], None]) -> None:
-    """Run blocking work in a thread, and wait for its end even if the caller is cancelled."""
-    running = asyncio.create_task(asyncio.to_thread(work))
-    try:
-        await asyncio.shield(running)
-    finally:
-        await asyncio.wait({running})
+        await peer.remove()
 
 
 def _on_hosts(spec: ClusterSpec, hosts: Hosts) -> ClusterSpec:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import time
 from typing import Final
 
@@ -49,8 +48,7 @@ async def _restart_follower(peer: BenchCluster, keys: int) -> float:
     """Kill a follower. Return the seconds from its start to the first write through it."""
     leader = await peer.leader()
     follower = next(name for name in peer.endpoints if name != leader)
-    peer.signal(follower, signal.SIGKILL)
-    await peer.gone(follower)
+    await peer.kill(follower)
     began_s = time.perf_counter()
     await peer.restart(follower)
     took_s = time.perf_counter() - began_s

@@ -10,9 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
-import signal
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -59,17 +56,8 @@ async def _lose_and_restore(row: DrillRow, peer: BenchCluster, folder: Path) -> 
     save_s = time.monotonic()
     await peer.save_snapshot(file)
     row.notes.append(f"snapshot saved in {time.monotonic() - save_s:.2f} s")
-    for name in peer.endpoints:
-        peer.signal(name, signal.SIGKILL)
-    for name in peer.endpoints:
-        await peer.gone(name)
-    dead_s = time.monotonic()
-    for name in peer.endpoints:
-        peer.wipe(name)
-    if peer.kind == OURS:
-        commands = asyncio.create_task(_qd_restore(peer, file))
-    else:
-        commands = asyncio.create_task(_etcd_restore(peer, file))
+    dead_s = await peer.lose_everything()
+    commands = asyncio.create_task(_restore(peer, file))
     serving = asyncio.create_task(_first_write(peer, commands))
     await asyncio.gather(commands, serving)
     row.point_s, row.recovery_s, row.command_s = dead_s - save_s, serving.result() - dead_s, time.monotonic() - dead_s
@@ -107,18 +95,9 @@ async def _first_write(peer: BenchCluster, commands: asyncio.Task[None]) -> floa
     return time.monotonic()
 
 
-async def _qd_restore(peer: BenchCluster, file: Path) -> None:
-    child = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", "from controlplane.cli.main import main; main()",
-        "snapshot", "restore", str(file), "--yes",
-        env={**os.environ, "QD_FOLDER": str(peer.cluster.root), "QD_ENDPOINTS": ""},
-        stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    _, said = await child.communicate()
-    if child.returncode:
-        raise DrillFailedError(f"qd snapshot restore ended with {child.returncode}: {said.decode().strip()}")
-
-
-async def _etcd_restore(peer: BenchCluster, file: Path) -> None:
-    await peer.restore_snapshot(file)
-    await peer.start()
+async def _restore(peer: BenchCluster, file: Path) -> None:
+    if peer.kind == OURS:
+        await peer.ok("snapshot", "restore", str(file), "--yes")
+    else:
+        await peer.restore_snapshot(file)
+        await peer.start()

@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.client import EtcdClient
-from tools.drill.fleet import OWN, CommandResult, DrillFailedError, Fleet
+from tools.drill.fleet import DrillFailedError, Fleet
 from tools.drill.row import DrillRow
+from tools.harness.cluster import OWN, CommandResult
+from tools.harness.waiting import until
 from tools.harness.writer import TimedWrite, TimedWriter
 
 __all__ = ["DRILLS"]
@@ -121,10 +123,10 @@ async def all_lost(fleet: Fleet, row: DrillRow, folder: Path) -> None:
         await fleet.ok("snapshot", "save", str(file))
         await asyncio.sleep(_LOAD_S)
         before = fleet.processes()
-        dead_s = await asyncio.to_thread(fleet.lose_everything)
+        dead_s = await fleet.lose_everything()
         ticks.abandon()
     await _restored(fleet, row, dead_s, str(file))
-    row.point_s = recovery_point_s(await ticks.lost(EtcdClient(fleet.cluster.spec.endpoints)), dead_s)
+    row.point_s = recovery_point_s(await ticks.lost(fleet.client()), dead_s)
     if row.point_s > dead_s - began_s:
         raise DrillFailedError("a write that was acknowledged before the snapshot began is missing from it")
     await _as_it_was(fleet, row, file, before)
@@ -136,13 +138,13 @@ async def newest_is_damaged(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     row.point = "the last archived write"
     await fleet.ok("snapshot", "save", str(file))
     cluster_id = _cluster_id(await fleet.ok("snapshot", "verify", str(file)))
-    await _two_archived(fleet, cluster_id)
+    await until("two snapshots are archived", lambda: len(_archived(fleet, cluster_id)) >= 2, timeout_s=60.0)
     await fleet.ok("snapshot", "save", str(file))
     async with _ticks(fleet, b"damaged/") as ticks:
         await ticks.more(1)
         await asyncio.sleep(_ARCHIVED_S)
         before = fleet.processes()
-        dead_s = await asyncio.to_thread(fleet.lose_everything)
+        dead_s = await fleet.lose_everything()
         ticks.abandon()
     newest = _archived(fleet, cluster_id)[-1]
     data = bytearray(newest.read_bytes())
@@ -153,7 +155,7 @@ async def newest_is_damaged(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     if newest.name not in done.err or "taking the snapshot before it" not in done.err:
         raise DrillFailedError(f"the command did not report the damage: {done.err.strip()}")
     row.notes.append("the damaged snapshot was reported, and the one before it was restored, with the log")
-    row.point_s = recovery_point_s(await ticks.lost(EtcdClient(fleet.cluster.spec.endpoints)), dead_s)
+    row.point_s = recovery_point_s(await ticks.lost(fleet.client()), dead_s)
     if row.point_s > _POINT_MAX_S:
         raise DrillFailedError(f"a write acknowledged {row.point_s:.2f} s before the loss is missing")
     await _as_it_was(fleet, row, file, before)
@@ -161,7 +163,7 @@ async def newest_is_damaged(fleet: Fleet, row: DrillRow, folder: Path) -> None:
 
 def _ticks(fleet: Fleet, prefix: bytes) -> TimedWriter:
     """Return a writer whose lost writes show the recovery point, with a resolution of 20 ms."""
-    return TimedWriter([EtcdClient(fleet.cluster.spec.endpoints)], OWN + prefix, pause_s=0.02)
+    return TimedWriter([fleet.client()], OWN + prefix, pause_s=0.02)
 
 
 def recovery_point_s(lost: Sequence[TimedWrite], disaster_s: float) -> float:
@@ -171,9 +173,12 @@ def recovery_point_s(lost: Sequence[TimedWrite], disaster_s: float) -> float:
 
 async def _restored(fleet: Fleet, row: DrillRow, dead_s: float, *source: str) -> CommandResult:
     """Restore everything from this source while clients wait for the first write. Return the result of the command."""
-    row.recovery_s, done = await asyncio.gather(
-        fleet.first_write(dead_s), fleet.ok("snapshot", "restore", *source, "--yes")
-    )
+
+    async def first_write_s() -> float:
+        await fleet.serving(must_run=False)
+        return time.monotonic() - dead_s
+
+    row.recovery_s, done = await asyncio.gather(first_write_s(), fleet.ok("snapshot", "restore", *source, "--yes"))
     row.command_s = done.seconds
     row.notes.append(f"{_keys(done)} keys restored and compared")
     return done
@@ -271,14 +276,12 @@ def _nothing_of(found: Sequence[Mapping[str, Any]], what: str) -> None:
 
 
 async def _team_runs(fleet: Fleet) -> None:
-    await fleet.ok("rollout", "status", "deployment/shop", "-n", "team", "--timeout", "60s")
-    deadline_s = time.monotonic() + 30.0
-    while time.monotonic() < deadline_s:
+    async def all_run() -> bool:
         pods = json.loads((await fleet.ok("get", "pods", "-n", "team", "-o", "json")).out)["items"]
-        if len(pods) == _TEAM_PODS and all(pod["status"].get("phase") == "Running" for pod in pods):
-            return
-        await asyncio.sleep(0.1)
-    raise DrillFailedError(f"fewer than {_TEAM_PODS} pods run in the namespace after 30 s")
+        return len(pods) == _TEAM_PODS and all(pod["status"].get("phase") == "Running" for pod in pods)
+
+    await fleet.ok("rollout", "status", "deployment/shop", "-n", "team", "--timeout", "60s")
+    await until(f"{_TEAM_PODS} pods run in the namespace", all_run, 0.1, timeout_s=30.0)
 
 
 async def swapped_live(fleet: Fleet, row: DrillRow, folder: Path) -> None:
@@ -288,9 +291,9 @@ async def swapped_live(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     saved_s = time.monotonic()
     await fleet.ok("snapshot", "save", str(file))
     before = fleet.processes()
-    endpoints = fleet.cluster.spec.endpoints
+    endpoints = fleet.clients
     clients = [EtcdClient(endpoints[number % len(endpoints) :]) for number in range(_LOAD_CLIENTS)]
-    watching, began_s = asyncio.create_task(_watch_until_compacted(endpoints)), time.monotonic()
+    watching, began_s = asyncio.create_task(_watch_until_compacted(fleet)), time.monotonic()
     try:
         async with TimedWriter(clients, _LOAD, value_bytes=200) as load:
             await asyncio.sleep(_LOAD_S)
@@ -305,7 +308,7 @@ async def swapped_live(fleet: Fleet, row: DrillRow, folder: Path) -> None:
         watching.cancel()
         (watched,) = await asyncio.gather(watching, return_exceptions=True)
     row.command_s = row.recovery_s = done.seconds
-    lost = sum(write.revision >= int(found[1]) for write in await load.lost(EtcdClient(endpoints)))
+    lost = sum(write.revision >= int(found[1]) for write in await load.lost(fleet.client()))
     row.notes.append(f"{_keys(done)} keys restored and compared")
     acknowledged = len(load.acknowledged)
     row.notes.append(f"{acknowledged} writes acknowledged; {lost} of them were lost after the state was replaced")
@@ -313,14 +316,14 @@ async def swapped_live(fleet: Fleet, row: DrillRow, folder: Path) -> None:
         raise DrillFailedError(f"{lost} acknowledged writes are missing, {len(load.unacknowledged)} writes failed")
     if watched is not None:
         raise DrillFailedError(f"the watcher was not told to list again; it ended with {watched!r}")
-    async with EtcdClient(endpoints) as client:
+    async with fleet.client() as client:
         await client.delete(_LOAD, range_end=_LOAD_END)
     await _as_it_was(fleet, row, file, before)
 
 
-async def _watch_until_compacted(endpoints: Sequence[str]) -> None:
+async def _watch_until_compacted(fleet: Fleet) -> None:
     """Watch the keys of the load until the cluster tells the watcher to list again. Raises ApiError."""
-    async with EtcdClient(endpoints) as client, client.watch(_LOAD, range_end=_LOAD_END) as stream:
+    async with fleet.client() as client, client.watch(_LOAD, range_end=_LOAD_END) as stream:
         async for response in stream:
             if response.compact_revision > 0:
                 return
@@ -333,23 +336,14 @@ def _archived(fleet: Fleet, cluster_id: str) -> list[Path]:
     return sorted((path for folder in mine for path in folder.rglob("*.qdsnap")), key=lambda path: path.name)
 
 
-async def _two_archived(fleet: Fleet, cluster_id: str) -> None:
-    """Wait until the replicas have archived two scheduled snapshots."""
-    deadline_s = time.monotonic() + 60.0
-    while len(_archived(fleet, cluster_id)) < 2:
-        if time.monotonic() > deadline_s:
-            raise DrillFailedError("the replicas did not save two snapshots within 60 s")
-        await asyncio.sleep(0.2)
-
-
 async def _cluster_option(fleet: Fleet, folder: Path) -> list[str]:
     file = folder / "which.qdsnap"
     await fleet.ok("snapshot", "save", str(file))
     return ["--cluster", _cluster_id(await fleet.ok("snapshot", "verify", str(file)))]
 
 
-def _cluster_id(verified: object) -> str:
-    found = re.search(r"^cluster:\s+([0-9a-f]+)$", getattr(verified, "out", ""), re.MULTILINE)
+def _cluster_id(verified: CommandResult) -> str:
+    found = re.search(r"^cluster:\s+([0-9a-f]+)$", verified.out, re.MULTILINE)
     if found is None:
         raise DrillFailedError("qd snapshot verify did not report the cluster of the snapshot")
     return found[1]

@@ -1,80 +1,55 @@
-"""The fleet of a drill: a local cluster with pods and data, and the ``qd`` commands that an operator would type.
+"""The fleet of a drill: a local cluster with pods and data.
 
 It also provides the observations for the verdict: the stored objects and the running processes.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import dataclasses
 import json
-import os
-import signal
-import sys
-import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from chaos.cluster.observe import processes_of_pods
-from chaos.flood.h2client import CallFailedError, connect
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.examples import examples_folder
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.spec import ARCHIVE, plan
-from controlplane.pb.etcd import rpc_pb2
 from tools.bench.load import fill
-from tools.bench.peers import PUT
+from tools.harness.cluster import ClusterUnderTest
+from tools.harness.waiting import until
 
-__all__ = ["OWN", "CommandResult", "DrillFailedError", "Fleet"]
+__all__ = ["DrillFailedError", "Fleet"]
 
-#: Prefix of the keys that a drill writes during its run. They are not compared.
-OWN: Final = b"drill/"
 _WEB: Final = examples_folder() / "web.yaml"
-_FIRST_WRITE_MAX_S: Final = 120.0
 #: Snapshots are frequent, so that a drill need not wait long for the next one. They are kept for longer than a drill
 #: takes on a slow machine.
 _SNAPSHOT_EVERY: Final = "10s"
 _KEPT: Final = "last=60"
-_INTERRUPT_S: Final = 30.0
 
 
 class DrillFailedError(QuarterdeckError):
     """A drill did not end as required. The message says what was wrong."""
 
 
-@dataclass(frozen=True, slots=True)
-class CommandResult:
-    """The result of a command."""
-
-    code: int
-    out: str
-    err: str
-    seconds: float
-
-
-class Fleet:
+class Fleet(ClusterUnderTest):
     """Three replicas, three agents, and six pods behind a Service. Their files are under ``folder``."""
+
+    patience_s = 120.0
 
     def __init__(self, folder: Path, port_base: int) -> None:
         spec = plan(replicas=3, nodes=3, port_base=port_base, tls=False, archive=ARCHIVE)
         often = ("--archive-snapshot-every", _SNAPSHOT_EVERY, "--archive-keep", _KEPT)
         spec = dataclasses.replace(spec, extra_replica_args=often)
-        self.root = folder / FOLDER
+        super().__init__(LocalCluster.create(folder / FOLDER, spec))
         self._port_base = port_base
-        LocalCluster.create(self.root, spec)
 
     @property
     def cluster(self) -> LocalCluster:
         """The cluster as its folder describes it now. It is read on every access, because a restore replaces the
         cluster."""
         return LocalCluster.open(self.root)
-
-    @property
-    def replicas(self) -> Sequence[str]:
-        return [replica.name for replica in self.cluster.spec.replicas]
 
     @property
     def archive(self) -> Path:
@@ -84,82 +59,12 @@ class Fleet:
         """Start everything, wait until the Service answers, and write the keys."""
         up = ("local", "up", "--no-tls", "--port-base", str(self._port_base))
         await self.ok(*up, "--apply", str(_WEB), "--timeout", "120")
-        await fill(self.cluster.spec.endpoints, keys, value_bytes)
+        await fill(self.clients, keys, value_bytes)
 
     def down(self) -> None:
         """Stop everything and delete the folder."""
         self.cluster.down()
         self.cluster.destroy()
-
-    # -- commands ------------------------------------------------------------------------------------------------
-
-    async def qd(self, *argv: str) -> CommandResult:
-        """Run a ``qd`` command and wait for its end."""
-        began_s = time.monotonic()
-        child = await asyncio.create_subprocess_exec(
-            sys.executable, "-c", "from controlplane.cli.main import main; main()", *argv,
-            env={**os.environ, "QD_FOLDER": str(self.root), "QD_ENDPOINTS": "", "COLUMNS": "200"},
-            stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        try:
-            out, err = await child.communicate()
-        except asyncio.CancelledError:
-            # After this signal, the command stops the processes that it has started but not recorded yet.
-            with contextlib.suppress(ProcessLookupError):
-                child.send_signal(signal.SIGINT)
-            await asyncio.wait({asyncio.ensure_future(child.communicate())}, timeout=_INTERRUPT_S)
-            if child.returncode is None:
-                child.kill()
-                await child.wait()
-            raise
-        return CommandResult(child.returncode or 0, out.decode(), err.decode(), time.monotonic() - began_s)
-
-    async def ok(self, *argv: str) -> CommandResult:
-        """Run a ``qd`` command that must succeed. Raises DrillFailedError with its output if it fails."""
-        done = await self.qd(*argv)
-        if done.code:
-            raise DrillFailedError(f"qd {' '.join(argv)} ended with {done.code}: {(done.err or done.out).strip()}")
-        return done
-
-    # -- disasters -----------------------------------------------------------------------------------------------
-
-    def lose_everything(self) -> float:
-        """Kill all replicas with SIGKILL and delete their disks. Return the monotonic time at which the last one was
-        killed."""
-        cluster = self.cluster
-        for name in self.replicas:
-            cluster.kill(name)
-        dead_s = time.monotonic()
-        for name in self.replicas:
-            cluster.destroy_replica_data(name)
-        return dead_s
-
-    async def first_write(self, since_s: float) -> float:
-        """Return the seconds from ``since_s`` until any replica acknowledges a write. All replicas are asked
-        repeatedly."""
-        put = rpc_pb2.PutRequest(key=OWN + b"first-write", value=b"x").SerializeToString()
-
-        async def ask(endpoint: str) -> None:
-            while True:
-                with contextlib.suppress(OSError, CallFailedError, TimeoutError):
-                    async with asyncio.timeout(2.0):
-                        client = await connect(endpoint)
-                        try:
-                            await client.unary(PUT, put)
-                        finally:
-                            client.close()
-                    return
-                await asyncio.sleep(0.005)
-
-        asking = [asyncio.create_task(ask(endpoint)) for endpoint in self.cluster.spec.endpoints]
-        try:
-            done, _ = await asyncio.wait(asking, timeout=_FIRST_WRITE_MAX_S, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for task in asking:
-                task.cancel()
-        if not done:
-            raise DrillFailedError(f"no write was acknowledged within {_FIRST_WRITE_MAX_S:g} s")
-        return time.monotonic() - since_s
 
     # -- observations --------------------------------------------------------------------------------------------
 
@@ -197,21 +102,19 @@ class Fleet:
         return found
 
     async def gone(self, kind: str, name: str) -> None:
-        """Wait until the object no longer exists. Raises DrillFailedError on timeout."""
-        deadline_s = time.monotonic() + 60.0
-        while (await self.qd("get", kind, name)).code == 0:
-            if time.monotonic() > deadline_s:
-                raise DrillFailedError(f"{kind} {name} still exists after 60 s")
-            await asyncio.sleep(0.1)
+        """Wait until the object no longer exists."""
+
+        async def is_gone() -> bool:
+            return (await self.qd("get", kind, name)).code != 0
+
+        await until(f"{kind} {name} is deleted", is_gone, 0.1, timeout_s=60.0)
 
     async def settled(self) -> None:
         """Wait until every node is Ready and the Deployment has all its pods."""
+
+        async def are_ready() -> bool:
+            nodes = json.loads((await self.qd("status", "-o", "json")).out or "{}").get("nodes", [])
+            return len(nodes) == len(self.cluster.spec.nodes) and all(node["ready"] for node in nodes)
+
         await self.ok("rollout", "status", "deployment/web", "--timeout", "60s")
-        deadline_s = time.monotonic() + 30.0
-        while time.monotonic() < deadline_s:
-            status = json.loads((await self.qd("status", "-o", "json")).out or "{}")
-            nodes = status.get("nodes", [])
-            if len(nodes) == len(self.cluster.spec.nodes) and all(node["ready"] for node in nodes):
-                return
-            await asyncio.sleep(0.1)
-        raise DrillFailedError("not every node is Ready 30 s after the restore")
+        await until("every node is Ready", are_ready, 0.1, timeout_s=30.0)

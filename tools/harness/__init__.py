@@ -1,5 +1,6 @@
 """The code that end-to-end tests, drills and benchmarks share.
 
+- ``cluster`` is the interface to a local cluster: its members, its leader, faults, and waiting until it serves.
 - ``writer`` writes during a fault, and reports gaps, failed writes and lost writes.
 - ``waiting`` polls a condition with a time limit.
 """

@@ -18,7 +18,8 @@ from chaos.flood.h2client import CallFailedError, connect
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.integration.etcd_rig import Ours, ours
 from tools.bench import load
-from tools.bench.peers import PUT, RANGE
+from tools.bench.peers import RANGE
+from tools.harness.cluster import PUT
 
 
 @dataclass

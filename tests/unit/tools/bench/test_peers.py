@@ -40,7 +40,7 @@ async def test_a_cancelled_stop_still_removes_the_cluster(tmp_path: Path, monkey
     peer, stopped = BenchCluster(OURS, tmp_path, 30_900), []
     monkeypatch.setattr(peer.cluster, "down", lambda: stopped.append(True))
     assert peer.cluster.root.exists()
-    stopping = asyncio.create_task(peer.stop())
+    stopping = asyncio.create_task(peer.remove())
     await asyncio.sleep(0)
     stopping.cancel()
     with pytest.raises(asyncio.CancelledError):

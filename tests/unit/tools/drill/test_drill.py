@@ -14,8 +14,9 @@ from controlplane.client.etcd_client import Acknowledged
 from tools.drill import __main__ as command
 from tools.drill.__main__ import _beside, _drill, _missing_etcd
 from tools.drill.drills import DRILLS, inside, outside, recovery_point_s
-from tools.drill.fleet import CommandResult, DrillFailedError, Fleet
+from tools.drill.fleet import DrillFailedError, Fleet
 from tools.drill.row import DrillRow, DrillVerdict, print_table, verdict_of
+from tools.harness.cluster import CommandResult
 from tools.harness.writer import TimedWrite
 
 NOBODY = cast(Fleet, None)
@@ -167,7 +168,7 @@ def test_every_object_of_a_namespace_is_compared_and_every_one_elsewhere() -> No
     ]  # fmt: skip
     others = [
         difference("Namespace", "", "others"), difference("ConfigMap", "others", "comes"),
-        difference("Key", "", "drill/first-write"), difference("Pod", "default", "web-1"),
+        difference("Key", "", "harness/serving"), difference("Pod", "default", "web-1"),
     ]  # fmt: skip
     assert inside([*mine, *made_again, *others], "team") == mine
     assert outside([*mine, *made_again, *others], "team") == others
