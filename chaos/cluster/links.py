@@ -36,17 +36,8 @@ from controlplane.local.processes import Processes
 from controlplane.local.relay import STATS_S, RelayFiles
 from controlplane.local.spec import RELAY
 
-__all__ = ["FIGURES", "OUTSIDE", "Link", "Links", "links_of"]
+__all__ = ["OUTSIDE", "Link", "Links", "links_of"]
 
-#: Kind of link fault -> names of its numeric parameters.
-FIGURES: Final = {
-    "cut": (),
-    "loss": ("percent",),
-    "latency": ("delay_ms", "jitter_ms"),
-    "bandwidth": ("rate_bytes_s",),
-    "reset": ("every_ms",),
-    "slow-close": ("delay_ms",),
-}
 _TAKEN_UP_S: Final = 5.0
 _POLL_S: Final = 0.01
 _REPOSITORY: Final = Path(__file__).resolve().parents[2]

@@ -28,7 +28,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["URLS_MAX", "UrlClients", "UrlUser", "request_url", "unanswered_urls"]
+__all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 
 URLS_MAX: Final = 60
 #: Requests a second to each URL. More URLs than ``_URLS_AT_FULL_RATE`` share the requests of that many.
@@ -167,12 +167,6 @@ async def _limited(timeout_s: float, sending_s: float = 0.0) -> AsyncIterator[No
             yield
     except TimeoutError:
         raise RequestError(f"no answer within {timeout_s:g} s") from None
-
-
-async def request_url(local: LocalCluster | None, url: TargetUrl, timeout_s: float) -> str | None:
-    """Send one request. Return None if it got a good answer, or otherwise a description of the failure. Raises
-    ConfigError for an invalid URL."""
-    return await UrlUser(url, local, SystemClock(), timeout_s).failure() or None
 
 
 async def unanswered_urls(

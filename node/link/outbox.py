@@ -32,10 +32,6 @@ class StatusOutbox:
         """Whether the control plane has stored all reports."""
         return not self._unsent and not self._in_flight
 
-    @property
-    def in_flight(self) -> bool:
-        return bool(self._in_flight)
-
     def put(self, report: PodStatusReport) -> bool:
         """Set the report of a pod. Return False if it has not changed."""
         if self._reports.get(report.uid) == report:

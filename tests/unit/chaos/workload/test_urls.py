@@ -20,13 +20,18 @@ from chaos.history import Header, Recorder, load
 from chaos.judge.urls import KEPT, NEW, SLOW
 from chaos.workload import urls
 from chaos.workload.url_client import BODY_BYTES_MAX
-from chaos.workload.urls import UrlClients, UrlUser, request_url
+from chaos.workload.urls import UrlClients, UrlUser
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.local.pki import Pki
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+async def request_url(url: TargetUrl, timeout_s: float) -> str | None:
+    """Send one request. Return the reason for its failure, or None."""
+    return await UrlUser(url, None, SystemClock(), timeout_s).failure() or None
 
 
 @asynccontextmanager
@@ -90,7 +95,7 @@ def user_of(address: tuple[str, int], local: MachineCluster | None = None) -> Ur
 async def test_only_a_complete_answer_with_a_good_status_is_good(answer: bytes, error: str | None) -> None:
     heads: list[bytes] = []
     async with serving(answering(answer, heads)) as address:
-        assert await request_url(None, TargetUrl("http://shop.example:81/a b?c=d#e", address), 10) == error
+        assert await request_url(TargetUrl("http://shop.example:81/a b?c=d#e", address), 10) == error
     assert [head.split(b"\r\n")[:2] for head in heads] == [[b"GET /a%20b?c=d HTTP/1.1", b"Host: shop.example:81"]]
 
 
@@ -100,7 +105,7 @@ async def test_https_sends_the_host_name_and_accepts_the_certificate_of_a_cluste
     tls.load_cert_chain(files.cert, files.key)
     tls.sni_callback = lambda _socket, name, _context: names.append(name)
     async with serving(answering(OK), tls) as address:
-        assert await request_url(None, TargetUrl("https://shop.example/", address), 10) is None
+        assert await request_url(TargetUrl("https://shop.example/", address), 10) is None
     assert names == ["shop.example"]
 
 
@@ -108,10 +113,10 @@ async def test_a_tcp_url_only_needs_a_connection() -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         url = TargetUrl(f"tcp://127.0.0.1:{server.getsockname()[1]}")
-        assert await request_url(None, url, 10) == "Connection refused"
+        assert await request_url(url, 10) == "Connection refused"
         server.listen()
-        assert await request_url(None, url, 10) is None
-        assert await request_url(None, TargetUrl("http://db/", server.getsockname()), 0.05) == "no answer within 0.05 s"
+        assert await request_url(url, 10) is None
+        assert await request_url(TargetUrl("http://db/", server.getsockname()), 0.05) == "no answer within 0.05 s"
 
 
 @pytest.mark.parametrize(("greeting", "error"), [(b"", "the connection was closed at once"), (b"220 ready\r\n", None)])
@@ -123,7 +128,7 @@ async def test_a_tcp_url_fails_if_a_proxy_accepts_and_closes_the_connection(
 
     monkeypatch.setattr(urls, "_ACCEPTED_S", 5)
     async with serving(handle) as address:
-        assert await request_url(None, TargetUrl("tcp://db:5432", address), 10) == error
+        assert await request_url(TargetUrl("tcp://db:5432", address), 10) == error
 
 
 @pytest.mark.parametrize(
