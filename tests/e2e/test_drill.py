@@ -70,7 +70,8 @@ def test_a_fleet_comes_back_from_every_disaster(tmp_path: Path) -> None:
     assert "verdict: PASS (not compared with etcd: not asked for)" in out
     assert "0 of them were lost after" in said
     assert "the damaged snapshot was reported, and the one before it was restored, with the log" in said
-    assert "6 objects were restored" in said, "a Namespace, two ConfigMaps, a Service, a Deployment, a Pod"
+    restored = "configmap, configmap, deployment, namespace, pod, replicaset, service, serviceaccount"
+    assert f"8 objects were restored: {restored}" in said
     assert _left(tmp_path) == []
 
 

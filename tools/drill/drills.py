@@ -242,7 +242,8 @@ async def namespace_deleted(fleet: Fleet, row: DrillRow, folder: Path) -> None:
     _nothing_of([d for d in kept if d["namespace"] == "others"], "of another namespace were written")
     row.restarts = await fleet.restarts(processes)
     _no_restarts(row)
-    row.notes.append(f"{len(re.findall('^[+] ', done.out, re.MULTILINE))} objects were restored")
+    kinds = sorted(re.findall(r"^[+] (\w+)", done.out, re.MULTILINE))
+    row.notes.append(f"{len(kinds)} objects were restored: {', '.join(kinds)}")
     for namespace in ("team", "others"):
         await fleet.ok("delete", "namespace", namespace)
         await fleet.gone("namespace", namespace)
