@@ -16,6 +16,7 @@ from controlplane.api.rules import autoscaling as rules
 from controlplane.kube.encoding.messages import read_message
 from controlplane.kube.encoding.originals import fits
 from controlplane.kube.encoding.schema import published
+from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.kinds import names_of
@@ -29,6 +30,11 @@ _MEASURES: Final = {"averageUtilization": "%", "averageValue": "", "value": ""}
 _TARGETS_SHOWN: Final = 2
 
 
+def _subject(source: dict[str, Any]) -> tuple[Any, ...]:
+    """Return the names of what a metric measures. They are equal in the spec and in the status."""
+    return source.get("name"), source.get("container"), at(source, "metric", "name")
+
+
 def _targets(values: dict[str, Any]) -> str:
     """Return the current value and the target of each metric of an autoscaler, such as ``cpu: 20%/80%``."""
     now = at(values, "status", "currentMetrics") or []
@@ -37,7 +43,9 @@ def _targets(values: dict[str, Any]) -> str:
         kind = str(metric.get("type", ""))
         field = kind[:1].lower() + kind[1:]
         source = metric.get(field) or {}
-        current = at(now[number], field, "current") or {} if number < len(now) else {}
+        # Version v1 does not keep the place of the CPU among the metrics, so the positions may differ.
+        measured = (one.get(field) or {} for one in (*now[number : number + 1], *now))
+        current = next((one.get("current") for one in measured if _subject(one) == _subject(source)), None) or {}
         target = source.get("target") or {}
         for measure, unit in _MEASURES.items():
             if measure in target:
@@ -48,6 +56,10 @@ def _targets(values: dict[str, Any]) -> str:
                 break
     more = f" + {len(shown) - _TARGETS_SHOWN} more..." if len(shown) > _TARGETS_SHOWN else ""
     return ", ".join(shown[:_TARGETS_SHOWN]) + more if shown else "<none>"
+
+
+def _targets_v1(obj: Unstructured) -> str:
+    return _targets(fields_of(autoscaling_v1.to_v2(obj)))
 
 
 def _reference(values: dict[str, Any]) -> str:
@@ -119,6 +131,6 @@ KINDS: Final = (
         stored_version=_V2.api_version,
         to_stored=autoscaling_v1.to_v2,
         from_stored=autoscaling_v1.from_v2,
-        columns=_COLUMNS,
+        columns=tuple(Column("Targets", _targets_v1) if one.name == "Targets" else one for one in _COLUMNS),
     ),
 )  # fmt: skip

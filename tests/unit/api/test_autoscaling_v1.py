@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+from controlplane.api import tables
 from controlplane.api.autoscaling_v1 import SPEC_ANNOTATIONS, STATUS_ANNOTATIONS, from_v2, to_v2
+from controlplane.api.groups.autoscaling import KINDS
 from controlplane.kube.encoding.unstructured import fields_of, set_fields, to_values
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -55,3 +57,16 @@ def test_a_malformed_annotation_is_ignored(name: str, text: str) -> None:
     old = scaler("v1", {"maxReplicas": 9})
     old.metadata.annotations[name] = text
     assert fields_of(to_v2(old)) == {"spec": {"maxReplicas": 9, "metrics": []}}
+
+
+def test_the_table_of_v1_shows_each_target_with_its_current_value() -> None:
+    """Regression: the column Targets always showed ``<none>``."""
+    cpu = {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 70}}}
+    current = [
+        {"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 42, "averageValue": "1"}}},
+        {"type": "Resource", "resource": {"name": "memory", "current": {"averageValue": "5Mi"}}},
+    ]
+    stored = scaler("v2", {"scaleTargetRef": TARGET, "metrics": [cpu, MEMORY]}, {"currentMetrics": current})
+    v2, v1 = KINDS
+    assert tables.row(v2, v2.from_wire(stored))[2] == "cpu: 42%/70%, memory: 5Mi/1Gi"
+    assert tables.row(v1, from_v2(stored))[2] == "memory: 5Mi/1Gi, cpu: 42%/70%"
