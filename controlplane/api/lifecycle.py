@@ -58,6 +58,7 @@ __all__ = [
     "merge_update",
     "prepare_create",
     "random_suffix",
+    "refuse_patched_uid",
     "tell_disruption",
 ]
 
@@ -165,7 +166,7 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
     _check_version(kind, new)
     _check_text(kind, new, old)
     _check_uid(kind, new, old)
-    _check_deletion_marks(kind, new.metadata, old.metadata)
+    _check_deletion_marks(kind, new.metadata, old.metadata, FieldErrors())
     _keep_identity(new, old)
     if kind.has_status:
         if old.HasField("status"):
@@ -180,9 +181,17 @@ def merge_update(kind: Kind, new: Any, old: Any) -> None:
         new.metadata.ClearField("namespace")
 
 
-def _check_deletion_marks(kind: Kind, new: Any, old: Any) -> None:
-    """Refuse an update that begins a deletion or changes its grace period. An update may leave these fields out."""
+def refuse_patched_uid(kind: Kind, new: Any, old: Any) -> None:
+    """Raise InvalidError for a patch that changes the uid, with the other errors in the object's identity."""
+    _check_version(kind, new)
     faults = FieldErrors()
+    faults.invalid("metadata.uid", new.metadata.uid, "field is immutable")
+    _check_deletion_marks(kind, new.metadata, old.metadata, faults)
+
+
+def _check_deletion_marks(kind: Kind, new: Any, old: Any, faults: FieldErrors) -> None:
+    """Refuse an update that begins a deletion or changes its grace period, or that has ``faults`` already. An update
+    may leave these fields out."""
     if new.deletionTimestamp.seconds and not old.HasField("deletionTimestamp"):
         faults.invalid("metadata.deletionTimestamp", new.deletionTimestamp.seconds, "field is immutable")
     grace = "deletionGracePeriodSeconds"

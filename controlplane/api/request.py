@@ -86,6 +86,7 @@ class Request:
         "_step",
         "_step_began_s",
         "address",
+        "before_deletion",
         "caller",
         "headers",
         "id",
@@ -121,6 +122,8 @@ class Request:
         self.ticket: Ticket | None = None
         #: The object that the HTTP API has decoded from the body. It replaces the ``Object`` of the call.
         self.sent: Any = None
+        #: The metadata that the object of a deletion had before the request.
+        self.before_deletion: Any = None
         self.steps: dict[str, float] = {}
         self._clock = clock
         self._step = "authentication"

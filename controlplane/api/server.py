@@ -287,6 +287,8 @@ class ApiServer:
         kind, obj = await self._sent(request.object, origin)
         origin, options = origin or self._own_request(), request.options
         check_manager(options.field_manager, "UpdateOptions")
+        if not kind.has_go_type and origin.sent is None:  # the HTTP API prunes and defaults while it decodes
+            await call_cooperatively(obj.ByteSize(), kind.default, obj)
         change = partial(_updated, kind, "status", self._writer(origin, options, "status"), origin, obj)
         written = await self._writes.modify(origin, kind, obj, options, change, verb="status", subresource="status")
         return written.stored
@@ -421,7 +423,7 @@ class ApiServer:
                     request.name,
                     f"Precondition failed: UID in precondition: {request.uid}, UID in object meta: {old.metadata.uid}",
                 )
-            now_s = self._now_s()
+            now_s, origin.before_deletion = self._now_s(), old.metadata
             new = lifecycle.begin_deletion(
                 kind,
                 old,

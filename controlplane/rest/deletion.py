@@ -102,14 +102,18 @@ def gone(kind: Kind, obj: Any) -> dict[str, Any]:
     return status.success(details={"name": obj.metadata.name, **group, "kind": kind.resource, "uid": obj.metadata.uid})
 
 
-def as_before_deletion(obj: Any) -> None:
-    """Remove the marks of deletion from an object that was removed at once. Kubernetes sets them only on objects that
-    stay for a while, and on pods."""
-    meta = obj.metadata
-    meta.ClearField("deletionTimestamp")
-    meta.ClearField("deletionGracePeriodSeconds")
-    if meta.generation > 1:
-        meta.generation -= 1
+def as_before_deletion(kind: Kind, obj: Any, before: Any) -> None:
+    """Give an object that a deletion has removed its metadata from before the request, as Kubernetes answers.
+
+    Kubernetes stores the marks of deletion first only for namespaces, and for pods whose grace period has not ended.
+    These objects stay as they are.
+    """
+    is_grace_over = before.HasField("deletionTimestamp") and not before.deletionGracePeriodSeconds
+    if kind.qualified == "namespaces" or (kind.qualified == "pods" and not is_grace_over):
+        return
+    version = obj.metadata.resourceVersion
+    obj.metadata.CopyFrom(before)
+    obj.metadata.resourceVersion = version
 
 
 def deletion(request: web.Request, target: RequestTarget, options: DeleteOptions) -> api_pb2.DeleteRequest:

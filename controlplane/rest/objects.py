@@ -441,8 +441,8 @@ class ObjectApi:
             return await self._one(request, stored, status=202 if is_accepted else 200)
         if not kind.returns_deleted:
             return warned(request, json_response(gone(kind, obj)))
-        if kind.qualified not in ("pods", "namespaces"):
-            as_before_deletion(obj)
+        if (before := request[REQUEST].before_deletion) is not None:
+            as_before_deletion(kind, obj, before)
             stored = Stored.of(kind, obj)
         return await self._one(request, stored)
 

@@ -7,11 +7,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from controlplane.api.kind import ScalePaths
+from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import FAULTS_MAX, MessageReader
 from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.encoding.structural import WHOLE, check, nested_values, null_errors
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import FieldCause, bad_request
+from controlplane.kube.errors import DecodingError, FieldCause
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import check_name_label, check_name_service, check_path_segment
 from controlplane.kube.validation import forgive_stored, validate_meta
@@ -57,7 +58,7 @@ class ObjectRules:
         """Validate a new object, an update, or an update of the status. Unchanged values may break the rules.
 
         Raises:
-            ApiError: the apiVersion, kind or metadata of an embedded object has the wrong type.
+            DecodingError: the apiVersion, kind or metadata of an embedded object has the wrong type.
         """
         _warn_of_finalizers(new, old, faults)
         is_same = old is not None and new.fields == old.fields
@@ -73,7 +74,8 @@ class ObjectRules:
         if before is not None:
             forgive_stored(own, lambda stored: self._beyond_schema(before, stored))
         if wrong := next((cause for cause in own.causes if cause.reason == "FieldValueTypeInvalid"), None):
-            raise bad_request(f"{new.kind} cannot be read: {wrong.field}: {wrong.message}")
+            text = f"{new.kind} cannot be read: {wrong.field}: {wrong.message}"
+            raise DecodingError(Code.INVALID_ARGUMENT, text, reason="BadRequest")
         faults.causes += own.causes
         if self.expressions and (not new.metadata.name or any(map(_is_blocking, faults.causes))):
             faults.causes.append(_NOT_CHECKED)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from controlplane.api.codec import as_answered, load_json, read_inner
 from controlplane.api.kind import Kind, invalid
-from controlplane.api.lifecycle import POD_PARTS, conflict
+from controlplane.api.lifecycle import POD_PARTS, conflict, refuse_patched_uid
 from controlplane.api.ownership.go_values import schema_of
 from controlplane.api.ownership.managers import check_manager, invalid_options
 from controlplane.api.patches.json_patch import json_patch
@@ -16,6 +16,7 @@ from controlplane.api.patches.patch import merge_patch
 from controlplane.api.patches.strategic import strategic_merge
 from controlplane.api.request import ANY_VERSION
 from controlplane.api.request_warnings import RequestWarnings
+from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.originals import has_original
 from controlplane.kube.encoding.schema import Schema
@@ -135,11 +136,10 @@ def check_identity(kind: Kind, new: Any, old: Any) -> None:
     else:
         raise bad_request("the namespace of the provided object does not match the namespace sent on the request")
     if meta.resourceVersion not in ("", ANY_VERSION, stored.resourceVersion):
+        parse_resource_version(meta.resourceVersion)  # a malformed version is no conflict: a retry cannot succeed
         raise conflict(kind, stored.name)
     if meta.uid not in ("", stored.uid):
-        faults = FieldErrors()
-        faults.invalid("metadata.uid", meta.uid, "field is immutable")
-        raise invalid(kind, stored.name, faults)
+        refuse_patched_uid(kind, new, old)
 
 
 def _patched_fields(request: PatchRequest, patch: Any) -> set[str] | None:

@@ -135,6 +135,28 @@ async def test_status_that_is_a_list_is_pruned_and_gets_its_defaults(site: Site)
     assert (code, written["status"]) == (200, [{"port": "Kiel"}])
 
 
+async def test_unreadable_metadata_of_an_embedded_object_is_a_bad_update_and_an_invalid_patch(site: Site):
+    embedded = {"type": "object", "x-kubernetes-embedded-resource": True, "x-kubernetes-preserve-unknown-fields": True}
+    await site.ask("POST", DEFINITIONS, _with_status(embedded))
+    change = {"status": {"apiVersion": "v1", "kind": "Pod", "metadata": {"generation": "1"}}}
+    assert (await site.ask("POST", SHIPS, {**SHIP, **change}))[0] == 400
+    _, made = await site.ask("POST", SHIPS, SHIP)
+    assert (await site.ask("PUT", f"{SHIPS}/ahoy", {**made, **change}))[0] == 400
+    assert (await site.ask("PATCH", f"{SHIPS}/ahoy", change, MERGE))[0] == 422
+
+
+async def test_update_status_over_grpc_prunes_the_status_and_adds_its_defaults(site: Site):
+    """Regression: unknown fields were stored, and a required field with a default was reported as missing."""
+    voyage = {"type": "object", "required": ["port"], "properties": {"port": {"type": "string", "default": "Kiel"}}}
+    await site.ask("POST", DEFINITIONS, _with_status(voyage, status={}))
+    _, made = await site.ask("POST", SHIPS, SHIP)
+    sent = from_values({**made, "status": {"unknown": 1}}, made["apiVersion"], "Ship")
+    client = InProcessClient(site.cluster.api, clock=SystemClock(), rand=SeededRand(1))
+    written = await client.update_status(sent)
+    assert written.status.text == b'{"port":"Kiel"}'
+    assert b"unknown" not in written.metadata.SerializeToString()  # it has no owner either
+
+
 @pytest.mark.parametrize(("subresources", "wanted"), [({}, {"crew": 2}), ({"status": {}}, None)])
 async def test_client_side_apply_changes_the_status_unless_it_is_a_subresource(
     site: Site, subresources: dict[str, Any], wanted: Any

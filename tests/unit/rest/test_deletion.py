@@ -145,3 +145,17 @@ async def test_a_collection_may_take_longer_than_one_deletion(site: Site, monkey
         assert (await site.ask("POST", MAPS, config_map(name)))[0] == 201
     assert (await site.ask("DELETE", MAPS))[0] == 200
     assert hooks.names == ["slow"] * 3
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_a_deletion_that_removes_the_last_finalizer_returns_the_stored_object(
+    site: Site, is_repeated: bool
+) -> None:
+    accounts = "/api/v1/namespaces/default/serviceaccounts"
+    _, stored = await site.ask("POST", accounts, {"metadata": {"name": "a", "finalizers": ["foregroundDeletion"]}})
+    if is_repeated:
+        _, stored = await site.ask("DELETE", f"{accounts}/a")
+    status, answer = await site.ask("DELETE", f"{accounts}/a", {"propagationPolicy": "Background"})
+    assert int(answer["metadata"].pop("resourceVersion")) > int(stored["metadata"].pop("resourceVersion"))
+    assert (status, answer) == (200, stored)
+    assert (await site.ask("GET", f"{accounts}/a"))[0] == 404

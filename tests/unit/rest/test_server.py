@@ -248,3 +248,18 @@ async def test_who_shows_no_certificate_is_unauthorized_where_one_is_needed() ->
         assert (status, told["reason"]) == (401, "Unauthorized")
         async with site.http.get(site.url(f"{MAPS}?watch=true")) as answer:
             assert answer.status == 401
+
+
+async def test_a_patch_of_the_uid_and_the_marks_of_deletion_is_refused_for_all_of_them(site: Site) -> None:
+    await site.ask("POST", MAPS, config_map("x"))
+    meta = {"uid": "other", "deletionTimestamp": "2025-01-01T00:00:00Z", "deletionGracePeriodSeconds": 30}
+    status, refused = await site.ask("PATCH", f"{MAPS}/x", {"metadata": meta}, "application/merge-patch+json")
+    assert status == 422
+    assert [cause["field"] for cause in refused["details"]["causes"]] == [f"metadata.{name}" for name in meta]
+
+
+async def test_a_patch_with_a_malformed_resource_version_is_a_bad_request(site: Site) -> None:
+    """Regression: the answer was a conflict, after which clients try again."""
+    await site.ask("POST", MAPS, config_map("x"))
+    patch = {"metadata": {"resourceVersion": "new"}}
+    assert (await site.ask("PATCH", f"{MAPS}/x", patch, "application/merge-patch+json"))[0] == 400
