@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from tests.api_diff.servers import Answer
-from tests.api_diff.values import ABSENT, FREE_MAPS, Object, Place, brief, general, shown, walk
+from tests.api_diff.values import ABSENT, FREE_MAPS, Object, Place, brief, changed, general, shown, walk
 
 
 class Aspect(StrEnum):
@@ -55,6 +55,10 @@ _PERSONAL: Final = {
 }
 #: Explanations in the answer to a review.
 _WORDING: Final = re.compile(r"status\.(error|evaluationError|reason)")
+#: Both servers leave out further warnings when those of an answer have reached this length together.
+_WARNINGS_CHARS_MAX: Final = 4_096
+#: Kubernetes adds these words to its warning about repeated owners if the request is a patch.
+_AFTER_ADMISSION: Final = " after mutating admission happens"
 
 
 def _path(place: Place) -> str:
@@ -80,7 +84,10 @@ def unequal(left: Any, right: Any, place: Place = ()) -> Iterator[tuple[Place, A
 
 
 def without_chance(obj: Object) -> Object:
-    """Remove the random parts of generated names."""
+    """Remove the random parts of generated names, and the random order of a deleted namespace's finalizers."""
+    if obj.get("kind") == "Namespace" and {"deletionTimestamp", "finalizers"} <= obj["metadata"].keys():
+        # Kubernetes collects them in a Go map when a deletion changes them.
+        obj = changed(obj, ("metadata", "finalizers"), sorted(obj["metadata"]["finalizers"]))
     original = json.dumps(obj)
     text = re.sub(r"kube-api-access-\w{5}", "kube-api-access", original)
     meta = obj.get("metadata") or {}
@@ -178,9 +185,14 @@ def compare_details(theirs: Answer, ours: Answer) -> Iterator[Difference]:
 
 def compare_warnings(theirs: Answer, ours: Answer) -> Iterator[Difference]:
     """Compare what warnings are about, which is the text before the first colon. The wording may differ."""
-    left, right = ({text.partition(": ")[0]: text for text in answer.warnings} for answer in (theirs, ours))
+    left, right = (
+        {text.partition(": ")[0].replace(_AFTER_ADMISSION, ""): text for text in answer.warnings}
+        for answer in (theirs, ours)
+    )
     for about in sorted(left.keys() ^ right.keys()):
-        name = "warning missing" if about in left else "warning extra"
+        name, lacking = ("warning missing", ours) if about in left else ("warning extra", theirs)
+        if sum(map(len, lacking.warnings)) >= _WARNINGS_CHARS_MAX:
+            name = "warning beyond the limit"
         yield Difference(Aspect.WARNINGS, name, general(about)[:100], left.get(about, ""), right.get(about, ""))
 
 

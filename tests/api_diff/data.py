@@ -17,7 +17,7 @@ entry describes its difference under one of three keys:
 
 - ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that.
 - ``version`` if Kubernetes 1.37 differs from the reference in the same way.
-- ``gap`` for all others, however harmless they are.
+- ``gap`` for all others, however harmless they are. A gap may not cover a request that only Quarterdeck accepts.
 
 The other keys are the patterns of `Expected`. ``make docs`` publishes all entries.
 
@@ -84,7 +84,7 @@ def read_entry(entry: Object) -> Expected:
     """Read an entry of ``expected/``.
 
     Raises:
-        ValueError: the entry is malformed, or covers all differences of a kind or mode.
+        ValueError: the entry is malformed, covers all differences of a kind or mode, or is a gap that is too lax.
     """
     outcomes = [key for key in OUTCOMES if entry.get(key)]
     if len(outcomes) != 1:
@@ -100,4 +100,6 @@ def read_entry(entry: Object) -> Expected:
     patterns = {part: re.compile(str(text)) for part, text in entry.items() if part in _PARTS}
     if not patterns.keys() - {"mode", "kind"}:
         raise ValueError(f"{why!r}: add a pattern besides mode and kind, so that the entry hides no other difference")
+    if outcome == "gap" and ("name" not in patterns or patterns["name"].search("too lax")):
+        raise ValueError(f"{why!r}: a gap needs a name other than 'too lax'; refuse what Kubernetes refuses")
     return Expected(outcome, why, patterns, reason)

@@ -81,7 +81,7 @@ def _parameter(value: Any) -> str:
 
 def _delete(run: Run, sample: Sample, finalizers: list[str], steps: list[Request]) -> None:
     if sample.kind == "Namespace" and any((step.method, step.url) == ("DELETE", "..") for step in steps):
-        return  # only Quarterdeck deletes collections of namespaces, so all later steps would differ
+        return  # Kubernetes refuses this, so all later steps would differ; the mode misuse reports it
     pair = run.pair
     obj = merged(sample.obj, {"metadata": {"labels": {_LABEL: "yes"}, "finalizers": finalizers}})
     urls = {"": pair.url(obj), "..": pair.collection(obj)}

@@ -129,5 +129,6 @@ def _requests(collection: str, sample: Object, stored: Object) -> dict[str, Requ
         "apply another name": write("PATCH", url, new, APPLY_PATCH, fieldManager="a"),
         "apply without a kind": write("PATCH", url, changed(sample, ("kind",), ABSENT), APPLY_PATCH, fieldManager="a"),
         "delete a missing object": write("DELETE", missing, None),
+        "delete a collection": write("DELETE", collection, None, labelSelector="nobody=has-this"),
         "delete the status": write("DELETE", f"{url}/status", None),
     }

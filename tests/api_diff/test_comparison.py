@@ -153,3 +153,33 @@ def test_a_field_of_an_encoded_object_is_left_out_or_emptied():
     }
     assert edited["removed", ("spec", "ports", 0)] == Service(spec={"ports": [{"port": 443}]})
     assert edited["empty", ("spec", "ports", 1, "port")] == Service(spec={"ports": [{"port": 80}, {"port": 0}]})
+
+
+def test_a_warning_is_beyond_the_limit_only_if_the_answer_that_lacks_it_is_full():
+    full, other = Answer(201, SERVICE, ("spec.a: " + "x" * 4_096,)), Answer(201, SERVICE, ("spec.b: old",))
+    assert differences(full, other) == [
+        (Aspect.WARNINGS, "warning missing", "spec.a"),
+        (Aspect.WARNINGS, "warning beyond the limit", "spec.b"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "marks", "finalizers", "is_equal"),
+    [
+        ("Namespace", {"deletionTimestamp": "1"}, ["b", "a"], True),
+        ("Namespace", {"deletionTimestamp": "1"}, ["c", "a"], False),
+        ("Namespace", {}, ["b", "a"], False),
+        ("Service", {"deletionTimestamp": "1"}, ["b", "a"], False),
+    ],
+)
+def test_the_order_of_finalizers_is_ignored_only_in_a_deleted_namespace(kind, marks, finalizers, is_equal):
+    answers = (
+        Answer(200, {"kind": kind, "metadata": {**marks, "finalizers": one}}) for one in (["a", "b"], finalizers)
+    )
+    assert (differences(*answers) == []) == is_equal
+
+
+@pytest.mark.parametrize("patterns", [{"path": "^spec$"}, {"name": "too lax|cause missing"}])
+def test_a_gap_may_not_cover_a_request_that_only_quarterdeck_accepts(patterns):
+    with pytest.raises(ValueError, match="refuse what Kubernetes refuses"):
+        data.read_entry({"gap": "text", **patterns})

@@ -11,7 +11,7 @@ from tests.api_diff.comparison import Difference
 from tests.api_diff.mistakes import UNCHANGED, Change
 from tests.api_diff.sampling import Sample, written
 from tests.api_diff.servers import DRY_RUN, OWN_STATUS, Answers, Request
-from tests.api_diff.values import Object, merged
+from tests.api_diff.values import Object, changed, merged, value_at
 
 #: In updates, most mistakes of form tell nothing new. These changes can give a valid object, which tests immutability.
 UPDATE_MISTAKES: Final = frozenset(
@@ -19,6 +19,7 @@ UPDATE_MISTAKES: Final = frozenset(
      "borrowed field", "duplicate entry", "wrong case", "quantity"}
 )  # fmt: skip
 _ATTEMPTS: Final = 20
+_ENTRIES: Final = ("metadata", "managedFields")
 #: The number of other samples of its kind into which a sample is changed.
 _OTHERS: Final = 4
 
@@ -120,6 +121,9 @@ class _Stored:
             self._usual.extend(found)
 
     def _with_sample(self, obj: Object, change: Change, subresource: str) -> Object:
-        """Add the parts of the sample that a create does not store."""
+        """Prepare a stored object for a change: add the parts of the sample that a create does not store."""
+        if self._sample.kind == "FlowSchema" and change.place[:2] == _ENTRIES:
+            # Each server has its own owner of the status, at another position. A change must hit the same entry.
+            obj = changed(obj, _ENTRIES, sorted(value_at(obj, _ENTRIES), key=lambda entry: "subresource" in entry))
         parts = ("status",) if subresource else ("stringData",) if change.place[:1] == ("stringData",) else ()
         return {**obj, **{part: self._sample.obj[part] for part in parts}}

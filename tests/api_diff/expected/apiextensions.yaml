@@ -68,8 +68,14 @@
   mode: ^apply$
   case: 'wrong type: formats\.'
   name: ^400 instead of 409$
+- gap: A forced apply with a number in place of a formatted string gets status 400, as for other wrong types, not 422.
+  kind: ^Gizmo$
+  mode: ^forced apply$
+  case: 'wrong type: formats\.'
+  name: ^400 instead of 422$
+  quarterdeck: expected string, got 7$
 - gap: >-
-    Unreadable metadata of an embedded object gets status 400 in an apply, as in other writes. Kubernetes answers 422 to
+    Unreadable metadata of an embedded object gets status 400 in an apply, as in a create. Kubernetes answers 422 to
     an apply.
   kind: ^(Gizmo|Widget)$
   mode: apply$

@@ -32,3 +32,11 @@
   name: cause missing
   path: ^spec\.minReplicas$
   kubernetes: "minReplicas: Invalid value: 0"
+- deliberate: >-
+    A version v1 autoscaler is refused if the annotation with its metrics has a malformed amount. Kubernetes ignores the
+    whole annotation.
+  reason: Kubernetes drops all of these metrics without an error.
+  kind: Autoscaler
+  case: 'wrong case: metadata\.annotations\.autoscaling\.alpha\.kubernetes\.io/metrics = .*1gi'
+  name: ^too strict$
+  path: ^spec\.metrics\[\]\.

@@ -4,10 +4,16 @@
   path: ^status\.conditions(\.\.|\[\].*)?$
   kubernetes: Dangling|^not so$|references the PriorityLevelConfiguration
 - gap: >-
-    The entries in the `managedFields` of a FlowSchema have another order, so an update that damages the first one
+    The entries in the `managedFields` of a FlowSchema have another order, so a JSON patch that damages the first one
     affects another owner.
   kind: ^FlowSchema$
-  mode: ^update$
-  case: 'removed: metadata\.managedFields\[0\]\.fieldsV1 = absent$'  # in Kubernetes, that owner has the first entry
-  name: owner missing
-  kubernetes: ^api-diff/Update/
+  mode: ^JSON patch$
+  case: ': metadata\.managedFields\[0\]'  # in Kubernetes, the owner of the status has the first entry
+  name: ^owner (missing|extra)$
+- gap: >-
+    The entries in the `managedFields` of a FlowSchema have another order, so a JSON patch that damages the first one
+    affects another owner.
+  kind: ^FlowSchema$
+  mode: ^JSON patch$
+  case: 'removed: metadata\.managedFields\[0\]\.subresource = absent$'
+  name: ^too strict$

@@ -19,31 +19,22 @@
   quarterdeck: ^0$
 - gap: >-
     Of warnings that exceed 4,096 characters together, other ones are left out, because their wording and order differ.
-  kind: ^(Pod|PersistentVolume)$
-  case: 'many entries: spec\.(affinity\.pod|nodeAffinity\.|containers\[0\]\.ports )'
-  name: ^warning (extra|missing)$
-  path: Affinity\.|\.ports\[\]$|^spec\.topologySpreadConstraints\[\]\.labelSelector$
-- gap: >-
-    Of warnings that exceed 4,096 characters together, other ones are left out, because their wording and order differ.
-  case: 'pod-warned: many entries: \S*spec\.(initC|c)ontainers = '
-  name: ^warning (extra|missing)$
+  name: ^warning beyond the limit$
 - gap: The answer to a write never has the client's `selfLink`. Neither server stores that field.
   name: other value
   path: ^metadata\.selfLink$
   case: 'metadata\.selfLink = '
   quarterdeck: ^absent$
-- gap: >-
-    When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
-    returns the object with the finalizer, and in a dry run an empty object.
-  kind: ^VolumeAttachment$
+- &dry-run
+  deliberate: >-
+    A dry run of a deletion that removes the last finalizer, `foregroundDeletion` or `orphan`, gets the answer of the real
+    deletion. Kubernetes answers with an empty object.
+  reason: A dry run must show what the request would do.
   mode: ^deletion$
-  case: 'finalizers \[''foregroundDeletion''\]; DELETE \{"propagationPolicy": "Background"\}$'
-  name: other value
-  path: ^metadata\.finalizers$
-- gap: >-
-    When a deletion removes the last finalizer, `foregroundDeletion`, the answer is the object without it. Kubernetes
-    returns the object with the finalizer, and in a dry run an empty object.
-  kind: ^CSIDriver$
-  mode: ^deletion$
-  case: 'finalizers \[''foregroundDeletion''\]; DELETE \{"orphanDependents": false, "dryRun": \["All"\]\}$'
-  kubernetes: ^(absent|\[\])$
+  case: '(foregroundDeletion|Foreground|[Oo]rphan).*; DELETE (?=[^;]*"dryRun": \[?"All")[^;]*("Background"|"orphanDependents": "?false)[^;]*$'
+  name: ^(other value|empty or absent|generation|owners recorded)$
+  kubernetes: ^(absent|""|\[\]|null|0)$
+- <<: *dry-run
+  name: ^other kind$
+  kubernetes: ^"\w+"$
+  quarterdeck: ^"Status"$

@@ -51,3 +51,12 @@
   kind: ^Pod$
   name: owner extra
   path: ^metadata\.annotations\.pod\.beta\.kubernetes\.io\.init-containers$
+- gap: An apply with `managedFields` is refused also if an entry is unreadable. Kubernetes then ignores the whole list.
+  mode: apply$
+  case: 'metadata\.managedFields\[0\]( = null|\.time = .*)$'
+  name: ^400 instead of (409|422)$
+  quarterdeck: metadata\.managedFields must be nil$
+- gap: A custom object keeps an entry of `managedFields` with a version that its kind lacks. Kubernetes drops the entry.
+  kind: ^(Gizmo|Lamp|Widget)$
+  case: 'metadata\.managedFields\[0\]\.apiVersion = '
+  name: ^owners recorded$

@@ -11,9 +11,9 @@
   reason: Clients repeat a request after status 500, but this request can never succeed.
   name: ^(400|422) instead of 500$
   kubernetes: '^500 : failed to convert new object .* request to convert CR to an invalid group/version'
-- deliberate: A strategic merge patch with a list item that cannot be merged gets status 400, not 500.
+- deliberate: A strategic merge patch with a list item that cannot be merged gets status 400 or 422, not 500.
   reason: Clients repeat a request after status 500, but this request can never succeed.
-  name: ^400 instead of 500$
+  name: ^(400|422) instead of 500$
   kubernetes: '^500 : (list element types are not identical|map: .* does not contain declared merge key)'
 - deliberate: A `resourceVersion` that is not a number gets status 400, not 500.
   reason: Clients repeat a request after status 500, but this request can never succeed.
@@ -31,3 +31,18 @@
   reason: Clients repeat a request after status 500, but this request can never succeed.
   name: ^(400|422) instead of 500$
   kubernetes: '^500 : Non-matching dry-run options'
+- deliberate: A strategic merge patch whose items contradict its `$setElementOrder` gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  name: ^400 instead of 500$
+  kubernetes: '^500 : The order in patch list:\n.*\n doesn''t match \$setElementOrder list'
+- deliberate: An update that gives two ports of a Service the same node port and protocol gets status 422, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  kind: ^Service$
+  name: ^422 instead of 500$
+  kubernetes: '^500 : duplicate nodePort: '
+- deliberate: An apply of a DaemonSet whose annotation with the template's generation is not a number gets status 400, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  kind: ^DaemonSet$
+  name: ^400 instead of 500$
+  kubernetes: '^500 : failed to convert to unversioned .* strconv\.ParseInt: parsing'
+  quarterdeck: deprecated\.daemonset\.template\.generation must be an integer$
