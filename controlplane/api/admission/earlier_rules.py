@@ -74,7 +74,7 @@ class EarlierRules:
     async def forgive(self, write: Write, sent: Any, error: InvalidError) -> None:
         """Return if an invalid new object is exempt and had all its errors when the controller sent it as ``sent``.
         Otherwise raise InvalidError. So errors that a webhook has added are never forgiven."""
-        if not await self.apply_to(write):
+        if not error.causes or not await self.apply_to(write):  # an unreadable object has no causes
             raise error
         kind, left = write.kind, FieldErrors(list(error.causes))
         plain = kind.message()
