@@ -71,14 +71,13 @@ class OperatorFinding:
         """Whether two findings show one bug: the same differences come from the same fault or the same request."""
         if self.point is None or other.point is None:
             return self.point is other.point and self.discrepancies[0].key == other.discrepancies[0].key
-        is_same = (self._effects(), self.harm) == (other._effects(), other.harm)
-        return is_same and not self._roots().isdisjoint(other._roots())
+        return self._effects() == other._effects() and not self._roots().isdisjoint(other._roots())
 
     def _causes(self) -> list[Discrepancy]:
         return [one for one in self.discrepancies if one.rank < DiscrepancyRank.WAIT] or self.discrepancies
 
-    def _effects(self) -> set[str]:
-        return {_without_ordinal(one.key) for one in self._causes()}
+    def _effects(self) -> set[tuple[str, int]]:
+        return {(_without_ordinal(one.key), one.harm) for one in self._causes()}
 
     def _roots(self) -> set[str]:
         """Return the faults and their targets. If the fault has shown the operator an old state, add the operator's

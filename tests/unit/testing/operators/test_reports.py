@@ -125,6 +125,14 @@ def test_a_missing_and_a_leaked_object_are_two_findings() -> None:
     assert not missing.is_like(leaked)
 
 
+def test_lost_data_does_not_hide_that_another_object_is_missing_in_one_trial_and_leaked_in_another() -> None:
+    missing, leaked = (
+        dataclasses.replace(failed().findings[0], discrepancies=[LOSS, Discrepancy(1, "Pod/a exists", "", harm=harm)])
+        for harm in (Harm.MISSING_OBJECT, Harm.LEAKED_OBJECT)
+    )
+    assert not missing.is_like(leaked)
+
+
 def claim_finding(trial: str, *calls, key: str = "Claim/db-0 exists") -> OperatorFinding:
     record = run(state({}), calls=list(calls), marks=[TimelineMark(1.0, "fault", "")])
     return OperatorFinding(Scenario("s", ()), FaultPoint.parse(trial), record, [Discrepancy(1, key, "")])
