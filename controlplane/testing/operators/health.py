@@ -23,6 +23,8 @@ _LOG_ERRORS_MAX: Final = 3
 _TEXT_CHARS_MAX: Final = 300
 #: The statuses with which the API refuses the content of a write.
 _INVALID: Final = (400, 413, 415, 422)
+#: A JSON patch whose operation ``test`` fails gets status 422, although it has only lost a conflict.
+_FAILED_TEST: Final = re.compile(r"testing value \S* failed")
 _FINALIZERS: Final = "metadata.finalizers"
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 #: The error level of zap, klog, logrus, slog, and the loggers of Python, Java and Rust.
@@ -170,19 +172,27 @@ def _failing_requests(
 
 
 def _invalid_writes(scenario: Scenario, run: TrialRecord, right: RightOutcome) -> set[str]:
-    """Find the writes that the API refuses as invalid, unless the operator changes their object later.
+    """Find the writes that the API refuses as invalid, unless the operator changes or removes their object later.
 
     A made-up change does not count, because the new value may be the mistake.
     """
     ignore = IgnoreRules(scenario.ignore)
     refused: dict[tuple[ObjectName, str], str] = {}
     for call in () if scenario.is_guess else run.calls:
-        written = right.pattern(call.object), call.resource
-        if call.changed:
-            refused.pop(written, None)
-        elif call.is_write and call.code in _INVALID and not call.is_noise and not ignore.has_object(call.object):
-            refused[written] = f"`{right.target(call).replace('/', ' ', 1)}`"
+        name = right.pattern(call.object)
+        if call.changed and call.is_removal:  # the removal of a collection has no name
+            refused = {key: text for key, text in refused.items() if name not in (key[0], key[0]._replace(name=""))}
+        elif call.changed:
+            refused.pop((name, call.resource), None)
+        elif _is_invalid(call) and not ignore.has_object(call.object):
+            refused[name, call.resource] = f"`{right.target(call).replace('/', ' ', 1)}`"
     return set(refused.values())
+
+
+def _is_invalid(call: OperatorCall) -> bool:
+    """Whether the API has refused the content of a write that the operator needs to succeed."""
+    may_fail = call.is_noise or call.is_dry_run or _FAILED_TEST.search(call.message)
+    return call.is_write and call.code in _INVALID and not may_fail
 
 
 def _unwatched_objects(scenario: Scenario, run: TrialRecord) -> Iterator[tuple[str, str]]:

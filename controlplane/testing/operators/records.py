@@ -68,6 +68,7 @@ class OperatorCall(NamedTuple):
         may_be_stale: a list for which Kubernetes may answer with an old state.
         is_noise: an event or a part of the leader election.
         message: the API's explanation of an error.
+        is_dry_run: the request only asks whether the API would accept a write.
     """
 
     at_s: float
@@ -83,10 +84,15 @@ class OperatorCall(NamedTuple):
     may_be_stale: bool = False
     is_noise: bool = False
     message: str = ""
+    is_dry_run: bool = False
 
     @property
     def is_write(self) -> bool:
         return self.verb in _WRITES
+
+    @property
+    def is_removal(self) -> bool:
+        return self.verb.startswith("delete") or self.resource.endswith("/eviction")
 
     @property
     def object(self) -> ObjectName:

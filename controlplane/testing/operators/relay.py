@@ -191,6 +191,7 @@ class OperatorRelay:
             *(self._now_s(), self.step, asked.verb, asked.group, asked.path, *target),
             may_be_stale=streams_list or (asked.verb == "list" and request.query.get("resourceVersion") == "0"),
             is_noise=kind in ("Event", *_LOCK_KINDS) or target in self.locks,
+            is_dry_run="dryRun" in request.query,
         )
 
     async def _send(self, request: web.Request, body: bytes, relayed: RelayedRequest) -> web.StreamResponse:
@@ -216,7 +217,7 @@ class OperatorRelay:
                 content = await answer.read()
         except aiohttp.ClientError:
             return failure(503, "the API server is not reachable")
-        if relayed.call.is_write and answer.ok and "dryRun" not in relayed.query:
+        if relayed.call.is_write and answer.ok and not relayed.call.is_dry_run:
             relayed.call = _after_write(relayed.call, content, revision)
         if not answer.ok:
             relayed.call = relayed.call._replace(message=_message_in(content))
@@ -326,7 +327,7 @@ def _after_write(call: OperatorCall, answer: bytes, revision: int) -> OperatorCa
     metadata = at(json.loads(answer), "metadata") if answer.startswith(b"{") else None
     version = str(at(metadata, "resourceVersion") or 0)
     is_newer = version.isdigit() and int(version) > revision
-    removes = call.verb.startswith("delete") or call.resource.endswith("/eviction") or at(metadata, "deletionTimestamp")
+    removes = call.is_removal or at(metadata, "deletionTimestamp")
     name = at(metadata, "name") if call.verb == "create" and "/" not in call.resource else None
     return call._replace(changed=bool(is_newer or removes), name=name or call.name)
 

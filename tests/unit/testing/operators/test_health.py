@@ -6,6 +6,7 @@ import dataclasses
 
 import pytest
 
+from controlplane.api.patches.json_patch import FailedTestError, json_patch
 from controlplane.testing.operators.health import health_of
 from controlplane.testing.operators.scenario import Scenario, ScenarioCondition, apply_step
 from tests.unit.testing.operators.support import call, run, state
@@ -138,6 +139,37 @@ INVALID = failed("create", "Pod/a", 422)
 )
 def test_a_write_that_is_always_invalid_is_named_although_other_writes_succeed(calls, changes, text) -> None:
     assert health(CREATED, *calls, scenario=dataclasses.replace(SCENARIO, **changes)).invalid_write == text
+
+
+RESIZE = failed("patch", "Pod/a", 422, resource="pods/resize")
+
+
+@pytest.mark.parametrize(
+    "calls",
+    [
+        [RESIZE, call("delete", "Pod/a"), call("create", "Pod/a")],
+        [RESIZE, call("create", "Pod/a", resource="pods/eviction")],
+        [failed("update", "Pod/a", 422), call("create", "Pod/a", resource="pods/eviction")],
+        [failed("update", "Pod/a", 422), call("deletecollection", "Pod")],
+    ],
+)
+def test_a_refusal_is_no_invalid_write_if_the_operator_removes_the_object(calls) -> None:
+    assert health(CREATED, *calls).invalid_write == ""
+
+
+def test_a_failed_test_of_a_json_patch_is_no_invalid_write() -> None:
+    with pytest.raises(FailedTestError) as refusal:
+        json_patch({"a": 1}, [{"op": "test", "path": "/a", "value": 2}])
+    assert health(CREATED, failed("patch", "Pod/a", 422, message=refusal.value.message)).invalid_write == ""
+
+
+def test_a_refused_dry_run_is_no_invalid_write() -> None:
+    assert health(CREATED, INVALID._replace(is_dry_run=True)).invalid_write == ""
+
+
+@pytest.mark.parametrize("other", [call("delete", "Pod/b"), call("deletecollection", "Pod", namespace="other")])
+def test_removing_other_objects_does_not_excuse_an_invalid_write(other) -> None:
+    assert health(CREATED, RESIZE, other).invalid_write == "`patch Pod/a/resize`"
 
 
 def test_a_write_that_is_invalid_in_only_some_runs_is_not_named() -> None:

@@ -152,6 +152,13 @@ def test_a_watch_over_a_websocket_ends_with_410_and_without_the_withheld_events(
     assert secrets(quarterdeck) == ["a", "b"]
 
 
+def test_a_dry_run_is_recorded_as_one_and_changes_nothing(quarterdeck_operator, definition):
+    relay = quarterdeck_operator.start(small_operator(), apply=definition)._rig.relay
+    body, headers = json.dumps(page("a")).encode(), {"Content-Type": "application/json"}
+    urllib.request.urlopen(urllib.request.Request(f"{relay.url}{PAGES}?dryRun=All", body, headers), timeout=60).close()
+    assert [(one.is_dry_run, one.changed) for one in relay.calls if one.is_write] == [(True, False)]
+
+
 async def test_a_simulated_pod_answers_exec_as_the_test_says(quarterdeck) -> None:
     pod = {"metadata": {"name": "a"}, "spec": {"containers": [{"name": "main", "image": "example"}]}}
     ask(quarterdeck, "/api/v1/namespaces/default/pods", pod)
