@@ -61,9 +61,7 @@ class Fleet(ClusterUnderTest):
         await asyncio.to_thread(self.cluster.processes.stop, [name], timeout_s=_TIMEOUT_S)
         self.cluster.sources[name] = source
         self.cluster.start(name)
-        async with asyncio.timeout(_TIMEOUT_S):
-            while self.cluster.processes.pid(name) is not None:  # noqa: ASYNC110 - until another process ends
-                await asyncio.sleep(0.1)
+        await asyncio.to_thread(self.cluster.processes.wait_gone, name, timeout_s=_TIMEOUT_S)
         assert re.search(r"format \d+, this version", self.cluster.processes.log_tail(name, 5))
 
     async def replace(self, name: str, source: Path | None) -> None:

@@ -143,7 +143,7 @@ class TimedWriter:
         await until(what, lambda: len(self.acknowledged) >= enough, 0.02, timeout_s=timeout_s)
 
     def longest_gap_s(self, begin_s: float, end_s: float) -> float:
-        """Return the longest time between two moments in which no client got an acknowledgement."""
+        """Return the longest time without an acknowledgement for any client, between ``begin_s`` and ``end_s``."""
         first, last = (bisect_right(self.acknowledged, at_s, key=lambda one: one.ended_s) for at_s in (begin_s, end_s))
         moments_s = [begin_s, *(write.ended_s for write in self.acknowledged[first:last]), end_s]
         return max(later - earlier for earlier, later in pairwise(moments_s))
