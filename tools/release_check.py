@@ -25,6 +25,7 @@ from tools.bench.go_programs import current_kwok
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
+_PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: The programs that only the long tests need, and their Debian packages.
 _DEBIAN_PACKAGES: Final = {
@@ -44,6 +45,14 @@ def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = No
 
 def _make(target: str) -> None:
     _run("make", "--no-print-directory", target)
+
+
+def _pytest(*tests: str) -> None:
+    _run(sys.executable, "-m", "pytest", "-v", "-o", "faulthandler_timeout=0", *tests, env=_skipping_no_test())
+
+
+def _skipping_no_test() -> dict[str, str]:
+    return {**os.environ, "QD_SKIP_NO_TEST": "1"}
 
 
 def _install_and_start(requirement: str, folder: Path) -> None:
@@ -81,19 +90,24 @@ def _from_git_url() -> None:
 
 
 def _long_tests() -> None:
-    """Install Kubernetes' programs, KWOK and SeaweedFS into the virtual environment, and run all long tests."""
+    """Install Kubernetes' programs, KWOK and SeaweedFS into the virtual environment, and run the long tests that the
+    step ``upgrade`` does not run."""
     conda = Path(sys.prefix) / "long-tests"
     if not (conda / "bin" / "weed").exists():
         _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
     path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
-    _run("make", "--no-print-directory", "test-long", env={**os.environ, "PATH": path, "QD_SKIP_NO_TEST": "1"})
+    options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *(f"--ignore={file}" for file in _UPGRADE_TESTS)))
+    environment = {**_skipping_no_test(), "PATH": path, "PYTEST_ADDOPTS": options}
+    _run("make", "--no-print-directory", "test-long", env=environment)
 
 
 #: The steps, in their order. Each raises CalledProcessError, OSError or ConfigError if it fails.
 STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "install-wheel": _from_wheel,
     "install-git": _from_git_url,
-    "upgrade": partial(_run, sys.executable, "-m", "pytest", "-o", "faulthandler_timeout=0", *_UPGRADE_TESTS),
+    "upgrade": partial(_pytest, *_UPGRADE_TESTS),
+    "old-place": partial(_pytest, _PLACE_TEST),
+    "pulled-plug": partial(_run, Path(sys.executable).with_name("qd"), "chaos", "run", "plug-holder"),
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
     "dr-drill": partial(_make, "dr-drill"),
