@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-__all__ = ["Address", "TrackedConnection", "connections", "forget", "mark", "open_netlink"]
+__all__ = ["Address", "TrackedConnection", "connections", "forget", "mark_closed", "open_netlink"]
 
 Address = tuple[str, int]
 
@@ -24,7 +24,9 @@ _TUPLE_ORIGINAL, _TUPLE_REPLY, _STATUS, _PROTOCOL_INFO, _MARK, _MARK_MASK, _FILT
 _IP, _PROTOCOL = 1, 2
 _SOURCE, _DESTINATION = 1, 2
 _NUMBER, _SOURCE_PORT, _DESTINATION_PORT = 1, 2, 3
-_TCP_INFO, _TCP_STATE = 1, 1
+_TCP_INFO, _TCP_STATE, _TCP_CLIENT_FLAGS = 1, 1, 4
+#: The state CLOSE, and the flag of a side that has closed the connection.
+_CLOSED, _HAS_CLOSED = 8, 0x04
 _ORIGINAL_FLAGS, _BY_DESTINATION, _BY_NUMBER = 1, 0x2, 0x8
 _SEEN_REPLY: Final = 0x2
 #: ESTABLISHED, FIN_WAIT and CLOSE_WAIT. In the last two, one side may still wait for data.
@@ -93,10 +95,13 @@ def forget(sock: socket.socket, connection: TrackedConnection) -> None:
     _send(sock, _DELETE, _nested(_TUPLE_ORIGINAL, connection.key))
 
 
-def mark(sock: socket.socket, connection: TrackedConnection, bits: int) -> None:
-    """Set bits in the mark of a connection if it still exists. Raises OSError."""
+def mark_closed(sock: socket.socket, connection: TrackedConnection, bits: int) -> None:
+    """Set bits in the mark of a TCP connection if it still exists, and track it as closed by its client. Otherwise a
+    new connection from the same port would inherit the mark. Raises OSError."""
     value = bits.to_bytes(4)
+    closed = _attribute(_TCP_STATE, bytes([_CLOSED])) + _attribute(_TCP_CLIENT_FLAGS, bytes([_HAS_CLOSED] * 2))
     changes = _attribute(_MARK, value) + _attribute(_MARK_MASK, value)
+    changes += _nested(_PROTOCOL_INFO, _nested(_TCP_INFO, closed))
     _send(sock, _NEW, _nested(_TUPLE_ORIGINAL, connection.key) + changes)
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Mapping
 
-from controlplane.network.conntrack import Address, TrackedConnection, connections, forget, mark, open_netlink
+from controlplane.network.conntrack import Address, TrackedConnection, connections, forget, mark_closed, open_netlink
 from controlplane.network.tickle import open_raw, tickle
 from node.proxy.nft_rules import RESET_MARK
 from node.proxy.silence import SilentMachines
@@ -60,7 +60,7 @@ def end_lost_connections(now: SilentMachines, before: SilentMachines, connect: C
         for connection in unanswered:
             forget(sock, connection)
         for connection in lost:
-            mark(sock, connection, RESET_MARK)
+            mark_closed(sock, connection, RESET_MARK)
     back = [one for one in found if before.is_silent(one.endpoint[0]) and not now.is_silent(one.endpoint[0])]
     if doubtful := [*lost, *(one for one in back if one.is_open and is_ours(one))]:
         with open_raw() as raw:
