@@ -153,17 +153,17 @@ RESIZE = failed("patch", "Pod/a", 422, resource="pods/resize")
         [failed("update", "Pod/a", 422), call("deletecollection", "Pod")],
     ],
 )
-def test_a_refusal_is_no_invalid_write_if_the_operator_removes_the_object(calls) -> None:
+def test_a_refused_write_is_excused_if_the_operator_removes_the_object(calls) -> None:
     assert health(CREATED, *calls).invalid_write == ""
 
 
-def test_a_failed_test_of_a_json_patch_is_no_invalid_write() -> None:
+def test_a_failed_test_of_a_json_patch_does_not_count_as_invalid() -> None:
     with pytest.raises(FailedTestError) as refusal:
         json_patch({"a": 1}, [{"op": "test", "path": "/a", "value": 2}])
     assert health(CREATED, failed("patch", "Pod/a", 422, message=refusal.value.message)).invalid_write == ""
 
 
-def test_a_refused_dry_run_is_no_invalid_write() -> None:
+def test_a_refused_dry_run_does_not_count_as_invalid() -> None:
     assert health(CREATED, INVALID._replace(is_dry_run=True)).invalid_write == ""
 
 

@@ -448,7 +448,7 @@ def test_objects_without_a_namespace_go_to_the_one_that_their_webhook_names(tmp_
 
 
 @pytest.mark.parametrize(("user", "is_told"), [(1000, True), (0, False)])
-def test_a_plain_user_is_told_about_a_privileged_webhook_port(monkeypatch, user: int, is_told: bool) -> None:
+def test_a_plain_user_gets_a_note_about_a_privileged_webhook_port(monkeypatch, user: int, is_told: bool) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: user)
     notes = plan_installation(["true"], objects(INSTALLATION.replace("PORT", "443"))).notes
     assert any("port 443" in one for one in notes) is is_told
