@@ -99,7 +99,8 @@ def mark_closed(sock: socket.socket, connection: TrackedConnection, bits: int) -
     """Set bits in the mark of a TCP connection if it still exists, and track it as closed by its client. Otherwise a
     new connection from the same port would inherit the mark. Raises OSError."""
     value = bits.to_bytes(4)
-    closed = _attribute(_TCP_STATE, bytes([_CLOSED])) + _attribute(_TCP_CLIENT_FLAGS, bytes([_HAS_CLOSED] * 2))
+    flag_and_mask = bytes([_HAS_CLOSED, _HAS_CLOSED])
+    closed = _attribute(_TCP_STATE, bytes([_CLOSED])) + _attribute(_TCP_CLIENT_FLAGS, flag_and_mask)
     changes = _attribute(_MARK, value) + _attribute(_MARK_MASK, value)
     changes += _nested(_PROTOCOL_INFO, _nested(_TCP_INFO, closed))
     _send(sock, _NEW, _nested(_TUPLE_ORIGINAL, connection.key) + changes)

@@ -38,9 +38,7 @@ async def test_the_leader_is_the_member_that_a_majority_names(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("leaders", [{1: 1}, {1: 3, 2: 3}, {1: 0, 2: 0, 3: 0}], ids=["minority", "dead", "election"])
-async def test_there_is_no_leader_without_a_majority_for_a_running_member(
-    tmp_path: Path, leaders: Mapping[int, int]
-) -> None:
+async def test_the_leader_must_answer_and_be_named_by_a_majority(tmp_path: Path, leaders: Mapping[int, int]) -> None:
     with pytest.raises(HarnessError, match="agree on a leader"):
         await ScriptedEtcd(tmp_path, leaders).leader()
 
