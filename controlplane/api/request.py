@@ -174,6 +174,12 @@ class Request:
         if self.ticket is not None:
             self.ticket.answers_with(size_bytes)
 
+    def keep_list_until_sent(self, context: object) -> None:
+        """Let the answer to a gRPC call for a list count in flow control beyond the end of the request."""
+        if self.ticket is not None and self.ticket.request_class.answer_bytes:
+            self.ticket.close_when_sent(context)
+            self.ticket = None
+
     def leave_flow_control(self) -> None:
         """Give up the seats and the memory of the request. Streams do so when they are open."""
         if self.ticket is not None:

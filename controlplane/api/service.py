@@ -353,6 +353,7 @@ class ResourceService:
                 code = metrics.http_code_of(error)
                 raise
             finally:
+                request.keep_list_until_sent(context)
                 request.end(code)
 
         return grpc.unary_unary_rpc_method_handler(

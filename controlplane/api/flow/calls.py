@@ -53,7 +53,10 @@ class AdmittedMethod:
                 ticket.answers_with(_size(response))
             return response
         finally:
-            ticket.close()
+            if request_class.answer_bytes:
+                ticket.close_when_sent(context)
+            else:
+                ticket.close()
 
     async def call_long(self, request: Any, context: Any) -> Any:
         """Answer a call that may last without limit. It keeps no seat."""

@@ -24,6 +24,9 @@ __all__ = ["LIST_COPIES", "Flow", "PriorityLevel", "RequestClass", "Ticket"]
 _LIST_BYTES_MIN, _LIST_BYTES_AT_FIRST = MIB // 2, 8 * MIB
 #: The objects of a list and their JSON, which is about twice as long, are both in memory for a while.
 LIST_COPIES: Final = 3
+#: The longest time for which an unread gRPC answer counts for its flow. Afterwards only the limits of the port apply,
+#: so a frozen client does not stop the lists of others with the same certificate.
+_UNSENT_S_MAX: Final = 2.0
 #: The processor time of the first step of a class of requests, until it has been measured.
 _START_S_AT_FIRST: Final = 0.001
 _RETRY_S_MAX: Final = 16
@@ -185,6 +188,16 @@ class Ticket:
     def free_seats(self) -> None:
         """Give up the seats, because the request only waits for its client or another server from now on."""
         self._release(self, self.seats, 0)
+
+    def close_when_sent(self, context: object) -> None:
+        """End the gRPC call of a list. Its memory counts until the server has sent the answer, or else a flow could
+        queue an answer on each of its connections."""
+        when_sent = getattr(context, "when_sent", None)
+        if when_sent is None:
+            self.close()
+        else:
+            self.free_seats()
+            when_sent(self.close, _UNSENT_S_MAX)
 
     def close(self) -> None:
         """Give up the seats and the memory. Safe to call twice."""

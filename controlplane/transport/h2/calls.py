@@ -235,6 +235,11 @@ class CallContext(grpc.aio.ServicerContext[Any, Any]):
             self._callbacks = []
         self._callbacks.append(callback)
 
+    def when_sent(self, callback: Callable[[], None], timeout_s: float) -> None:
+        """Run ``callback`` when the response has left the queue of the stream or was dropped, but after ``timeout_s``
+        at the latest. grpc.aio has no such method."""
+        self._stream.when_closed(callback, timeout_s)
+
     def ended(self) -> None:
         """Run the callbacks, because the handler has returned or failed."""
         self._ended = True

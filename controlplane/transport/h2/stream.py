@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from struct import Struct
 from typing import Any, Final
 
@@ -162,6 +162,7 @@ class StreamConnection:
 
 class Stream:
     __slots__ = (
+        "_on_close",
         "_partial",
         "_queue",
         "_reader",
@@ -217,6 +218,7 @@ class Stream:
         self._trailers: bytes | None = None
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
+        self._on_close: Callable[[], None] | None = None
 
     # -- receiving
 
@@ -530,6 +532,20 @@ class Stream:
             self._close()
             self._cancel_task()
 
+    def when_closed(self, callback: Callable[[], None], timeout_s: float) -> None:
+        """Run ``callback`` once: when the stream has closed, or after ``timeout_s``."""
+        if self.closed:
+            callback()
+            return
+
+        def run() -> None:
+            self._on_close = None
+            timer.cancel()
+            callback()
+
+        timer = asyncio.get_running_loop().call_later(timeout_s, run)
+        self._on_close = run
+
     def expire(self) -> None:
         """End the call because its deadline has passed."""
         self.timer = None
@@ -548,6 +564,8 @@ class Stream:
         self._wake_reader()
         self._wake_writer()
         self.connection.forget(self)
+        if self._on_close is not None:
+            self._on_close()
 
     def _drop_queue(self) -> None:
         self.connection.queued -= self.queued
