@@ -116,6 +116,18 @@ def test_every_process_answers_its_health_paths(qd: Qd) -> None:
         assert get(f"http://{replica}/readyz/{name}") == (200, "ok")
 
 
+def test_every_process_keeps_the_plain_paths_and_their_metrics_of_release_0_5_0(qd: Qd) -> None:
+    """The frozen lists of names have only what the API's discovery and the reference of metrics show."""
+    addresses = metrics_addresses(qd.status())
+    for address in addresses:
+        for path in ("/version", "/version/", "/health", "/healthz", "/livez", "/readyz"):
+            wait_until(lambda url=f"http://{address}{path}": get(url)[0] == 200, PATIENCE_S)
+    text = get(f"http://{addresses[0]}/metrics")[1]
+    for name in ("etcd_server_healthcheck", "kubernetes_healthcheck"):
+        assert f"# TYPE {name} gauge" in text
+        assert f"# TYPE {name}s_total counter" in text
+
+
 def test_a_replica_has_every_metric_that_etcds_dashboards_ask_for(qd: Qd) -> None:
     addresses = [replica["metrics_endpoint"] for replica in qd.status()["replicas"]]
     qd.ok("get", "nodes")

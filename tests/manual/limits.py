@@ -8,7 +8,7 @@ from controlplane.api import writes
 from controlplane.api.admission import policies, reviews, webhook_calls
 from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
-from controlplane.api.flow import control
+from controlplane.api.flow import control, queues
 from controlplane.api.stored import conversion, shared_watches, versions
 from controlplane.base import byte_limited_cache, http, limits, paced_port
 from controlplane.cli import manifests
@@ -127,7 +127,8 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
         "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
-        "time for a client to read a list": f"{limits.UNREAD_S_MAX:g} s",
+        "time for a client to read a list over HTTP": f"{limits.UNREAD_S_MAX:g} s",
+        "time for which an unread list over gRPC counts as a running request": f"{queues._UNSENT_S_MAX:g} s",
         "connections of the client port": (
             f"{ServerOptions().connections_max:,}, or {h2_server._FILES_SHARE:.0%} of the limit of open files"
         ),
