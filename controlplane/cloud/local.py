@@ -175,7 +175,9 @@ class _Agents:
         return [replace(settings.group, nodes=settings.instances, zones=settings.zones, template=Node())]
 
     async def grow(self, group: str) -> None:
-        """Add an agent to the cluster."""
+        """Add an agent to the cluster, unless the group was removed from the settings since the caller listed it."""
+        if not await self.list():
+            raise CloudError(f"{self._file} has no node group any more")
         await self._run("add-node")
 
     async def remove(self, group: str, node: Node) -> None:

@@ -145,6 +145,17 @@ async def test_the_plan_is_a_group_that_qd_makes_larger_and_smaller(config: Path
     assert said[:2] == [f"{config.parent} local add-node", f"{config.parent} local remove-node node-2"]
 
 
+async def test_a_group_that_was_removed_from_the_file_does_not_grow(config: Path) -> None:
+    """A scan may have listed the group just before ``qd chaos heal`` removed it and its nodes."""
+
+    class Scripted(LocalProvider):
+        qd = ("/bin/sh", "-c", 'touch "$QD_FOLDER/grown"')
+
+    with pytest.raises(CloudError, match="has no node group any more"):
+        await Scripted(config).node_groups.grow("nodes")
+    assert not (config.parent / "grown").exists()
+
+
 async def test_the_timers_of_the_group_come_from_the_file(config: Path) -> None:
     config.write_text(  # noqa: ASYNC240
         "instances: cluster.json\nnodes: {min: 1, max: 4, scanInterval: 1s, newPodScaleUpDelay: 0, "
@@ -196,6 +207,7 @@ async def test_a_command_runs_to_its_end_when_the_leader_stops(config: Path) -> 
         while not (config.parent / name).exists():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 
+    config.write_text("instances: cluster.json\nnodes: {min: 1, max: 4}\n")  # noqa: ASYNC240
     growing = asyncio.create_task(Scripted(config).node_groups.grow("nodes"))
     await appears("begun")
     growing.cancel()
