@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,12 @@ PLANTED = {
 
 def result_of(folder: Path, manifests: Path, *options: str) -> tuple[int, Any]:
     check = str(SHOP / "orders-are-complete.sh")
-    done = Qd(folder).run("chaos", "app", str(manifests), "--check", check, "-o", "json", *options, timeout_s=550)
+    qd = Qd(folder)
+    try:
+        done = qd.run("chaos", "app", str(manifests), "--check", check, "-o", "json", *options, timeout_s=550)
+    except subprocess.TimeoutExpired:
+        qd.run("chaos", "heal")  # or the machines of the killed run would slow down all later tests
+        raise
     assert '"app"' in done.stdout, f"{done.stdout}\n{done.stderr}"
     return done.returncode, json.loads(done.stdout)["app"]
 

@@ -1,4 +1,4 @@
-"""A replica without admission: it reads every socket that is ready, and starts every request at once."""
+"""A replica without admission: it reads every ready socket, starts every request at once, and never pauses a list."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.queues import Ticket
-from controlplane.base import pacing
+from controlplane.base import cooperative, pacing
 
 
 def start_now(self: Any, request_class: Any, body_bytes: int = 0) -> Ticket:
@@ -18,3 +18,4 @@ def start_now(self: Any, request_class: Any, body_bytes: int = 0) -> Ticket:
 
 FlowControl.start_now = start_now  # type: ignore[method-assign]
 pacing._BUDGETS_S = tuple(60.0 for _ in pacing._BUDGETS_S)  # type: ignore[misc, assignment]
+cooperative.LONG_S = cooperative.LONG_S_MAX = 60.0  # type: ignore[misc]
