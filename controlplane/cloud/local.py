@@ -177,7 +177,7 @@ class _Agents:
     async def grow(self, group: str) -> None:
         """Add an agent to the cluster, unless the group was removed from the settings since the caller listed it."""
         if not await self.list():
-            raise CloudError(f"{self._file} has no node group any more")
+            raise CloudError(f"node group {group} is no longer in {self._file}")
         await self._run("add-node")
 
     async def remove(self, group: str, node: Node) -> None:

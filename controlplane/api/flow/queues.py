@@ -25,7 +25,7 @@ _LIST_BYTES_MIN, _LIST_BYTES_AT_FIRST = MIB // 2, 8 * MIB
 #: The objects of a list and their JSON, which is about twice as long, are both in memory for a while.
 LIST_COPIES: Final = 3
 #: The longest time for which an unread gRPC answer counts for its flow. Afterwards only the limits of the port apply,
-#: so a frozen client does not stop the lists of others with the same certificate.
+#: so an answer to a frozen client delays the other clients of the flow by at most this time.
 _UNSENT_S_MAX: Final = 2.0
 #: The processor time of the first step of a class of requests, until it has been measured.
 _START_S_AT_FIRST: Final = 0.001

@@ -533,7 +533,7 @@ class Stream:
             self._cancel_task()
 
     def when_closed(self, callback: Callable[[], None], timeout_s: float) -> None:
-        """Run ``callback`` once: when the stream has closed, or after ``timeout_s``."""
+        """Run ``callback`` once: when the stream has closed, or after ``timeout_s``. A stream has only one callback."""
         if self.closed:
             callback()
             return

@@ -151,7 +151,7 @@ async def test_a_group_that_was_removed_from_the_file_does_not_grow(config: Path
     class Scripted(LocalProvider):
         qd = ("/bin/sh", "-c", 'touch "$QD_FOLDER/grown"')
 
-    with pytest.raises(CloudError, match="has no node group any more"):
+    with pytest.raises(CloudError, match="node group nodes is no longer in"):
         await Scripted(config).node_groups.grow("nodes")
     assert not (config.parent / "grown").exists()
 
