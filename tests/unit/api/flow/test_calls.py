@@ -130,7 +130,7 @@ async def test_a_range_counts_for_its_flow_until_the_client_has_read_or_cancelle
         assert flow.bytes == 0
 
 
-async def test_a_range_that_nobody_reads_stops_counting_for_its_flow():
+async def test_flow_control_releases_the_memory_of_an_unread_range_after_a_timeout():
     async with unread_range() as (flow, _), asyncio.timeout(30):
         while flow.bytes:  # noqa: ASYNC110 - no event tells of it
             await asyncio.sleep(0.05)
