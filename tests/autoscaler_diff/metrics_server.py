@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -22,6 +23,8 @@ APIS: Final = {
     "custom.metrics.k8s.io/v1beta2": ("pods/any", "MetricValueList"),
     "external.metrics.k8s.io/v1beta1": ("any", "ExternalMetricValueList"),
 }
+#: A busy kube-controller-manager may decide twice in a row. The cases need more than their shortest period in between.
+_BETWEEN_STEPS_S: Final = 1.5
 
 
 class ScriptedMetrics:
@@ -40,6 +43,7 @@ class ScriptedMetrics:
         self._cases = cases
         self._now = time_text(now_s)
         self._asks_for_each = asks_for_each
+        self._answered_s: dict[str, float] = {}
 
     @asynccontextmanager
     async def serving(self, tls: ssl.SSLContext) -> AsyncIterator[None]:
@@ -63,9 +67,12 @@ class ScriptedMetrics:
         head = {"kind": "APIResourceList", "apiVersion": "v1"}
         return web.json_response({**head, "groupVersion": version, "resources": resources})
 
-    def _next(self, name: str, index: int, count: int, repeats: int = 1) -> list[tuple[int, Any]] | None:
+    async def _next(self, name: str, index: int, count: int, repeats: int = 1) -> list[tuple[int, Any]] | None:
         """Return the values of the next step with their positions, or None if the step is a failure."""
         script, key = self._cases[name].metrics[index][1], f"{name}.{index}"
+        if key in self._answered_s and self.requests[key] % repeats == 0:
+            await asyncio.sleep(self._answered_s[key] + _BETWEEN_STEPS_S - time.monotonic())
+        self._answered_s[key] = time.monotonic()
         step = script[min(self.requests[key] // repeats, len(script) - 1)]
         self.requests[key] += 1
         if step == FAILS:
@@ -77,7 +84,7 @@ class ScriptedMetrics:
         name = request.query["labelSelector"].removeprefix("app=")
         case = self._cases[name]
         indexes = [index for index, (metric, _) in enumerate(case.metrics) if metric["type"].endswith("Resource")]
-        values = self._next(name, indexes[0], len(case.states), len(indexes) if self._asks_for_each else 1)
+        values = await self._next(name, indexes[0], len(case.states), len(indexes) if self._asks_for_each else 1)
         spec = POD_SPECS[case.pod_spec]
         running = [*spec["containers"], *(one for one in spec.get("initContainers", ()) if "restartPolicy" in one)]
 
@@ -93,7 +100,7 @@ class ScriptedMetrics:
         version, path = "{group}/{version}".format_map(request.match_info), request.match_info["path"]
         metric = path.rpartition("/")[2]
         name, _, index = metric.partition(".")
-        values = self._next(name, int(index), len(self._cases[name].states) if path.startswith("pods/") else 1)
+        values = await self._next(name, int(index), len(self._cases[name].states) if path.startswith("pods/") else 1)
         # Each selector gives other values, so that a wrong one shows in the status.
         selector = request.query.get("labelSelector" if version.startswith("external") else "metricLabelSelector", "")
         factor = {"": 1, "a=b,c in (d,e)": 1.5}.get(selector, 7)
