@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 DURATION_S = 60
 ANSWER_S = 60
 BETWEEN_S = 0.1
-KEEPALIVE_AFTER = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
+KEEPALIVE_OPTION = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
 
 
 def ask(method: str, url: str) -> str:
@@ -27,7 +27,7 @@ def ask(method: str, url: str) -> str:
         # If the machine with the address fails after it has received the request, no answer ever comes. The next
         # keep-alive reaches the machine that has taken over, which resets the connection.
         connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.sock.setsockopt(socket.IPPROTO_TCP, KEEPALIVE_AFTER, 2)
+        connection.sock.setsockopt(socket.IPPROTO_TCP, KEEPALIVE_OPTION, 2)  # after 2 s of silence
         connection.request(method, address.path)
         answer = connection.getresponse()
         if answer.status != 200:
@@ -58,4 +58,6 @@ def main(url: str) -> int:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) != 2 or not sys.argv[1].startswith(("http://", "https://")):
+        sys.exit("usage: python3 check.py http://ADDRESS/orders")
     sys.exit(main(sys.argv[1]))

@@ -146,7 +146,9 @@ def test_a_database_keeps_running_through_a_pulled_plug(tmp_path: Path, nodes: i
                 if nodes == 3:  # the worst case: the client also loses the machine that it talks to, during a request
                     move_address(machines, reader, primary)
                     client = folder / "examples" / "patroni" / "check.py"
-                    client.write_text(client.read_text().replace("time.sleep(BETWEEN_S)", "time.sleep(0)"))
+                    script = client.read_text()
+                    assert "BETWEEN_S = 0.1" in script
+                    client.write_text(script.replace("BETWEEN_S = 0.1", "BETWEEN_S = 0"))
                 plug = threading.Timer(5, machines.pull_plug, [primary])
                 plug.start()
                 try:
