@@ -40,7 +40,14 @@ assert VERSIONS, f"no release has files under {GOLDEN}: these tests would be ski
 
 #: Maps each release to three format versions: the state in its snapshots, that state during a restore into the running
 #: cluster (0: not supported), and its log entries.
-FORMATS = {"0.1.0": (1, 0, 1), "0.2.0": (2, 3, 2), "0.3.0": (4, 4, 3), "0.4.0": (4, 4, 3), "0.5.0": (4, 4, 3)}
+FORMATS = {
+    "0.1.0": (1, 0, 1),
+    "0.2.0": (2, 3, 2),
+    "0.3.0": (4, 4, 3),
+    "0.4.0": (4, 4, 3),
+    "0.5.0": (4, 4, 3),
+    "0.6.0": (4, 4, 3),
+}
 #: Releases without machine.json.
 WITHOUT_MACHINES = {"0.1.0", "0.2.0"}
 
