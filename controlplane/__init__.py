@@ -17,5 +17,7 @@ Start with ``server.app``, which connects all parts of one replica. A package im
 """
 
 from controlplane import moved
+from controlplane.base import stderr_copy
 
 moved.install()
+stderr_copy.install()

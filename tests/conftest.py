@@ -31,6 +31,8 @@ from hypothesis.internal.conjecture import providers
 from controlplane.local.hosts import missing
 from tests import slow
 
+pytest_plugins = ["tests.log_check"]
+
 #: Folders with programs that are not in an ordinary user's PATH.
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 

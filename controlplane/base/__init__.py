@@ -3,7 +3,7 @@
 Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every module uses.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
-  ``failpoints``; other systems than Linux: ``system``.
+  ``failpoints``, ``stderr_copy``; other systems than Linux: ``system``.
 - Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,

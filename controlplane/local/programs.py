@@ -38,9 +38,10 @@ _ENVIRONMENT: Final = (
     "PYTHONPATH",
     "QUARTERDECK_CONTROLLERS",
     "QUARTERDECK_SCHEDULER",
+    "QD_STDERR_COPY",
 )
-#: Prefixes of the variables that configure access to an archive in a bucket.
-_ENVIRONMENT_PREFIXES: Final = ("AWS_", "QUARTERDECK_ARCHIVE_")
+#: Prefixes of the variables that configure access to an archive in a bucket, and those of `make coverage`.
+_ENVIRONMENT_PREFIXES: Final = ("AWS_", "QUARTERDECK_ARCHIVE_", "COVERAGE_")
 
 
 def replica_argv(
