@@ -12,6 +12,7 @@ import click
 
 from chaos.cluster.cuts import LinkCuts
 from chaos.run.progress import RunProgress
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, settings_of
@@ -45,7 +46,8 @@ async def console(context: click.Context, port: int) -> None:
         try:
             await run_until_first(live.run(), _until(stopped))
         finally:
-            await server.stop()
+            with keep_cancellation():
+                await server.stop()
 
 
 @asynccontextmanager

@@ -11,6 +11,7 @@ from typing import Final
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
@@ -43,7 +44,8 @@ async def remove_pods(runtime: Runtime, layout: Layout) -> None:
                 await runtime.stop_container(container.id, 0)
             await runtime.remove_pod_sandbox(uid)
     finally:
-        await runtime.close()
+        with keep_cancellation():
+            await runtime.close()
 
 
 @click.command()

@@ -14,7 +14,6 @@ if __name__ == "__main__":
     exit_unless_linux("python -m node.edge")
 
 import asyncio
-import contextlib
 import logging
 import signal
 import sys
@@ -22,6 +21,7 @@ from pathlib import Path
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
@@ -52,11 +52,13 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, place: ProxyLocat
         try:
             await stop.wait()
         finally:
-            await proxy.stop()
+            with keep_cancellation():
+                await proxy.stop()
             if renewal is not None:
                 renewal.cancel()
-                with contextlib.suppress(asyncio.CancelledError):
-                    await renewal
+                await asyncio.wait({renewal})
+                if not renewal.cancelled():
+                    renewal.result()
 
 
 def _report(service: Service, reason: str, message: str) -> None:

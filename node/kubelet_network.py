@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
@@ -202,8 +203,9 @@ async def _serve(
                 *([tls.run()] if tls else []),
             )
         finally:
-            await network.stop(replaced=replaced.is_set())
-            await server.stop()
+            with keep_cancellation():
+                await network.stop(replaced=replaced.is_set())
+                await server.stop()
 
 
 def _range(_context: click.Context, _option: click.Parameter, text: str) -> IPv4Network:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
 from pathlib import Path
@@ -12,6 +11,7 @@ import click
 
 from chaos.agent.config import ChaosAgentConfig
 from chaos.agent.server import ChaosAgentServer
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.process import setup_logging
 from controlplane.cli.common import coroutine
@@ -56,6 +56,6 @@ async def agent(config: Path, listen: str, tls_ca: Path, tls_cert: Path, tls_key
             keeping.result()
     finally:
         keeping.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await keeping
-        await server.stop()
+        await asyncio.wait({keeping})
+        with keep_cancellation():
+            await server.stop()

@@ -19,6 +19,7 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import only_one
 from chaos.faults.namespaces import DISPOSABLE
 from chaos.run.machines import start_machines
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
@@ -114,10 +115,11 @@ async def temporary_cluster(
             yield machines
     finally:
         say("removing the cluster")
-        if machines is not None:
-            await run_in_thread(machines.remove)
-        else:
-            await run_in_thread(remove_cluster, root)
+        with keep_cancellation():
+            if machines is not None:
+                await run_in_thread(machines.remove)
+            else:
+                await run_in_thread(remove_cluster, root)
 
 
 def _start_local(root: Path, nodes: ClusterSize) -> LocalCluster:

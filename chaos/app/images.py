@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from chaos.app.obstacles import NotWorkingError
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.directories import remove_tree
 from node.images.store import ImageStore
@@ -44,7 +45,8 @@ async def provide_images(
         advice = "Pulls use your `docker login`, not imagePullSecrets. --images names a folder of image archives."
         raise NotWorkingError(f"the image {name} is not available: {why}\n{advice}") from error
     finally:
-        await store.close()
+        with keep_cancellation():
+            await store.close()
     await asyncio.to_thread(remove_tree, unpacked)
     await asyncio.to_thread((root / "pulled").rename, folder / "pulled-for-this-run")
 

@@ -16,6 +16,7 @@ from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.run.steady_state import SteadyState
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.client import ConflictError, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
@@ -83,7 +84,8 @@ async def move_address_from(cluster: TestCluster, steady_state: SteadyState, nod
             await cluster.clock.sleep(_SEEN_S)
         await steady_state.wait()
     finally:
-        await _cordon(cluster, {node}, None)
+        with keep_cancellation():
+            await _cordon(cluster, {node}, None)
 
 
 async def _cordon(cluster: TestCluster, nodes: set[str], value: bool | None) -> None:
@@ -109,4 +111,5 @@ async def _move(cluster: TestCluster, node: str, moves: Sequence[ObservedPod]) -
                 await cluster.patiently(delete)
         await cluster.pods.until(are_scheduled, _SCHEDULED_S)
     finally:
-        await _cordon(cluster, others, None)
+        with keep_cancellation():
+            await _cordon(cluster, others, None)

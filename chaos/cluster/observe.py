@@ -13,6 +13,7 @@ from typing import Final, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.remote import RemoteCluster
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
@@ -318,5 +319,6 @@ class ReplicaConnections:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await asyncio.gather(*(client.close() for client in self._clients.values()))
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await asyncio.gather(*(client.close() for client in self._clients.values()))

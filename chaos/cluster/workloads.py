@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 
 from chaos.cluster.observe import ObservedPod, PodView, view
 from chaos.cluster.target import WorkloadName
+from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
@@ -83,7 +84,7 @@ class _WorkloadPods:
         selector = await self._selector()  # the selector of a workload is immutable
         self._pods = self._informer(Pod, selector)
         self._sets = self._informer(ReplicaSet, selector) if self.name.kind == "Deployment" else None
-        async with asyncio.TaskGroup() as tasks:
+        async with TaskGroup() as tasks:
             for informer in (self._pods, self._sets):
                 if informer is not None:
                     tasks.create_task(informer.run())
@@ -150,7 +151,8 @@ class TargetPods(PodView):
             if self._wait:
                 await self.caught_up(1, float("inf"))
         except BaseException:
-            await self.__aexit__()
+            with keep_cancellation():
+                await self.__aexit__()
             raise
         return self
 

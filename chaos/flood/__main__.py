@@ -14,6 +14,7 @@ import uvloop
 
 from chaos.flood.clients import BEHAVIOURS, Crowd
 from chaos.flood.generators import GeneratorFiles
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.process import raise_open_files_limit
 
 __all__ = ["generate"]
@@ -41,7 +42,7 @@ async def generate(files: GeneratorFiles) -> None:
                 await asyncio.sleep(_JOIN_S)
             running[number] = tasks.create_task(behave(crowd, number))
 
-    async with asyncio.TaskGroup() as tasks:
+    async with TaskGroup() as tasks:
         joining = tasks.create_task(join())
         while (order := files.order()) is not None and time.monotonic() < ends_s:
             if joining.done():

@@ -13,6 +13,7 @@ from typing import Final
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.undo import DeviationError, FaultError
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import write_kubeconfig
 
@@ -91,10 +92,11 @@ async def run_command(words: Sequence[str], timeout_s: float, environment: Mappi
     finally:
         with suppress(ProcessLookupError, PermissionError):  # the group has ended, or only `sudo` is left of it
             os.killpg(transport.get_pid(), signal.SIGKILL)
-        try:
-            await _is_set_within(output.closed, _ENDING_S)
-        finally:
-            transport.close()
+        with keep_cancellation():
+            try:
+                await _is_set_within(output.closed, _ENDING_S)
+            finally:
+                transport.close()
     stdout, stderr = (stream.decode(errors="replace") for stream in output.streams.values())
     result = CommandOutcome(transport.get_returncode() or 0, stdout, stderr)
     if not in_time:

@@ -15,6 +15,7 @@ from chaos.faults.machines import machines_of
 from chaos.run.trial import Trial
 from chaos.workload.application import application
 from chaos.workload.paths import PathClients
+from controlplane.base.cancellation import keep_cancellation
 
 __all__ = ["connections_ended", "connections_kept", "one_address_holder", "start_machines", "temporary_machines"]
 
@@ -46,7 +47,8 @@ async def temporary_machines(
             yield cluster
         finally:
             say("removing the machines")
-            await run_in_thread(cluster.remove)
+            with keep_cancellation():
+                await run_in_thread(cluster.remove)
 
 
 async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *options: str) -> None:

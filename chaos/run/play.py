@@ -24,6 +24,7 @@ from chaos.run.providers import abridged, ask, described, is_tolerated
 from chaos.run.steady_state import ActivityResult, NotSteadyError, SteadyState, SteadyStateWatch
 from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.local.processes import ProcessError
 
@@ -112,7 +113,8 @@ class _Play:
             self._told.add(str(error))
             self._impossible(f"failed: {error}")
         finally:
-            await self._stop_background()
+            with keep_cancellation():
+                await self._stop_background()
 
     # -- parts -------------------------------------------------------------------------------------------------------
 

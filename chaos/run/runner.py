@@ -46,6 +46,7 @@ from chaos.run.steady_state import SteadyState
 from chaos.run.trial import Trial, undo_entry
 from chaos.workload import fetch
 from chaos.workload.load import Load, LoadError, Rates, StallDetector, shared_prefix
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.base.private_files import write_private_text
@@ -331,7 +332,8 @@ class _Runner:
                     except StatusError as error:
                         cut_short = cut_short or f"the final read-back: {error.message}"
             finally:
-                not_healed = await self._put_back(cluster, steady_state, header)
+                with keep_cancellation():
+                    not_healed = await self._put_back(cluster, steady_state, header)
             # This mark comes last: a run whose faults could not all be undone must not be marked as ended.
             if not (cut_short or not_healed):
                 recorder.mark("run", 1, "run-ended")

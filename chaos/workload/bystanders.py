@@ -29,6 +29,7 @@ from chaos.cluster.undo import FaultError
 from chaos.flood import dns, tenant
 from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.local.cluster import LocalCluster
 from controlplane.transport.tls import client_context
@@ -252,7 +253,7 @@ class Bystanders:
                 )
             )  # fmt: skip
 
-        async with asyncio.TaskGroup() as outstanding:
+        async with TaskGroup() as outstanding:
             for number in count():
                 await pace.slot()
                 if stopping.is_set():

@@ -16,6 +16,7 @@ from chaos.judge.autoscaling import DEMAND, RATE, SIZE, ObservedSize
 from chaos.workload.demand_app import NAMESPACE
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer
@@ -84,7 +85,7 @@ class Demand:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _send(self, address: tuple[str, int]) -> None:
-        async with asyncio.TaskGroup() as requests:
+        async with TaskGroup() as requests:
             while self._pace is not None:
                 requests.create_task(self._request(address))
                 await self._pace.slot()

@@ -25,6 +25,7 @@ from chaos.workload.shared import ListAppender, Lists, NewestRevisions, Register
 from chaos.workload.stateful import StatefulPods
 from chaos.workload.urls import UrlClients
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import Rand
@@ -268,12 +269,14 @@ class Load:
         try:
             await self.start()
         except BaseException:
-            await self.close()
+            with keep_cancellation():
+                await self.close()
             raise
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.close()
 
 
 # -- parts that share keys ---------------------------------------------------------------------------------------------

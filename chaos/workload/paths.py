@@ -23,6 +23,7 @@ from chaos.judge.paths import INGRESS, NODE_PORT, PUBLISHED, RATE_PER_S, SENDING
 from chaos.workload.application import WAIT_PATH
 from chaos.workload.fresh import fetch
 from chaos.workload.pace import Pace
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 
 __all__ = ["PATH_PARTS", "ClientPath", "PathClients", "find_paths", "request"]
@@ -125,7 +126,7 @@ class PathClients:
                 )
             )  # fmt: skip
 
-        async with asyncio.TaskGroup() as outstanding:
+        async with TaskGroup() as outstanding:
             for number in count():
                 await pace.slot()
                 if stopping.is_set():
@@ -135,7 +136,7 @@ class PathClients:
     async def _keep_until(self, stopping: asyncio.Event, part: str, path: ClientPath, to: str) -> None:
         """Run one client of a kept connection. It ends with its machine, and starts again with it."""
         while not stopping.is_set():
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 keeping = group.create_task(self._keep(part, path, to))
                 await self._clock.sleep(1 / RATE_PER_S)
                 while not stopping.is_set() and path.via not in self._local.away:

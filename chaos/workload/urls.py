@@ -24,6 +24,7 @@ from chaos.history import Op, Recorder
 from chaos.judge.urls import KEPT, NEW, SLOW, shown_url
 from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
@@ -257,7 +258,7 @@ class UrlClients:
 
         await self._clock.sleep(phase / rate_per_s)  # clients that start together would send in bursts
         pace = Pace(rate_per_s, self._clock)
-        async with asyncio.TaskGroup() as outstanding:
+        async with TaskGroup() as outstanding:
             for number in count():
                 if stopping.is_set():
                     return

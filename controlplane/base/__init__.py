@@ -5,7 +5,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
   ``failpoints``, ``stderr_copy``; other systems than Linux: ``system``.
 - Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
-  ``long_steps``, ``work_marks``.
+  ``long_steps``, ``work_marks``; ending tasks: ``cancellation``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,
   ``http_forwarding``, ``peer_watch``.
 - Metrics: ``exposition``, ``plain_metrics``.

@@ -13,6 +13,8 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from typing import BinaryIO, Final
 
+from controlplane.base.cancellation import keep_cancellation
+
 __all__ = ["run_program"]
 
 _ERRORS_BYTES_MAX: Final = 64 * 1024
@@ -38,7 +40,8 @@ async def run_program(
             code = await asyncio.shield(ended)
         finally:
             process.kill()
-            await asyncio.shield(ended)
+            with keep_cancellation():
+                await asyncio.shield(ended)
         errors.seek(0)
         return code, errors.read(_ERRORS_BYTES_MAX).decode(errors="replace").strip()
 

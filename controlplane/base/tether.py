@@ -12,6 +12,8 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
+
 __all__ = ["TetheredProgram", "tethered"]
 
 _HELPER: Final = Path(__file__).with_name("tether_helper.py")
@@ -102,4 +104,5 @@ async def tethered(
             ending = asyncio.create_task(_close_after(program, ours.pop_all()))
             _endings.add(ending)
             ending.add_done_callback(_endings.discard)
-            await asyncio.shield(ending)
+            with keep_cancellation():
+                await asyncio.shield(ending)

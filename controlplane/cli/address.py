@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up, users_of_addresses
@@ -53,8 +54,9 @@ async def add(context: click.Context, ip: str) -> None:
             await add_address(client, ip)
             is_held = await is_taken_up(ip, port)
         finally:  # also after Ctrl-C
-            if not is_held:
-                await remove_address(client, ip)
+            with keep_cancellation():
+                if not is_held:
+                    await remove_address(client, ip)
     if not is_held:
         fail(NOT_TAKEN.format(host=ip))
     err.print(f"added {ip}; `qd address list` shows what uses it")

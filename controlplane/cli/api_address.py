@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
@@ -66,10 +67,11 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
             try:
                 served = await is_taken_up(host, port, credentials)
             finally:  # also after Ctrl-C
-                if not served:
-                    await store_address(client, before)
-                    if users:
-                        await remove_address(client, split_address(before)[0])
+                with keep_cancellation():
+                    if not served:
+                        await store_address(client, before)
+                        if users:
+                            await remove_address(client, split_address(before)[0])
             if not served:
                 fail(NOT_TAKEN.format(host=host))
     err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
@@ -229,7 +230,8 @@ async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> 
     try:
         await _introduce(machine, cluster, folder)
     finally:
-        await cluster.close()
+        with keep_cancellation():
+            await cluster.close()
 
 
 async def greet(machine: MachineSettings, _cluster: ClusterClient | None) -> None:

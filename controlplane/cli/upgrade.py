@@ -23,6 +23,7 @@ import click
 import psutil
 
 from controlplane.api.columns import node_status
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import write_private
@@ -235,8 +236,9 @@ class _Run:
             keeping.cancel()
             # If the command was interrupted during the replacement, keep the lock. The old replica may still look
             # healthy and be about to stop. The next machine's replica must not stop at the same time.
-            if not in_between:
-                await self._give_back()
+            with keep_cancellation():
+                if not in_between:
+                    await self._give_back()
 
     async def _give_back(self) -> None:
         try:

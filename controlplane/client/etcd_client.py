@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, Self, TypeVar, cast
 
 import grpc
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, SystemRand
@@ -338,5 +339,6 @@ class EtcdClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.close()

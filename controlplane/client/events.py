@@ -22,6 +22,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
@@ -212,7 +213,7 @@ class EventRecorder:
             async with slots:
                 await self._write(subject, self._series[subject])
 
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for subject in subjects:
                 group.create_task(one(subject))
         while len(self._series) > _REMEMBERED_MAX:

@@ -14,6 +14,7 @@ from typing import Any, Self, TypeVar
 
 import grpc
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
@@ -125,8 +126,9 @@ class GrpcClient(TypedClient):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.close()
 
 
 class _RemoteCalls:

@@ -10,6 +10,7 @@ from typing import Any, Final, Self
 import aiohttp
 from yarl import URL
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code
 from controlplane.base.options import split_address
@@ -61,8 +62,9 @@ class HttpClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self._http.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self._http.close()
 
     async def ask(
         self,

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import grpc
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
@@ -147,5 +148,6 @@ class MembersClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.close()

@@ -12,6 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import grpc
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.status import to_api_error
 from controlplane.pb.quarterdeck.v1 import operator_pb2
@@ -113,5 +114,6 @@ class OperatorClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+    async def __aexit__(self, _kind: object = None, error: BaseException | None = None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.close()

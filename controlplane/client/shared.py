@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, cast
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
@@ -34,7 +35,7 @@ class SharedInformers:
         self._clock = clock
         self._rand = rand
         self._informers: dict[Any, Informer[Any]] = {}
-        self._tasks: asyncio.TaskGroup | None = None
+        self._tasks: TaskGroup | None = None
         self._running: dict[Any, asyncio.Task[None]] = {}
 
     def of(self, kind: type[ObjT]) -> Informer[ObjT]:
@@ -55,7 +56,7 @@ class SharedInformers:
     async def run(self) -> None:
         """Keep all caches up to date until cancelled. An exception of a handler is raised here. A later call continues
         where this one has ended."""
-        async with asyncio.TaskGroup() as self._tasks:
+        async with TaskGroup() as self._tasks:
             try:
                 for kind in self._informers:
                     self._start(kind)

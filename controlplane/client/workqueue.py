@@ -26,6 +26,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Any, Final, Generic, TypeVar
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.cooperative import share_loop
 from controlplane.base.long_steps import works_on
@@ -172,16 +173,24 @@ class WorkQueue(Generic[KeyT]):
 
         After cancellation, waiting keys and keys in progress stay in the queue for the next call. If ``fn`` raises, the
         exception is logged and the key is retried with back-off.
-        """
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._release_delayed(), name=f"{self._name}-delays")
-            for i in range(n):
-                group.create_task(self._worker(fn), name=f"{self._name}-worker-{i}")
 
-    async def _worker(self, fn: WorkFn[KeyT]) -> None:
+        Raises:
+            RuntimeError: other code has cancelled one of the queue's tasks.
+        """
+        stopped = asyncio.Event()
+        async with TaskGroup() as group:
+            tasks = [group.create_task(self._release_delayed(), name=f"{self._name}-delays")]
+            tasks += [group.create_task(self._worker(fn, stopped), name=f"{self._name}-worker-{i}") for i in range(n)]
+            try:
+                ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                stopped.set()
+            raise RuntimeError(f"the task {ended.pop().get_name()} was cancelled while its queue was running")
+
+    async def _worker(self, fn: WorkFn[KeyT], stopped: asyncio.Event) -> None:
         worker = asyncio.current_task()
         assert worker is not None
-        while True:
+        while not stopped.is_set():  # ``fn`` may have lost the cancellation
             key = await self._take()
             self._workers[worker] = self._rounds.pop(key, 0)
             finished = False

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
@@ -70,7 +70,7 @@ class CloudOfLeader:
         await self._caches.wait_for(fence.mod_revision)
         while True:
             try:
-                await self._controllers.run()
+                await run_until_first(self._controllers.run())  # its own task: a provider may lose a cancellation
             except Exception:  # an error in a provider must not stop the replica
                 log.exception("event=cloud_controllers_ended")
             await self._clock.sleep(_RETRY_S)

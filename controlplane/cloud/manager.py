@@ -20,6 +20,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.client.caches import Caches, EventSink
@@ -124,7 +125,7 @@ class CloudControllers:
                 self._node_keys.add(_ROUTES)
             if caches is not None:
                 self._node_keys.add(_GROUPS)
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._node_keys.run_workers(work, _NODES_AT_ONCE))
                 group.create_task(self._service_keys.run_workers(lambda key: self._service(provider, key), 1))
         finally:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.client import ApiClient
@@ -53,10 +54,11 @@ class ForecastMonitor:
             share = 0  # a failed read takes long because it waits, and not because it is expensive
             try:
                 control_plane = VotingReplicas.of(self._replicas())
-                objects = await read_objects(self._client, has_majority=not control_plane.loss())
-                share = _SHARE
-                async with asyncio.timeout(_COMPUTE_S_MAX):
-                    found = await predict_cooperatively(objects, control_plane, now_ms, with_zones=False)
+                with keep_cancellation():
+                    objects = await read_objects(self._client, has_majority=not control_plane.loss())
+                    share = _SHARE
+                    async with asyncio.timeout(_COMPUTE_S_MAX):
+                        found = await predict_cooperatively(objects, control_plane, now_ms, with_zones=False)
             except TimeoutError:
                 found = Forecast(
                     (), (f"the forecast takes more than {_COMPUTE_S_MAX:g} s; run `qd forecast NODE`",), ()

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
@@ -100,7 +101,7 @@ class ReadableObjects:
 
     async def run(self) -> None:
         """Update the caches until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
+        async with TaskGroup() as tasks:
             running: dict[tuple[type[Any], str], asyncio.Task[None]] = {}
             while True:
                 self._look_again.clear()

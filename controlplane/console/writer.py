@@ -11,6 +11,7 @@ import asyncio
 from datetime import UTC, datetime
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.client import AlreadyExistsError, ApiClient, ApiError, NotFoundError
 from controlplane.client.fence import WAITED_OUT
@@ -58,7 +59,8 @@ class SteadyWriter:
                 await self._clock.sleep(max(0.0, pause_s))
         finally:
             self._history.end()
-            await self._clean_up()
+            with keep_cancellation():
+                await self._clean_up()
 
     async def _write(self, began_s: float) -> None:
         self._count += 1

@@ -17,6 +17,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.rand import Rand
@@ -130,7 +131,7 @@ class ControllerManager:
                 controller.on_lead()
                 controller.attach(self._queues[controller.name].add_after)
             turn = asyncio.Lock()
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for controller in self._controllers:
                     group.create_task(self._run_one(controller, turn))
         finally:
@@ -142,7 +143,7 @@ class ControllerManager:
         if controller.reads_all_kinds:
             await self._caches.wait_for_all_kinds()
         queue = self._queues[controller.name]
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
             group.create_task(_first_pass(controller, queue, turn, queue.waiting()))
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
@@ -136,11 +137,12 @@ async def run(is_cluster: bool, port: int, words: Sequence[str], command: Sequen
             ended = await process.wait()
             code = ended if ended >= 0 else 128 - ended
         finally:
-            for signum in (signal.SIGTERM, signal.SIGKILL):
-                with suppress(ProcessLookupError, TimeoutError):  # it has ended, or gets the next signal
-                    process.send_signal(signum)
-                    async with asyncio.timeout(_COMMAND_STOP_S):
-                        await process.wait()
+            with keep_cancellation():
+                for signum in (signal.SIGTERM, signal.SIGKILL):
+                    with suppress(ProcessLookupError, TimeoutError):  # it has ended, or gets the next signal
+                        process.send_signal(signum)
+                        async with asyncio.timeout(_COMMAND_STOP_S):
+                            await process.wait()
 
     await _serve(run_command, None, is_cluster=is_cluster, port=port, words=words)
     sys.exit(code)

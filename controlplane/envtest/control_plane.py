@@ -16,6 +16,7 @@ from controlplane.api.admission.claims import make_local_class
 from controlplane.api.flow.defaults import default_schemas
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.objects import ObjectStore
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
@@ -160,7 +161,8 @@ class ControlPlane:
             await run_until_first(self._app.wait(asyncio.Event()), self._run_nodes(), serve())
         finally:
             # Every acknowledged write is on the disk, and no peer or agent needs notice.
-            await self._app.kill()
+            with keep_cancellation():
+                await self._app.kill()
 
     async def _finish_deleted_definitions(self, fence: Fence) -> None:
         """Run the only controller of a manager whose work a kube-apiserver does itself, until cancelled."""
@@ -168,7 +170,8 @@ class ControlPlane:
             await self._cleanup.lead(fence)
             await self._cleanup.run()
         finally:
-            await self._cleanup.stop_leading()
+            with keep_cancellation():
+                await self._cleanup.stop_leading()
 
     async def _run_nodes(self) -> None:
         await self._app.wait_synced()

@@ -25,6 +25,7 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base import identity
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import SystemRand
@@ -165,7 +166,8 @@ async def _skip_revisions(endpoint: str, tls: TlsFiles | None) -> Restored:
     except (StatusError, grpc.aio.AioRpcError) as error:
         raise ProcessError(f"restoring the snapshot failed: {error}") from error
     finally:
-        await connection.close()
+        with keep_cancellation():
+            await connection.close()
     hasher = hashlib.sha256()
     for found in everything.kvs:
         hasher.update(found.SerializeToString(deterministic=True))

@@ -406,8 +406,9 @@ async def _main(folder: Path) -> None:
     work = asyncio.create_task(Relay(RelayFiles(folder)).run())
     for signum in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(signum, work.cancel)
-    with contextlib.suppress(asyncio.CancelledError):
-        await work
+    await asyncio.wait({work})
+    if not work.cancelled():
+        work.result()
 
 
 if __name__ == "__main__":

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from controlplane.base import identity
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.pki import read_certificate
@@ -92,8 +93,9 @@ async def _serve_replica(
             upkeep.write_kubeconfig([], "")
             await run_until_first(upkeep.run(clock), _and_stay(partial(serving, machine, cluster)))
     finally:
-        await entrance.stop()
-        await cluster.close()
+        with keep_cancellation():
+            await entrance.stop()
+            await cluster.close()
 
 
 async def _and_stay(step: Callable[[], Awaitable[None]]) -> None:

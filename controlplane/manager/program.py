@@ -21,6 +21,7 @@ from pathlib import Path
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
 from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.exposition import metrics_text
@@ -102,7 +103,8 @@ class Manager:
                 elif self._holding is None:
                     self._holding = asyncio.get_running_loop().create_task(self._hold_objects(), name="manager")
         finally:
-            await self._drop_objects()
+            with keep_cancellation():
+                await self._drop_objects()
 
     async def _report(self) -> None:
         report = manager_pb2.ManagerReport(
@@ -180,7 +182,7 @@ class Manager:
                 REGISTRY.unregister(workers.metrics)
             self._fenced_off = appointment.id
 
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for part in (kinds, events, workers):
                 group.create_task(part.run())
             while True:

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from controlplane.api.ownership import managers
 from controlplane.base.autoscaler_settings import AutoscalerSettings
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.rand import Rand
@@ -150,4 +151,5 @@ async def _work(workers: _Leading, fence: api_pb2.Fence) -> None:
         await workers.lead(fence)
         await asyncio.Event().wait()
     finally:
-        await workers.stop_leading()
+        with keep_cancellation():
+            await workers.stop_leading()

@@ -14,6 +14,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
@@ -249,14 +250,15 @@ class PodNetwork:
         self._replicas.on_change(lambda _old, _new: self._changed.set())
         while True:
             try:
-                uplink = await asyncio.to_thread(self._uplink)  # its MTU or its name may have changed
-                self._update(replace(self._plan, uplink=uplink))
-                self._find_peers()
-                self._changed.clear()
-                # Without a range, a node on this machine has the same address, and its agent keeps the settings.
-                if self._plan.pods is not None:
-                    self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
-                    self._follow_pulses()
+                with keep_cancellation():
+                    uplink = await asyncio.to_thread(self._uplink)  # its MTU or its name may have changed
+                    self._update(replace(self._plan, uplink=uplink))
+                    self._find_peers()
+                    self._changed.clear()
+                    # Without a range, a node on this machine has the same address, and its agent keeps the settings.
+                    if self._plan.pods is not None:
+                        self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
+                        self._follow_pulses()
             except NetworkError as error:
                 self._changed.clear()
                 self._setup_problems = [str(error)]

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import MIB
@@ -140,8 +141,9 @@ class Archiver:
             elif self._leads_since_ms is None:
                 self._leads_since_ms = self._clock.wall_ms()
             try:
-                more = works and await self._step()
-                await self._pack_when_due()
+                with keep_cancellation():
+                    more = works and await self._step()
+                    await self._pack_when_due()
             except Exception as error:  # catches defects too: an archive failure must not stop the replica
                 metrics.ARCHIVE_FAILURES.inc()
                 self.failure = str(error)

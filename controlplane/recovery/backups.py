@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.rand import Rand
@@ -159,7 +160,8 @@ class SnapshotSchedule:
         await self._clock.sleep(min(_FIRST_S, self._every_s) * self._rand.random())
         while True:
             try:
-                wait_s, self.failure = await self.turn(), ""
+                with keep_cancellation():
+                    wait_s, self.failure = await self.turn(), ""
             except Exception as error:  # catches defects too: a backup failure must not stop the replica
                 metrics.SNAPSHOT_FAILURES.inc()
                 self.failure = str(error)

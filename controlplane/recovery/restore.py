@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.limits import RESTORE_REVISIONS
@@ -161,7 +162,8 @@ async def restore_live(
     try:
         return await _Restore(plan, clients, clock or SystemClock(), rand or SystemRand(), force=force, say=say).run()
     finally:
-        await asyncio.gather(*(client.close() for client in clients))
+        with keep_cancellation():
+            await asyncio.gather(*(client.close() for client in clients))
 
 
 class _Restore:
@@ -187,7 +189,8 @@ class _Restore:
         try:
             await self._send(begun.next)
         except BaseException:
-            await self._abort()
+            with keep_cancellation():
+                await self._abort()
             raise
         began_s = self._clock.monotonic()
         commit = operator_pb2.RestoreRequest(id=self._id, commit=operator_pb2.RestoreCommit(digest=self._plan.digest))

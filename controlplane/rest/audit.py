@@ -26,6 +26,7 @@ from controlplane.api.kinds import ServedKinds
 from controlplane.api.metrics import http_code
 from controlplane.api.request import Request
 from controlplane.api.service import request_of
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import ADMINS
@@ -315,7 +316,8 @@ class AuditInterceptor(WrappingInterceptor):
             try:
                 response = await inner(request, context)
             except BaseException as error:
-                await self._failed(record, context, error, sent)
+                with keep_cancellation():
+                    await self._failed(record, context, error, sent)
                 raise
             answered = _grpc_body(response, method) if name and record.wants(Level.RequestResponse) else None
             code = 201 if name.startswith("POST") else 200
@@ -334,7 +336,8 @@ class AuditInterceptor(WrappingInterceptor):
             try:
                 await respond(inner, request, context)
             except BaseException as error:
-                await self._failed(record, context, error, None)
+                with keep_cancellation():
+                    await self._failed(record, context, error, None)
                 raise
             await self._ended(record, {"metadata": {}, "code": 200}, None, None)
             return None

@@ -17,6 +17,7 @@ import logging
 from collections.abc import Sequence
 
 from controlplane.base import failpoints
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
@@ -246,7 +247,7 @@ class Scheduler:
         await self._caches.wait_for(since_revision)
         binds: set[asyncio.Task[None]] = set()
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 group.create_task(self._preemptor.run())
                 while True:
                     next_due_s = self._queue.flush()

@@ -50,6 +50,7 @@ from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.api.stored.relocation import Relocation
 from controlplane.base import failpoints
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
@@ -791,8 +792,9 @@ class App:
                         self._manage(fence),
                     )
             finally:
-                if self._controllers is not None:
-                    await self._controllers.stop_leading()
+                with keep_cancellation():
+                    if self._controllers is not None:
+                        await self._controllers.stop_leading()
 
     async def _bootstrap(self) -> bool:
         """Create the objects that every cluster has. Return False after a pause if the store refuses at the moment.

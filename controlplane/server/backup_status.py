@@ -14,6 +14,7 @@ from typing import Final
 
 from prometheus_client import Gauge
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
@@ -95,7 +96,8 @@ class BackupFollower:
                     await _cancel(work)
                     work, working_for = asyncio.create_task(self._lead()) if wanted else None, wanted
         finally:
-            await _cancel(work)
+            with keep_cancellation():
+                await _cancel(work)
 
     async def _read(self) -> None:
         try:

@@ -33,6 +33,7 @@ from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
@@ -140,7 +141,8 @@ class ManagerProcess(ManagerLink):
             await wait_event(self._wanted, self._clock, delay_s)
             started_s = self._clock.monotonic()
             try:
-                reason = await self._run_once()
+                with keep_cancellation():
+                    reason = await self._run_once()
             except Exception:  # the replica works without a manager; memory or threads may be short
                 log.exception("event=manager_not_started")
                 reason = "failed"
@@ -197,7 +199,8 @@ class ManagerProcess(ManagerLink):
             connection.close()
             if spins:  # let another manager take over now, because a process that waits for a disk may take long to end
                 self._note_end(read_mark(memory))
-            code = await asyncio.shield(asyncio.to_thread(process.wait))
+            with keep_cancellation():
+                code = await asyncio.shield(asyncio.to_thread(process.wait))
             reason = _reason(code, spins=spins, out_of_memory=_out_of_memory_kills() > killed_before)
             if not spins:  # set this only now, because the leader then asks for the object
                 self._note_end(read_mark(memory) if reason in _OBJECTS_FAULT else "")

@@ -11,7 +11,6 @@ again, so these end the process.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import gc
 import logging
@@ -20,6 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Protocol
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.raft.metrics import DISK_FAILED, DISK_FAILURES
@@ -94,7 +94,7 @@ async def supervise(
                 return
             finally:
                 had_data = had_data or replica.has_data
-                with contextlib.suppress(asyncio.CancelledError):
+                with keep_cancellation():
                     await replica.stop()
         except StorageError as error:
             if stop.is_set():
@@ -165,6 +165,7 @@ def health_port(listen: str, tls: Callable[[], ssl.SSLContext] | None = None) ->
         try:
             yield
         finally:
-            await server.stop()
+            with keep_cancellation():
+                await server.stop()
 
     return serve

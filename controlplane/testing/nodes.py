@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.api.nodes.sessions import PROTOCOL_VERSION
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.process import version
@@ -136,8 +137,9 @@ class SimulatedNode:
         try:
             await run_until_first(self._keep_session(), self._pods.run(), self._volumes.run())
         finally:
-            await self._pods.abandon()
-            await self.runtime.close()
+            with keep_cancellation():
+                await self._pods.abandon()
+                await self.runtime.close()
 
     # -- the session with a replica --------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
 from controlplane.api.nodes.running import AgentCalls
+from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.listener import Listener, bind
@@ -97,15 +98,16 @@ class InProcessReplicas:
             for config in idle
         }
         try:
-            async with asyncio.timeout(_START_S), asyncio.TaskGroup() as starting:
+            async with asyncio.timeout(_START_S), TaskGroup() as starting:
                 for replica in made.values():
                     starting.create_task(replica.start())
             self.running |= made
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            if not made.keys() <= self.running.keys():
-                await asyncio.gather(*(replica.kill() for replica in made.values()))
+            with keep_cancellation():
+                if not made.keys() <= self.running.keys():
+                    await asyncio.gather(*(replica.kill() for replica in made.values()))
         if not self.port:
             listening = bind("127.0.0.1", 0)
             self.port = listening[0].getsockname()[1]

@@ -21,6 +21,7 @@ from typing import Any, Final
 import grpc
 from prometheus_client import Counter, Gauge
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
@@ -83,7 +84,8 @@ def _unary(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _Hand
             took_s = clock.monotonic() - begin_s
             if is_write and took_s > SLOW_REQUEST_S:
                 _log_slow(path, request, context, _code_for(error, context), took_s)
-            await _fail(error, context, path, metrics, took_s)
+            with keep_cancellation():
+                await _fail(error, context, path, metrics, took_s)
             raise
         took_s = clock.monotonic() - begin_s
         metrics.handled(_code_of(context), took_s)
@@ -101,7 +103,8 @@ def _streaming(inner: Any, path: str, metrics: MethodMetrics, clock: Clock) -> _
         try:
             await respond(inner, request, context)
         except BaseException as error:
-            await _fail(error, context, path, metrics, clock.monotonic() - begin_s)
+            with keep_cancellation():
+                await _fail(error, context, path, metrics, clock.monotonic() - begin_s)
             raise
         metrics.handled(_code_of(context), clock.monotonic() - begin_s)
 

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base import subordinate_ids
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree
 from controlplane.base.limits import MIB
@@ -152,4 +153,5 @@ async def volume_copy(volumes: Path, handles: Sequence[str], tell: Callable[[str
         async with helper_process("copy_helper.py", *arguments, prefix=subordinate_ids.find().as_root) as streams:
             yield VolumeCopy(work / "tree", reserve_bytes, indexes / min(handles), *streams, tell)
     finally:
-        await despite_cancellation(asyncio.to_thread(remove_tree, work))
+        with keep_cancellation():
+            await despite_cancellation(asyncio.to_thread(remove_tree, work))

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.pb.k8s.core_v1_pb2 import Probe
 from node.kubelet.probes import ProbeResult, ProbeTarget, RealProber
@@ -166,8 +167,9 @@ async def paused(containers: Sequence[ContainerInfo], limit_s: float, clock: Clo
             yield
     finally:
         to_helper.close()
-        if (code := await helper.wait()) != 0:  # the helper has missed later processes, or was killed
-            await resume(containers)
+        with keep_cancellation():
+            if (code := await helper.wait()) != 0:  # the helper has missed later processes, or was killed
+                await resume(containers)
     if code != 0:
         raise TimeoutError
 

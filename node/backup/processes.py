@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
+from controlplane.base.cancellation import keep_cancellation
+
 __all__ = ["despite_cancellation", "helper_process"]
 
 
@@ -45,4 +47,5 @@ async def helper_process(
                 yield reader, writer
             finally:
                 process.kill()
-                await despite_cancellation(asyncio.to_thread(process.wait))
+                with keep_cancellation():
+                    await despite_cancellation(asyncio.to_thread(process.wait))

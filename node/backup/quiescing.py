@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.objects import queue_key
@@ -104,20 +105,21 @@ class PodQuiescer:
             if hook and (failure := await self._run_hook(pod, hook, tell)) and hook.required:
                 failures.append(failure)
 
-        async with AsyncExitStack() as stack:
-            for uid in sorted(uids):
-                await stack.enter_async_context(self._locks.setdefault(uid, asyncio.Lock()))
-            stack.callback(lambda: self._record(self._prepared - uids))
-            self._record(self._prepared | uids)
-            await stack.enter_async_context(self._thawing(pods, handles))
-            has_succeeded = False
-            for pod in pods:
-                stack.push_async_callback(despite_cancellation, finish(pod))  # also if the pre hook fails
-                if hook := hooks.pre_hook(pod):
-                    if (failure := await self._run_hook(pod, hook, tell)) and hook.required:
-                        raise VolumeJobError(failure)
-                    has_succeeded = has_succeeded or not failure
-            yield has_succeeded
+        with keep_cancellation():
+            async with AsyncExitStack() as stack:
+                for uid in sorted(uids):
+                    await stack.enter_async_context(self._locks.setdefault(uid, asyncio.Lock()))
+                stack.callback(lambda: self._record(self._prepared - uids))
+                self._record(self._prepared | uids)
+                await stack.enter_async_context(self._thawing(pods, handles))
+                has_succeeded = False
+                for pod in pods:
+                    stack.push_async_callback(despite_cancellation, finish(pod))  # also if the pre hook fails
+                    if hook := hooks.pre_hook(pod):
+                        if (failure := await self._run_hook(pod, hook, tell)) and hook.required:
+                            raise VolumeJobError(failure)
+                        has_succeeded = has_succeeded or not failure
+                yield has_succeeded
         if failures and thaws == self._thaws:  # `fsfreeze --unfreeze` fails after a thaw
             raise VolumeJobError(failures[0])
 
@@ -145,7 +147,8 @@ class PodQuiescer:
                 yield
             finally:
                 requests.write(b"\n")
-                await despite_cancellation(counting)
+                with keep_cancellation():
+                    await despite_cancellation(counting)
 
     async def _count_thaws(self, reports: asyncio.StreamReader) -> None:
         async for _ in reports:

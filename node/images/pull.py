@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
+from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.text import printable
@@ -303,7 +304,7 @@ class Puller:
     async def _download_all(self, source: ImageSource, blobs: Sequence[_Blob]) -> None:
         room, slots = DiskRoom(self._images.folder, self._is_stopping), asyncio.Semaphore(_DOWNLOADS_MAX)
         try:
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for blob in blobs:
                     group.create_task(self._download(source, blob, room, slots))
         except ExceptionGroup as errors:
@@ -366,8 +367,9 @@ class Puller:
             parts = []  # a disk error would replace the cancellation, and the pull would continue
             raise
         finally:
-            if parts:  # also keep the data that arrived before the connection broke
-                await self._run(begun.write, parts)
+            with keep_cancellation():
+                if parts:  # also keep the data that arrived before the connection broke
+                    await self._run(begun.write, parts)
 
     async def _run(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run ``work`` in a thread. If the caller is cancelled, still wait for the thread, which would otherwise write

@@ -20,6 +20,7 @@ from aiohttp.http_parser import HttpRequestParserPy, RawRequestMessage
 from aiohttp.web_protocol import MAX_MSG_QUEUE_SIZE
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.http_forwarding import READ_BYTES
 from controlplane.base.listener import Listener
@@ -118,10 +119,11 @@ class IngressServer:
         try:
             await run_until_first(self._watch.run(), self._backends.run(), self._certificates.run(), self._follow())
         finally:
-            await self._close_ports()
-            self._http.pre_shutdown()
-            await self._http.shutdown(_DRAIN_S)
-            await self._forwarder.close()
+            with keep_cancellation():
+                await self._close_ports()
+                self._http.pre_shutdown()
+                await self._http.shutdown(_DRAIN_S)
+                await self._forwarder.close()
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""

@@ -25,6 +25,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from node import metrics
@@ -317,7 +318,8 @@ class PodWorker:
         finally:
             life.cancel()
             await asyncio.gather(life, return_exceptions=True)
-            await self._start_no_more_ephemeral()
+            with keep_cancellation():
+                await self._start_no_more_ephemeral()
         if self._deadline is not None:
             self._deadline.cancel()
         began_s = self._deps.clock.monotonic()
@@ -344,10 +346,10 @@ class PodWorker:
         if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
             self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")
         self._run_ephemeral()
-        async with asyncio.TaskGroup() as beside:
+        async with TaskGroup() as beside:
             if not await self._initialise(beside):
                 return
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for worker in self._main.values():
                     group.create_task(worker.keep_running())
             await self._end_sidecars()
@@ -382,7 +384,7 @@ class PodWorker:
     def _workers(self) -> list[ContainerWorker]:
         return [*self._init.values(), *self._main.values()]
 
-    async def _initialise(self, beside: asyncio.TaskGroup) -> bool:
+    async def _initialise(self, beside: TaskGroup) -> bool:
         """Run the init containers one after the other, with the sidecars beside them. Return False if one has failed
         for good."""
         others = [worker.view for worker in self._main.values()]
@@ -429,9 +431,9 @@ class PodWorker:
     async def _take_down(self) -> None:
         clock, sidecars = self._deps.clock, [worker.container.name for worker in self._sidecars]
         deadline_s = clock.monotonic() + self._grace_s
-        async with asyncio.TaskGroup() as beside:
+        async with TaskGroup() as beside:
             leaving = beside.create_task(self._leave_endpoints())
-            async with asyncio.TaskGroup() as group:
+            async with TaskGroup() as group:
                 for info in self._alive():
                     if info.name not in sidecars:
                         group.create_task(self._end(info, self._grace_s))
@@ -497,6 +499,6 @@ class PodWorker:
             view.current = self._deps.runtime.status(view.current.id)
 
     async def _stop_all(self, grace_s: float) -> None:
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for info in self._alive():
                 group.create_task(self._deps.runtime.stop_container(info.id, grace_s))

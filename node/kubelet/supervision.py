@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
+from controlplane.base.cancellation import TaskGroup
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node import metrics
 from node.kubelet.container_end import end_container
@@ -94,7 +95,7 @@ class _RunProbes:
         if not container.HasField("readinessProbe"):
             view.ready = True
         scope.changed()
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             group.create_task(self.follow_readiness())
             if container.HasField("livenessProbe"):
                 await self._probe(ProbeKind.LIVENESS, container.livenessProbe)

@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from controlplane.pb.k8s.core_v1_pb2 import ContainerPort, Pod, PodStatus
@@ -140,7 +141,8 @@ class HostPorts:
         try:
             await asyncio.Event().wait()
         finally:
-            await frontend.stop()
+            with keep_cancellation():
+                await frontend.stop()
 
 
 def taken_port(pod: Pod, others: Iterable[Pod]) -> int:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import ClassVar, Final, Protocol
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
@@ -219,9 +220,10 @@ class ServiceProxy(ABC):
         while True:
             self._dirty.clear()
             try:
-                frontends |= await self._take_changes()
-                with metrics.SYNC_SECONDS.time():
-                    done = await self.sync(frontends)
+                with keep_cancellation():
+                    frontends |= await self._take_changes()
+                    with metrics.SYNC_SECONDS.time():
+                        done = await self.sync(frontends)
                 frontends = set()
             except Exception:  # an error with one Service must not stop the others
                 log.exception("event=sync-failed")

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from node.runtime import control_groups, kernel, procs
 from node.runtime.base import STDERR, STDOUT, ContainerRuntimeError, ExecResult, ExecTimeoutError
@@ -345,7 +346,8 @@ async def run_command(argv: Sequence[str], place: CommandPlace, *, timeout_s: fl
     finally:
         collecting.cancel()
         await asyncio.wait({collecting})
-        await command.end()
+        with keep_cancellation():
+            await command.end()
     if not in_time:
         raise ExecTimeoutError("ExecTimeout", f"command {argv[0]!r} did not end within {timeout_s:g} s")
     return ExecResult(exit_code=command.exit_code, output=kept.decode(errors="replace"))

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base import low_ports, subordinate_ids
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.layout import Layout, read_json, write_json
 from node.runtime import kernel, procs
@@ -269,7 +270,8 @@ class PodNetworks:
             if network.ended.is_set():
                 raise OSError("its process has ended")
         except BaseException:
-            await self._end(network)
+            with keep_cancellation():
+                await self._end(network)
             raise
         network.thread_id = int(said)
         return network

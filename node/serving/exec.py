@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Any, Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.pb.quarterdeck.v1.api_pb2 import ExecInput, ExecOutput, ExecStart
@@ -78,12 +79,14 @@ class ExecServer:
                     await write(ExecOutput(stderr=data) if which == STDERR else ExecOutput(stdout=data))
             await write(ExecOutput(exit_code=command.exit_code))
         finally:
-            try:
-                if not command.ended.is_set():
-                    command.hang_up()
-                    await wait_event(command.ended, self._clock, _HANG_UP_S)
-            finally:
-                await command.end()
+            with keep_cancellation():
+                try:
+                    if not command.ended.is_set():
+                        command.hang_up()
+                        await wait_event(command.ended, self._clock, _HANG_UP_S)
+                finally:
+                    with keep_cancellation():
+                        await command.end()
 
     async def _attach(
         self, container_id: str, start: ExecStart, inputs: AsyncIterator[ExecInput], write: Write
@@ -116,8 +119,9 @@ class ExecServer:
         finally:
             run.cancel()
             typing.close()
-            if start.stdin:
-                await self._runtime.end_stdin(container_id)
+            with keep_cancellation():
+                if start.stdin:
+                    await self._runtime.end_stdin(container_id)
 
     async def _pour(self, container_id: str, stdin: int, typing: ExitStack, inputs: AsyncIterator[ExecInput]) -> None:
         """Forward the client's input and window size to the container. ``typing`` closes ``stdin``."""

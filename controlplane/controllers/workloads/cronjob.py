@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from controlplane.api.rules.batch import default_cron_job, default_job
 from controlplane.api.rules.job_status import condition_of
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_OWNER
@@ -95,9 +96,10 @@ class CronJobController(Controller):
         try:
             next_s = await self._start(cron_job, {job.metadata.name for job in jobs}, active)
         finally:
-            if not same(cron_job.status, stored):
-                await self._cron_jobs.write_status(cron_job)
-                self._report_ended(cron_job, stored, jobs)
+            with keep_cancellation():
+                if not same(cron_job.status, stored):
+                    await self._cron_jobs.write_status(cron_job)
+                    self._report_ended(cron_job, stored, jobs)
         return next_s
 
     def _report_ended(self, cron_job: CronJob, before: CronJobStatus, jobs: Iterable[Job]) -> None:

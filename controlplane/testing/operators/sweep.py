@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.alternatives import AlternativeSteps, alternative_to
@@ -124,7 +125,8 @@ class OperatorSweep:
                     if not self._budget.expired():
                         raise
                 finally:
-                    await self._cancel_all()
+                    with keep_cancellation():
+                        await self._cancel_all()
         finally:
             self.result.seconds = self._elapsed_s()
         return self.result

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.values import at
@@ -69,8 +70,9 @@ async def prepared_cluster(
             await site.replicas.one().app.kv.put(PutRequest(key=b"/trial"))
         yield site, user
     finally:
-        await user.close()
-        await site.stop()
+        with keep_cancellation():
+            await user.close()
+            await site.stop()
 
 
 async def _install(site: InProcessCluster, user: ScenarioUser, manifests: list[Manifest]) -> None:
@@ -110,7 +112,8 @@ async def run_trial(setup: OperatorSetup, order: TrialOrder, folder: Path, tell:
             finally:
                 record.log = rig.process.log(whole=is_probe or not record.states)
                 record.ports = rig.process.ports() if is_probe else []
-                await rig.stop()
+                with keep_cancellation():
+                    await rig.stop()
     except ConfigError as error:
         record.error, record.step_refused = str(error), isinstance(error, StepRefusedError)
     return record

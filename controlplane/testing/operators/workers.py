@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.testing.guard import memory_folder
@@ -54,7 +55,8 @@ async def trial_workers(setup: OperatorSetup, jobs: int | None) -> AsyncIterator
         yield TrialWorkers(folder / "socket", jobs)
     finally:
         server.stdin.close()
-        await server.wait()
+        with keep_cancellation():
+            await server.wait()
         shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -1,0 +1,96 @@
+"""Keeps other errors from replacing a cancellation.
+
+asyncio delivers a cancellation once, as an exception. If a cleanup fails while that exception passes, Python raises the
+cleanup's error instead. A retry loop then catches the error and continues, and the task never ends.
+``tests/tidy/test_cancellation.py`` finds the code that needs this module.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Coroutine
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+__all__ = ["TaskGroup", "keep_cancellation"]
+
+log = logging.getLogger("quarterdeck.cancellation")
+
+T = TypeVar("T")
+
+
+def keep_cancellation(pending: BaseException | None = None) -> _Guard:
+    """Guard a block whose error could replace a cancellation::
+
+        try:
+            await work()
+        finally:
+            with keep_cancellation():
+                await write_status()
+
+    If the block fails during a cancellation, its error is logged and CancelledError is raised. The cancellation may be
+    the exception that the calling function handles, or arrive while the block runs. Otherwise the error passes.
+
+    Args:
+        pending: in ``__aexit__``, the exception that ends the ``async with``.
+    """
+    caller, handled = sys._getframe(1), sys.exception()
+    # A function that is merely called by a cleanup raises its errors as usual, because the cleanup may expect them.
+    if handled is not None and handled.__traceback__ is not None and handled.__traceback__.tb_frame is caller:
+        pending = handled
+    return _Guard(caller.f_code.co_qualname, is_cancelled=isinstance(pending, asyncio.CancelledError))
+
+
+class _Guard:
+    def __init__(self, function: str, *, is_cancelled: bool = False) -> None:
+        self._function = function
+        self._is_cancelled = is_cancelled
+        self._requests = _cancel_requests()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, Exception) and (self._is_cancelled or _cancel_requests() > self._requests):
+            log.warning("event=failed_while_cancelled function=%s error=%r", self._function, error)
+            raise asyncio.CancelledError from error
+
+
+def _cancel_requests() -> int:
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # the garbage collector closes a coroutine whose loop has ended
+        return 0
+    return 0 if task is None else task.cancelling()
+
+
+class TaskGroup(asyncio.TaskGroup):
+    """A task group that raises CancelledError if its parent is cancelled, even if a child fails at the same time.
+    ``asyncio.TaskGroup`` raises only the child's error then."""
+
+    async def __aenter__(self) -> Self:
+        self._guard = _Guard(sys._getframe(1).f_code.co_qualname)
+        self._children: set[asyncio.Task[Any]] = set()
+        return await super().__aenter__()
+
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:  # type: ignore[override]
+        child = super().create_task(coro, **options)
+        self._children.add(child)
+        child.add_done_callback(self._children.discard)
+        return child
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        # A group cancels its parent when a child fails. Before Python 3.13, it withdraws that request only if it was
+        # made before the base class's exit. So wait here, or the request would look like one from outside.
+        with self._guard:
+            try:
+                while error is None and self._children:
+                    await asyncio.wait(self._children)
+            except asyncio.CancelledError as cancellation:
+                await super().__aexit__(asyncio.CancelledError, cancellation, cancellation.__traceback__)
+                raise
+            await super().__aexit__(kind, error, traceback)
