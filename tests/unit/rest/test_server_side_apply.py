@@ -196,6 +196,22 @@ async def test_the_record_can_be_forgotten(site: Site, forgotten: list[Any]) -> 
     assert owners((await site.ask("GET", f"{MAPS}/x"))[1]) == []
 
 
+async def test_kubectl_creates_a_definition(site: Site) -> None:
+    """This got status 500, but only under the name ``kubectl``."""
+    version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
+    names = {"kind": "Kettle", "plural": "kettles"}
+    definition = {
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "kettles.example.com"},
+        "spec": {"group": "example.com", "scope": "Cluster", "names": names, "versions": [version]},
+    }
+    path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/kettles.example.com"
+    status, made = await apply(site, path, definition)
+    assert status == 201
+    assert await apply(site, path, definition) == (200, made)
+
+
 async def test_kinds_without_a_message_of_their_own_are_applied_too(site: Site) -> None:
     jobs = "/apis/batch/v1/namespaces/default/jobs"
     containers = [{"name": "a", "image": "host"}]
