@@ -2,7 +2,7 @@
 
 The kinds of Kubernetes have the original descriptions, even for fields that have no effect here. Custom kinds have the
 schema of their definition. PATCH operations list the parameter ``fieldValidation``, which tells kubectl that the server
-validates fields.
+validates fields. In version 3 they also list the types of patch, which tells kubectl to merge lists by these schemas.
 """
 
 from __future__ import annotations
@@ -21,13 +21,15 @@ from controlplane.base.encoding import varint
 from controlplane.base.limits import MIB
 from controlplane.kube.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
+from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from controlplane.rest import openapi_v2
 from controlplane.rest.discovery import group_versions, rows
+from controlplane.rest.parameters import PATCH_TYPES
 
 __all__ = ["V2_CONTENT_TYPE", "digest", "document", "document_text", "index", "schemas", "v2_document"]
 
 #: Increase this whenever the form of the documents changes.
-_EDITION: Final = "4"
+_EDITION: Final = "5"
 _KIND_KEY: Final = "x-kubernetes-group-version-kind"
 _PARAMETERS: Final = ("fieldValidation", "dryRun")
 _DEFINITIONS_TAG: Final = varint(v2.Document.DEFINITIONS_FIELD_NUMBER << 3 | 2)
@@ -55,6 +57,12 @@ def _patch(kind: Kind, typed: dict[str, Any]) -> dict[str, Any]:
     return {_KIND_KEY: _names(kind), "responses": {"200": {"description": "OK"}}, "parameters": parameters}
 
 
+def _v3_patch(kind: Kind) -> dict[str, Any]:
+    accepted = (media for media, one in PATCH_TYPES.items() if kind.has_go_type or one != PatchRequest.STRATEGIC)
+    body = {"required": True, "content": {media: {"schema": {}} for media in accepted}}
+    return {**_patch(kind, {"schema": {"type": "string"}}), "requestBody": body}
+
+
 def index(kinds: ServedKinds) -> dict[str, Any]:
     """The answer to ``/openapi/v3``, which lists a document for each group and version."""
     paths = {
@@ -69,9 +77,7 @@ def document(kinds: ServedKinds, path: str) -> dict[str, Any] | None:
     found = next((one for one in group_versions(kinds) if _path(one) == path), None)
     if found is None:
         return None
-    paths = {
-        _object_path(kind): {"patch": _patch(kind, {"schema": {"type": "string"}})} for kind, _ in rows(kinds, found)
-    }
+    paths = {_object_path(kind): {"patch": _v3_patch(kind)} for kind, _ in rows(kinds, found)}
     return {
         "openapi": "3.0.0",
         "info": {"title": "Quarterdeck", "version": found.rpartition("/")[2]},

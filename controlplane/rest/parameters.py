@@ -21,6 +21,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
     "APPLY_PATCH",
+    "PATCH_TYPES",
     "REQUEST",
     "RequestTarget",
     "caller_headers",
@@ -41,7 +42,7 @@ __all__ = [
 #: The :class:`Request` for an HTTP request.
 REQUEST: Final = web.RequestKey("request", Request)
 APPLY_PATCH: Final = "application/apply-patch+yaml"
-_PATCHES: Final = {
+PATCH_TYPES: Final = {
     "application/strategic-merge-patch+json": api_pb2.PatchRequest.STRATEGIC,
     "application/merge-patch+json": api_pb2.PatchRequest.MERGE,
     "application/json-patch+json": api_pb2.PatchRequest.JSON,
@@ -210,9 +211,9 @@ def given_id(request: web.Request) -> str:
 
 def patch_type(request: web.Request) -> Any:
     """The type of the patch in the body. Raises ApiError if the type is unknown."""
-    found = _PATCHES.get(request.content_type)
+    found = PATCH_TYPES.get(request.content_type)
     if found is None:
-        text = f"the body of the request was in an unknown format; accepted: {', '.join(_PATCHES)}"
+        text = f"the body of the request was in an unknown format; accepted: {', '.join(PATCH_TYPES)}"
         raise ApiError(Code.INVALID_ARGUMENT, text, reason="UnsupportedMediaType", subject=ErrorSubject())
     return found
 

@@ -77,6 +77,20 @@ async def test_what_was_applied_by_the_client_is_taken_over_and_back(kubectl: Ku
     assert (spec["replicas"], "paused" in spec, spec["minReadySeconds"]) == (4, False, 1)
 
 
+async def test_client_side_apply_merges_the_lists_of_a_kind_that_is_not_built_into_kubectl(kubectl: Kubectl) -> None:
+    """OpenAPI offered no strategic merge patch, so kubectl sent a merge patch that removed the items of others."""
+    service = {
+        "apiVersion": "apiregistration.k8s.io/v1",
+        "kind": "APIService",
+        "metadata": {"name": "v1.example.com", "finalizers": ["a.io/own"]},
+        "spec": {"group": "example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10},
+    }
+    await kubectl("apply", "-f", "-", given=service)
+    await kubectl("patch", "apiservice/v1.example.com", "-p", '{"metadata": {"finalizers": ["a.io/other"]}}')
+    code, kept = await kubectl("apply", "-f", "-", "-o", "jsonpath={.metadata.finalizers[*]}", given=service)
+    assert (code, sorted(kept.split())) == (0, ["a.io/other", "a.io/own"])
+
+
 async def test_a_field_that_does_not_exist_is_refused_or_warned_of(kubectl: Kubectl) -> None:
     odd = web(replica=3)
     code, refused = await kubectl(*SERVER_SIDE, given=odd)
