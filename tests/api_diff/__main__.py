@@ -23,6 +23,7 @@ from tests.api_diff.comparison import Aspect
 from tests.api_diff.creates import run_creates
 from tests.api_diff.deletions import run_deletions
 from tests.api_diff.launch import own_servers
+from tests.api_diff.managers import run_managers
 from tests.api_diff.misuses import run_misuses
 from tests.api_diff.newer import run_newer
 from tests.api_diff.patches import run_patches
@@ -42,6 +43,7 @@ MODES: Final = {
     "addition": run_additions,
     "patch": run_patches,
     "sequence": run_sequences,
+    "manager": run_managers,
     "deletion": run_deletions,
     "subresource": run_subresources,
     "misuse": run_misuses,

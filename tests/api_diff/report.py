@@ -26,6 +26,7 @@ _ROWS: Final = (
     ("accepted or refused: updates and patches", Aspect.VERDICT, "update(?! of status).*|.*patch|(forced )?apply"),
     ("accepted or refused: statuses", Aspect.VERDICT, "update of status"),
     ("accepted or refused: sequences", Aspect.VERDICT, "sequence.*"),
+    ("accepted or refused: special field managers", Aspect.VERDICT, "manager's sequence"),
     ("accepted or refused: deletions, subresources, bad requests", Aspect.VERDICT, "deletion|subresource|misuse"),
     ("accepted or refused: protobuf", Aspect.VERDICT, "protobuf.*"),
     ("code and reason", Aspect.STATUS, ".*"),
@@ -43,7 +44,10 @@ _HEAD: Final = """# Agreement with kube-apiserver
 about 15 minutes, and fails on a difference that [`tests/api_diff/expected`](../../tests/api_diff/expected) does not
 list. This page has every entry of that list, also those that the last run did not meet.
 
-The comparison ignores the wording of messages, and values that each server chooses, such as uids and times."""
+The comparison ignores the wording of messages, and values that each server chooses, such as uids and times.
+
+Some requests use special field managers, such as `kubectl` and `helm`, and kubectl's last-applied annotation. The
+figures include these requests only if the table has a row for them."""
 #: The title and the introduction of the list of each outcome.
 _SECTIONS: Final = {
     "gap": ("Known gaps", "Quarterdeck should answer as Kubernetes does, but does not."),

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 
 from tests.api_diff import data
-from tests.api_diff.cases import Run
+from tests.api_diff.cases import Run, usual_differences
 from tests.api_diff.comparison import Aspect, Difference
 from tests.api_diff.results import Case
-from tests.api_diff.servers import APPLY_PATCH, JSON, JSON_PATCH, MERGE_PATCH, STRATEGIC_PATCH, Answer, Server
+from tests.api_diff.servers import (
+    APPLY_PATCH,
+    JSON,
+    JSON_PATCH,
+    MERGE_PATCH,
+    OWN_STATUS,
+    STRATEGIC_PATCH,
+    Answer,
+    Server,
+)
 from tests.api_diff.values import Object, brief, changed, merged, walk
 
 MANAGERS: Final = ("alice", "bob", "operator")
@@ -61,9 +71,9 @@ def first_leaf(edit: Object) -> tuple[tuple[str, ...], Any]:
     return tuple(map(str, place)), value
 
 
-def random_step(story: Object, base: Object, rng: random.Random, *, first: bool) -> Step:
+def random_step(story: Object, base: Object, manager: str, rng: random.Random, *, first: bool) -> Step:
     """Choose a write. The first one creates the object."""
-    manager, edits = rng.choice(MANAGERS), (*story["edits"], *METADATA_EDITS)
+    edits = (*story["edits"], *METADATA_EDITS)
     head = {name: base[name] for name in ("apiVersion", "kind", "metadata")}
     edit = rng.choice(edits)
     place, value = first_leaf(edit)
@@ -102,31 +112,41 @@ def random_step(story: Object, base: Object, rng: random.Random, *, first: bool)
     return rng.choice(steps)
 
 
-def run_sequences(run: Run) -> None:
-    """Run sequences with so many steps in all, or fewer. A sequence ends when the two servers have drifted apart."""
-    pair, results, rng = run.pair, run.results, random.Random(run.seed)
+def random_sequences(run: Run, steps_max: int, managers: Sequence[str]) -> Iterator[tuple[Object, list[Step]]]:
+    """Yield objects of the stories, each with the steps that write it."""
+    rng = random.Random(run.seed)
     stories = [story for story in data.documents("stories.yaml") if run.wants(story["base"]["kind"], "")]
-    for number in range(run.cases // STEPS if stories else 0):
+    for number in range(steps_max // STEPS if stories else 0):
         story = stories[number % len(stories)]
         base = {**story["base"], "metadata": {"name": f"sequence-{number}"}}
-        steps = [random_step(story, base, rng, first=index == 0) for index in range(STEPS)]
-        mode = "sequence after create" if steps[0].method == "POST" else "sequence after apply"
-        url = pair.url(base)
-        seen: list[Difference] = []
-        try:
-            for index, step in enumerate(steps):
-                answers = (step.send(pair.servers[0], url), step.send(pair.servers[1], url))
-                done = steps[: index + 1]
-                said = f"{'; '.join(map(str, done))}: {brief(step.body, 300)}"
-                case = Case(mode, base["kind"], said, (str(step).partition(" ")[0],), tuple(map(asdict, done)))
-                found = results.add(case, answers, seen)
-                seen += (one for one in found if one.aspect in (Aspect.OBJECT, Aspect.GENERATION, Aspect.OWNERS))
-                if index == 0:  # differences in defaults are no drift
-                    has_drifted = not all(answer.accepted for answer in answers)
-                else:
-                    has_drifted = any(one.name in DRIFTS for one in found)
-                if has_drifted:
-                    break
-        finally:
-            for server in pair.servers:
-                server.remove(url)
+        yield base, [random_step(story, base, rng.choice(managers), rng, first=index == 0) for index in range(STEPS)]
+
+
+def run_sequences(run: Run) -> None:
+    for base, steps in random_sequences(run, run.cases, MANAGERS):
+        play(run, "sequence after create" if steps[0].method == "POST" else "sequence after apply", base, steps)
+
+
+def play(run: Run, mode: str, base: Object, steps: Sequence[Step]) -> None:
+    """Send the steps to both servers, and remove the object. A sequence ends when the servers have drifted apart."""
+    pair, url = run.pair, run.pair.url(base)
+    seen: list[Difference] = []
+    try:
+        for index, step in enumerate(steps):
+            answers = (step.send(pair.servers[0], url), step.send(pair.servers[1], url))
+            done = steps[: index + 1]
+            said = f"{'; '.join(map(str, done))}: {brief(step.body, 300)}"
+            case = Case(mode, base["kind"], said, (str(step).partition(" ")[0],), tuple(map(asdict, done)))
+            found = run.results.add(case, answers, seen)
+            seen += (one for one in found if one.aspect in (Aspect.OBJECT, Aspect.GENERATION, Aspect.OWNERS))
+            if index == 0:  # differences in defaults are no drift
+                has_drifted = not all(answer.accepted for answer in answers)
+            else:
+                has_drifted = any(one.name in DRIFTS for one in found)
+            if has_drifted:
+                break
+            if index == 0 and base["kind"] in OWN_STATUS:
+                seen += usual_differences(pair.with_own_status(base))
+    finally:
+        for server in pair.servers:
+            server.remove(url)

@@ -204,8 +204,7 @@ class Pair:
             self._resources[root] = [one for answer in answers for one in answer.body.get("resources", [])]
         for resource in self._resources[root]:
             if resource["kind"] == obj["kind"] and "/" not in resource["name"]:
-                namespace = obj.get("metadata", {}).get("namespace") or _NAMESPACES.get(obj["kind"], NAMESPACE)
-                scope = f"/namespaces/{namespace}" if resource["namespaced"] else ""
+                scope = f"/namespaces/{namespace_of(obj)}" if resource["namespaced"] else ""
                 return f"{root}{scope}/{resource['name']}"
         raise SetUpError(f"neither server has {obj['kind']} in {version}")
 
@@ -221,15 +220,20 @@ class Pair:
         created = answers = self.ask(Request("POST", self.collection(obj), obj))
         url = self.url(obj)
         if obj["kind"] in OWN_STATUS and all(answer.accepted for answer in created):
-            theirs = self.servers[0].wait_for(url, _has_own_status)
-            if obj["kind"] == "FlowSchema":  # our controller also needs a moment
-                self.quarterdeck.close()  # the reference may have taken longer than we keep an idle connection
-                self.quarterdeck.wait_for(url, _has_own_status)
-            answers = theirs, self.quarterdeck.send("GET", url)
+            answers = self.with_own_status(obj)
         yield answers
         for server, answer in zip(self.servers, created, strict=True):
             if answer.accepted:
                 server.remove(url)
+
+    def with_own_status(self, obj: Object) -> Answers:
+        """Wait until the servers have written the status of a new object of a kind in `OWN_STATUS`, and read it."""
+        url = self.url(obj)
+        theirs = self.servers[0].wait_for(url, _has_own_status)
+        if obj["kind"] == "FlowSchema":  # our controller also needs a moment
+            self.quarterdeck.close()  # the reference may have taken longer than we keep an idle connection
+            self.quarterdeck.wait_for(url, _has_own_status)
+        return theirs, self.quarterdeck.send("GET", url)
 
     def prepare(self, fixtures: Sequence[Object]) -> None:
         """Create the fixtures that do not exist yet."""
@@ -243,6 +247,11 @@ class Pair:
                 for server in self.servers:
                     server.wait_for(f"/apis/{spec['group']}/{version}/{spec['names']['plural']}")
                     server.wait_for(f"/apis/{spec['group']}/{version}")
+
+
+def namespace_of(obj: Object) -> str:
+    """Return the namespace in which an object is stored, if its kind has namespaces."""
+    return obj.get("metadata", {}).get("namespace") or _NAMESPACES.get(obj["kind"], NAMESPACE)
 
 
 def _root(api_version: str) -> str:

@@ -146,7 +146,11 @@ def _changed_parts(
         and not (is_status and field.name == "status")
     ]
     names = _differing(fields, sent, old)
-    if not is_status and (names or sent.metadata.labels != old.metadata.labels):  # some labels have defaults
+    if not is_status and (
+        names
+        or sent.metadata.labels != old.metadata.labels  # some labels have defaults
+        or (kind.qualified == "pods" and sent.metadata.annotations != old.metadata.annotations)  # some are dropped
+    ):
         sent = _with_defaults(kind, sent)
         if names and kind.is_json and kind.is_typed:  # a default may change another field, as `stringData` does
             old = filled(kind, old)

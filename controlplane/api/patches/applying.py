@@ -170,7 +170,7 @@ def _client_side_fields(kind: Kind, live: Values) -> Fields:
         return frozenset()
     if not isinstance(manifest, dict) or manifest.get("apiVersion") != kind.api_version:
         return frozenset()
-    if any(schema_errors(manifest, schema)):
+    if manifest.get("kind") != kind.kind or any(schema_errors(manifest, schema)):
         return frozenset()
     changed, removed = compare(manifest, live, schema)
     return applied_fields(manifest, schema) - changed - removed

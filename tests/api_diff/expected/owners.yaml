@@ -16,7 +16,7 @@
   case: (PUT|merge-patch|apply-patch)/scale by
   name: owner extra
   path: ^spec\.(replicas|size\.count)$
-  quarterdeck: ^(alice|bob|operator)/Update/
+  quarterdeck: ^(?!autoscaler/)[\w-]+/Update/
 - deliberate: The `scale` of a custom resource without replicas shows 0. Kubernetes answers 500.
   reason: The object is valid, and a client must be able to read its scale in order to set it.
   mode: sequence|subresource
@@ -47,10 +47,6 @@
   case: spec through the status
   name: owner extra
   path: ^spec\.cidrs$
-- gap: After a merge patch, the obsolete annotation `pod.beta.kubernetes.io/init-containers` has an owner.
-  kind: ^Pod$
-  name: owner extra
-  path: ^metadata\.annotations\.pod\.beta\.kubernetes\.io\.init-containers$
 - gap: An apply with `managedFields` is refused also if an entry is unreadable. Kubernetes then ignores the whole list.
   mode: apply$
   case: 'metadata\.managedFields\[0\]( = null|\.time = .*)$'

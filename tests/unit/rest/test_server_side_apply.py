@@ -196,6 +196,24 @@ async def test_the_record_can_be_forgotten(site: Site, forgotten: list[Any]) -> 
     assert owners((await site.ask("GET", f"{MAPS}/x"))[1]) == []
 
 
+@pytest.mark.parametrize(("kind", "code"), [("ConfigMap", 200), ("Secret", 409), (None, 409)])
+async def test_kubectl_takes_over_only_from_a_last_applied_manifest_of_the_same_kind(
+    site: Site, kind: str | None, code: int
+) -> None:
+    manifest = config_map("x", a="1")
+    meta = {"name": "x", "annotations": {LAST_APPLIED: json.dumps({**manifest, "kind": kind})}}
+    await site.ask("POST", MAPS, {**manifest, "metadata": meta})
+    assert (await apply(site, f"{MAPS}/x", config_map("x", a="2")))[0] == code
+
+
+async def test_an_annotation_that_the_server_drops_gets_no_owner(site: Site) -> None:
+    """Its owner caused a conflict when kubectl changed to server-side apply."""
+    spec = {"containers": [{"name": "a", "image": "app"}]}
+    meta = {"name": "x", "annotations": {"note": "text", "pod.beta.kubernetes.io/init-containers": "[]"}}
+    _, made = await site.ask("POST", PODS, {"apiVersion": "v1", "kind": "Pod", "metadata": meta, "spec": spec})
+    assert await site.ask("PATCH", f"{PODS}/x?fieldManager=other", {"metadata": meta}, MERGE) == (200, made)
+
+
 async def test_kubectl_creates_a_definition(site: Site) -> None:
     """This got status 500, but only under the name ``kubectl``."""
     version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
