@@ -7,8 +7,11 @@ from typing import Final
 
 from controlplane.pb.k8s.core_v1_pb2 import Node, PodSpec
 
-__all__ = ["has_kubelet", "needs_host_programs", "runs_only_images", "runs_our_agent"]
+__all__ = ["HOST_IMAGE", "has_kubelet", "needs_host_programs", "runs_only_images", "runs_our_agent"]
 
+#: The image name of containers that run a command of the node's machine, with the machine's files. Agents and Pod
+#: Security both compare with this exact text. Other spellings, such as ``host:latest``, name ordinary images.
+HOST_IMAGE: Final = "host"
 #: A kubelet sets this annotation when it registers, unless ``enableControllerAttachDetach`` is off.
 _KUBELET_ANNOTATION: Final = "volumes.kubernetes.io/controller-managed-attach-detach"
 _CRI_RUNTIMES: Final = ("containerd://", "cri-o://", "docker://")
@@ -36,4 +39,4 @@ def runs_only_images(node: Node) -> bool:
 
 def needs_host_programs(spec: PodSpec) -> bool:
     """Return whether a pod has a container with ``image: host``."""
-    return any(container.image == "host" for container in (*spec.containers, *spec.initContainers))
+    return any(container.image == HOST_IMAGE for container in (*spec.containers, *spec.initContainers))

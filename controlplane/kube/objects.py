@@ -20,6 +20,9 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
+    "AGENT_CONDITIONS",
+    "BACKUP_HOOK",
+    "ENDED_BY_NODE",
     "MIRROR_ANNOTATION",
     "OUT_OF_SERVICE",
     "REMOVAL_TAINT",
@@ -144,6 +147,12 @@ def pod_is_ready(pod: Pod) -> bool:
     return any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions)
 
 
+#: The conditions that an agent sets in every pod.
+AGENT_CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready", "PodReadyToStartContainers")
+#: The reason of the condition DisruptionTarget if the node ends the pod.
+ENDED_BY_NODE: Final = "TerminationByKubelet"
+#: Annotations with this text in their key define commands that agents run in a pod's containers around a backup.
+BACKUP_HOOK: Final = "hook.backup.velero.io/"
 #: The annotation of mirror pods, which represent the static pods of a node.
 MIRROR_ANNOTATION: Final = "kubernetes.io/config.mirror"
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from controlplane.kube.backups import GROUP
+from controlplane.kube.objects import BACKUP_HOOK
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["PAUSE_LIMIT", "BackupHook", "pause_limit_s", "post_hook", "pre_hook"]
@@ -50,7 +51,7 @@ def pause_limit_s(pod: Pod) -> float:
 
 def _hook(pod: Pod, prefix: str) -> BackupHook | None:
     def value(key: str) -> str:
-        return pod.metadata.annotations.get(f"{prefix}hook.backup.velero.io/{key}", "")
+        return pod.metadata.annotations.get(f"{prefix}{BACKUP_HOOK}{key}", "")
 
     if not value("command"):
         return None

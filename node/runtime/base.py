@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.rules.resize import ContainerSize
 
@@ -40,8 +41,6 @@ __all__ = [
     "Tell",
 ]
 
-#: The image name of containers that run a command of the node's machine, with the machine's files.
-HOST_IMAGE: Final = "host"
 #: The maximum length of a container's message in the pod's status.
 MESSAGE_MAX: Final = 4096
 #: The reason of the event when a pod's sandbox cannot be created. Kubernetes uses the same reason.

@@ -25,6 +25,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
 from controlplane.kube.labels import compile_selector
+from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.quantity import to_whole
 from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import (
@@ -362,7 +363,7 @@ def _for_its_readers(pod: Pod, mode: int) -> int:
     )
     others = any(context.HasField("runAsUser") or context.HasField("runAsGroup") for context in contexts)
     # An image may specify a user.
-    others |= any(container.image != "host" for container in (*pod.spec.initContainers, *pod.spec.containers))
+    others |= any(container.image != HOST_IMAGE for container in (*pod.spec.initContainers, *pod.spec.containers))
     return mode if others and (os.geteuid() == 0 or subordinate_ids.find().as_root) else mode & 0o700
 
 

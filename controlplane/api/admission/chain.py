@@ -95,7 +95,9 @@ class AdmissionChain:
             Step("TaintNodesByCondition", mutate={"CREATE nodes": simple_steps.taint_new_node}),
             Step(
                 "PodSecurity",
-                validate={"CREATE,UPDATE *": security.admit, "UPDATE pods/ephemeralcontainers": security.admit},
+                validate=dict.fromkeys(
+                    ("CREATE,UPDATE *", "UPDATE pods/ephemeralcontainers", "UPDATE pods/status"), security.admit
+                ),
             ),
             Step(
                 "Priority",

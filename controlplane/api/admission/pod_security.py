@@ -25,7 +25,8 @@ from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.kube.objects import BACKUP_HOOK
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
 
 __all__ = ["PodSecurity"]
 
@@ -98,7 +99,7 @@ class PodSecurity:
                 await self._check_namespace(write.request, new, old)
             return
         if kind is _PODS:
-            if old is not None and _images(new.spec) == _images(old.spec):
+            if old is not None and not _runs_new_code(new, old):
                 return
         elif not kind.template or not write.request.warnings.is_read:
             return
@@ -174,11 +175,19 @@ def _text(found: Iterable[Violation]) -> str:
     return ", ".join(f"{reason} ({detail})" for reason, detail in found)
 
 
-def _images(spec: Any) -> list[tuple[str, str]]:
-    """Return the names and images of all containers.
+def _runs_new_code(new: Pod, old: Pod) -> bool:
+    """Whether an update changes an image or a backup hook. Other updates pass even if the pod violates its level."""
+    if new.metadata.annotations != old.metadata.annotations and _backup_hooks(new) not in ({}, _backup_hooks(old)):
+        return True
+    return new.spec != old.spec and _images(new.spec) != _images(old.spec)
 
-    Of the fields that clients can change, only these affect the policies.
-    """
+
+def _backup_hooks(pod: Pod) -> dict[str, str]:
+    return {key: value for key, value in pod.metadata.annotations.items() if BACKUP_HOOK in key}
+
+
+def _images(spec: Any) -> list[tuple[str, str]]:
+    """Return the names and images of all containers."""
     ephemeral = (one.ephemeralContainerCommon for one in spec.ephemeralContainers)
     return [(one.name, one.image) for one in (*spec.initContainers, *spec.containers, *ephemeral)]
 

@@ -3,6 +3,8 @@
 https://kubernetes.io/docs/concepts/security/pod-security-standards/ describes the controls. A namespace can select the
 standards of an older release, so each control states the first minor version that it applies to. The messages are those
 of kube-apiserver, because users search for them.
+
+One control is our own, and applies to every version: ``image: host`` is privileged.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from controlplane.kube.encoding.schema import kubernetes_version
+from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.pb.k8s.core_v1_pb2 import PodSpec
 
 __all__ = ["LATEST", "LEVELS", "Violation", "violations"]
@@ -136,6 +139,12 @@ def _capabilities(pod: _Pod, allowed: frozenset[str] = _CAPABILITIES) -> Violati
     values = sorted(set().union(*map(added, pod.containers)))
     detail = f"{_listed('container', names)} must not include {_quoted(values)} in securityContext.capabilities.add"
     return Violation("non-default capabilities", detail)
+
+
+def _host_image(pod: _Pod) -> Violation | None:
+    names = pod.named(lambda one: one.image == HOST_IMAGE)
+    detail = f'{_listed("container", names)} must not use image "{HOST_IMAGE}", which gives access to the node\'s files'
+    return Violation("host image", detail) if names else None
 
 
 def _host_namespaces(pod: _Pod) -> Violation | None:
@@ -326,6 +335,7 @@ _CONTROLS: Final = (
     _Control(_seccomp),
     _Control(_sysctls),
     _Control(_windows_host_process),
+    _Control(_host_image),
     _Control(_privilege_escalation, since=8, is_restricted=True),
     _Control(_all_capabilities_dropped, since=22, is_restricted=True, replaces=_capabilities),
     _Control(_volume_types, is_restricted=True, replaces=_host_paths),

@@ -29,6 +29,7 @@ import psutil
 from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
@@ -237,7 +238,7 @@ class CriRuntime:
         self._changes.pop(uid, None)
 
     def check_image(self, image: str) -> None:
-        if image == "host":
+        if image == HOST_IMAGE:
             raise ImageError(
                 "ErrImageNeverPull",
                 "image 'host' needs an agent with --runtime process; this node runs only container images",

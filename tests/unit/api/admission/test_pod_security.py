@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
@@ -13,7 +14,9 @@ from controlplane.base.errors import Code
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodSpec
-from tests.unit.api.support import Cluster, pod
+from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
+from tests.unit.api.support import Cluster
+from tests.unit.api.support import pod as host_pod
 
 Json = dict[str, Any]
 #: The fields that the restricted level requires of each container, and of the pod.
@@ -237,6 +240,12 @@ def namespace(**labels: str) -> Namespace:
     return made
 
 
+def pod(name: str, *, namespace: str) -> Pod:
+    made = host_pod(name, namespace=namespace)
+    made.spec.containers[0].image = "nginx"
+    return made
+
+
 def privileged(name: str = "root") -> Pod:
     made = pod(name, namespace="team")
     made.spec.containers[0].securityContext.privileged = True
@@ -252,7 +261,7 @@ DEPLOYMENT: Json = {
         "selector": {"matchLabels": {"app": "web"}},
         "template": {
             "metadata": {"labels": {"app": "web"}},
-            "spec": {"containers": [{"name": "main", "image": "host", "securityContext": {"privileged": True}}]},
+            "spec": {"containers": [{"name": "main", "image": "nginx", "securityContext": {"privileged": True}}]},
         },
     },
 }
@@ -333,3 +342,71 @@ async def test_invalid_pod_security_labels_are_refused(cluster: Cluster) -> None
     made.metadata.labels["pod-security.kubernetes.io/audit"] = "x"
     with pytest.raises(InvalidError):
         await cluster.update(made)
+
+
+# -- the image "host" -----------------------------------------------------------------------------------------------
+
+HOST: Json = {"name": "b", "image": "host", "securityContext": SAFE}
+HOST_TEXT = 'host image (container "b" must not use image "host", which gives access to the node\'s files)'
+
+
+async def patch(cluster: Cluster, changes: Json, subresource: str = "") -> None:
+    request = PatchRequest(resource="pods", namespace="team", name="a", subresource=subresource)
+    request.type, request.patch = PatchRequest.MERGE, json.dumps(changes).encode()
+    await cluster.api.patch(request)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        spec(HOST),
+        spec(HOST, os={"name": "windows"}),
+        spec(initContainers=[HOST]),
+        spec(initContainers=[{**HOST, "restartPolicy": "Always"}]),
+        spec(ephemeralContainers=[HOST]),
+    ],
+)
+def test_the_host_image_is_privileged_in_every_container_and_version(values: Json) -> None:
+    assert found("privileged", LATEST, values) == []
+    for version in (0, LATEST):
+        assert found("baseline", version, values) == found("restricted", version, values) == [HOST_TEXT]
+
+
+async def test_no_update_adds_the_host_image(cluster: Cluster) -> None:
+    await cluster.create(namespace(enforce="baseline"))
+    made = await cluster.create(pod("a", namespace="team"))
+    made.spec.containers[0].image = "host"
+    with pytest.raises(ApiError, match="host image"):
+        await cluster.update(made)
+    with pytest.raises(ApiError, match="host image"):
+        await patch(cluster, {"spec": {"ephemeralContainers": [HOST]}}, "ephemeralcontainers")
+    assert (await cluster.update_status(made)).spec.containers[0].image == "nginx"
+
+
+async def test_the_host_image_causes_warnings_for_existing_pods_and_templates(
+    cluster: Cluster, remarks: RequestWarnings
+) -> None:
+    await cluster.create(namespace())
+    await cluster.create(host_pod("a", namespace="team"))
+    await cluster.update(namespace(enforce="baseline"))
+    assert "a: host image" in remarks.warnings
+    template = {**DEPLOYMENT["spec"]["template"], "spec": {"containers": [HOST]}}
+    applied = await cluster.apply({**DEPLOYMENT, "spec": {**DEPLOYMENT["spec"], "template": template}})
+    assert f'would violate PodSecurity "baseline:latest": {HOST_TEXT}' in applied.warnings
+
+
+@pytest.mark.parametrize("subresource", ["", "status"])
+@pytest.mark.parametrize("prefix", ["", "pre.", "post."])
+async def test_a_pod_that_violates_the_level_gets_no_new_backup_hook(
+    cluster: Cluster, prefix: str, subresource: str
+) -> None:
+    """The agent would run the annotation's command on the node."""
+    hook, made = f"{prefix}hook.backup.velero.io/command", host_pod("a", namespace="team")
+    made.metadata.annotations[hook] = "sync"
+    await cluster.create(namespace())
+    await cluster.create(made)
+    await cluster.update(namespace(enforce="baseline"))
+    with pytest.raises(ApiError, match="host image"):
+        await patch(cluster, {"metadata": {"annotations": {hook: "id"}}}, subresource)
+    for harmless in ({"note": "x"}, {hook: None}):
+        await patch(cluster, {"metadata": {"annotations": harmless}}, subresource)
