@@ -200,12 +200,13 @@ class ContainerWorker:
         scope.changed()
         following = asyncio.create_task(self._follow_changes(current, may_be_replaced=may_be_replaced))
         try:
-            view.current = await supervise(scope, self.container, view, current, new=new)
+            ended = await supervise(scope, self.container, view, current, new=new)
         finally:
             following.cancel()
             (failed,) = await asyncio.gather(following, return_exceptions=True)
             if isinstance(failed, Exception):
                 log.error("container not updated pod=%s name=%s", scope.uid, self.container.name, exc_info=failed)
+        view.current = ended  # only now, or a pod whose container is replaced would seem finished for a moment
         view.ready = view.started = False
         # The API lets a terminated container run again only if its restart policy says so.
         if self._is_replaced or self._restarts_for_probe:

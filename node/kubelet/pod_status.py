@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from controlplane.kube.objects import AGENT_CONDITIONS, ENDED_BY_NODE, pod_is_finished
 from controlplane.kube.pod_amounts import of_pod, written
 from controlplane.pb.k8s.core_v1_pb2 import (
     Container,
@@ -27,7 +28,6 @@ from node.runtime.base import ContainerInfo, ContainerState
 
 __all__ = ["RESIZE_PENDING", "ContainerView", "PodState", "build_status", "time_of", "usual_waiting_reason"]
 
-_OUR_CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready", "PodReadyToStartContainers")
 RESIZE_PENDING: Final = "PodResizePending"
 _RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
 
@@ -120,6 +120,8 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             if c.name in view.ephemeral
         ],
     )
+    if pod_is_finished(pod):  # the phase is final, whoever has set it
+        status.phase = pod.status.phase
     status.hostIPs.add(ip=view.host_ip)
     if view.ip:
         status.podIP = view.ip
@@ -135,20 +137,22 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     if pod.status.HasField("qosClass"):
         status.qosClass = pod.status.qosClass
     old = {c.type: c for c in (previous or pod.status).conditions}
-    for type_ in _OUR_CONDITIONS:
+    for type_ in AGENT_CONDITIONS:
         status.conditions.append(_condition(type_, pod, view, status, old.get(type_), now_ms))
     _report_resize(pod, view, status, old, now_ms)
     # Keep the conditions that other components set, such as PodScheduled and readiness gates.
-    ours = (*_OUR_CONDITIONS, RESIZE_PENDING, _RESIZE_IN_PROGRESS)
+    ours = {*AGENT_CONDITIONS, RESIZE_PENDING, _RESIZE_IN_PROGRESS}
+    if view.disrupted and not any(c.type == "DisruptionTarget" and c.status == "True" for c in pod.status.conditions):
+        ours.add("DisruptionTarget")
     status.conditions.extend(c for c in pod.status.conditions if c.type not in ours)
-    if view.disrupted and not any(c.type == "DisruptionTarget" for c in status.conditions):
-        before = old.get("DisruptionTarget")
+    if "DisruptionTarget" in ours:
+        before = old.get("DisruptionTarget", PodCondition())
         status.conditions.add(
             type="DisruptionTarget",
             status="True",
-            reason="TerminationByKubelet",
+            reason=ENDED_BY_NODE,
             message=view.failed_message,
-            lastTransitionTime=before.lastTransitionTime if before is not None else time_of(now_ms),
+            lastTransitionTime=before.lastTransitionTime if before.status == "True" else time_of(now_ms),
         )
     return status
 

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import StatusError
+from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node import metrics
@@ -150,7 +151,8 @@ class NodePods:
             return
         if self.desired.complete:
             for uid in self.desired.pods.keys() & self.workers.keys():
-                self.workers[uid].confirm()
+                if not pod_is_finished(self.desired.pods[uid]):
+                    self.workers[uid].confirm()
         for uid in self.desired.static.keys() & self.workers.keys():
             self.workers[uid].confirm()
         # A second pass is necessary, because a newly assigned pod may already have to stop.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import PodStatusReport, StatusBatch
 
 __all__ = ["BATCH_REPORTS_MAX", "StatusOutbox"]
@@ -37,6 +38,14 @@ class StatusOutbox:
         if self._reports.get(report.uid) == report:
             return False
         self._reports[report.uid] = report
+        self._unsent[report.uid] = None
+        return True
+
+    def restore(self, stored: Pod) -> bool:
+        """Send the report of a pod again if the stored status differs from it. Return whether it differs."""
+        report = self._reports.get(stored.metadata.uid)
+        if report is None or report.status == stored.status:
+            return False
         self._unsent[report.uid] = None
         return True
 

@@ -302,6 +302,9 @@ class _OpenSession:
                     session._begin(session.replica, message.welcome)
                 case "assignments":
                     session._handler.assigned(message.assignments)
+                    for pod in message.assignments.upserts:
+                        if session.outbox.restore(pod):
+                            session._to_send.set()
                 case "status_ack":
                     if session.outbox.ack(message.status_ack.sequence):
                         self._batch_sent_s = None

@@ -3,7 +3,7 @@ no side effects.
 
 Two rules matter most. First, a pod is never stopped because the control plane is silent. Until the agent has received a
 full list of assignments, it keeps all running pods. Second, a pod that has ended for good is not run again, even if
-this node has no record of it.
+this node has no record of it. If another writer has given the pod a final phase, its containers are stopped.
 
 A static pod is stopped only if its file was changed or removed.
 """
@@ -154,7 +154,7 @@ def reconcile(desired: DesiredPods, observed: Mapping[str, LocalPod]) -> list[Ac
             continue
         if wanted != here.pod:
             actions.append(Update(wanted))
-        if wanted.metadata.HasField("deletionTimestamp"):
+        if wanted.metadata.HasField("deletionTimestamp") or pod_is_finished(wanted):
             grace_s = grace_s_of(wanted)
             if not here.stopping or (grace_s < here.grace_s and not here.stopped):
                 actions.append(Stop(uid, grace_s, removed=False))

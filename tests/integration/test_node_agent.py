@@ -162,6 +162,17 @@ async def test_a_deleted_pod_is_stopped_with_grace_and_reported_terminated(
         await eventually(lambda: not (tmp_path / "node-1" / "pods" / "uid-a").exists())
 
 
+async def test_an_agent_restores_a_status_that_another_writer_has_changed(tmp_path: Path, replica: FakeReplica) -> None:
+    async with an_agent(tmp_path, replica):
+        replica.assign(make_pod("a"))
+        await eventually(lambda: replica.ready("uid-a"))
+        replica.statuses.clear()
+        changed = make_pod("a")
+        changed.status.conditions.add(type="Ready", status="False")
+        replica.assign(changed)
+        await eventually(lambda: replica.ready("uid-a"))
+
+
 async def test_the_next_agent_adopts_running_pods(tmp_path: Path, replica: FakeReplica) -> None:
     async with an_agent(tmp_path, replica, leave_pods=True) as agent:
         replica.assign(make_pod("a"))

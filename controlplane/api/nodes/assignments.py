@@ -4,6 +4,9 @@ The full list comes from a linearizable read. The changes come from the replica'
 changes that the list already contains are not sent again, and an older event never removes a pod of the list. This
 works because the uid of a pod is never reused, and its resource version only grows.
 
+A status that the agent has reported is not sent back. A status from any other writer is sent: it may open a readiness
+gate, end the pod, or overwrite a value that the agent must restore.
+
 Unsent changes are kept as the newest state of each pod. So a slow agent needs only a limited amount of memory.
 """
 
@@ -12,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import node_pb2
 
@@ -26,6 +30,7 @@ class AssignmentLog:
 
     def __init__(self) -> None:
         self._told: dict[str, int] = {}  # uid → resource version that was sent or is waiting
+        self._reported: dict[str, tuple[int, str]] = {}  # uid → version that the last report replaces, and its phase
         self._upserts: dict[str, Pod] = {}
         self._removed: dict[str, None] = {}
         self._listed: int | None = None  # revision of the full list; None before there is one
@@ -44,6 +49,14 @@ class AssignmentLog:
             self._gone(uid)
         return node_pb2.Assignments(revision=revision, full=True, upserts=pods)
 
+    def reporting(self, pod: Pod, phase: str) -> None:
+        """Note that a report of the agent, with this phase, is about to replace the status of the stored ``pod``.
+
+        The cache may show the write before the write returns, so the new version cannot identify it.
+        """
+        if pod.metadata.uid in self._told:
+            self._reported[pod.metadata.uid] = _version(pod), phase
+
     def changed(self, old: Pod | None, new: Pod | None) -> bool:
         """Note a change of one of the node's pods in the cache. Returns True if there is something to send."""
         if new is None:
@@ -57,7 +70,7 @@ class AssignmentLog:
         # behind.
         if version <= (self._listed if told is None else told):
             return False
-        to_tell = told is None or old is None or _concerns_agent(old, new)
+        to_tell = told is None or old is None or _concerns_agent(old, new) or self._has_status_news(old, new)
         self._told[uid] = version
         if to_tell or uid in self._upserts:
             self._upserts[uid] = new
@@ -74,7 +87,17 @@ class AssignmentLog:
         self._revision = max([self._revision, *(_version(pod) for pod in pods)])
         return node_pb2.Assignments(revision=self._revision, upserts=pods, removed_uids=removed)
 
+    def _has_status_news(self, old: Pod, new: Pod) -> bool:
+        replaced, phase = self._reported.get(new.metadata.uid, (0, ""))
+        if _version(old) > replaced:
+            return old.status != new.status
+        # This is the agent's report, or a write that the report overwrites except for gates and a final phase.
+        if new.status.phase != phase and pod_is_finished(new):
+            return True
+        return bool(new.spec.readinessGates) and _open_gates(old) != _open_gates(new)
+
     def _gone(self, uid: str) -> bool:
+        self._reported.pop(uid, None)
         self._upserts.pop(uid, None)
         if self._listed is None:
             self._removed[uid] = None
@@ -89,8 +112,13 @@ def _version(pod: Pod) -> int:
     return int(pod.metadata.resourceVersion or 0)
 
 
+def _open_gates(pod: Pod) -> set[str]:
+    passed = {one.type for one in pod.status.conditions if one.status == "True"}
+    return passed & {gate.conditionType for gate in pod.spec.readinessGates}
+
+
 def _concerns_agent(old: Pod, new: Pod) -> bool:
-    """Whether a change must be sent to the agent. Status changes need not be, because the agent reported them."""
+    """Whether the spec has changed, or a part of the metadata that agents use."""
     a, b = old.metadata, new.metadata
     return (
         a.deletionTimestamp != b.deletionTimestamp
@@ -98,4 +126,5 @@ def _concerns_agent(old: Pod, new: Pod) -> bool:
         or old.spec != new.spec
         or a.labels != b.labels
         or a.annotations != b.annotations
+        or a.ownerReferences != b.ownerReferences
     )

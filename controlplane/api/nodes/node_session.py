@@ -99,6 +99,10 @@ class NodeSession:
         if self._assignments.changed(old, new):
             self._to_send.set()
 
+    def reporting(self, pod: Pod, phase: str) -> None:
+        """Note that a report of the agent is about to be written, so that it is not sent back."""
+        self._assignments.reporting(pod, phase)
+
     def close(self, error: StatusError) -> None:
         """End the stream with this error."""
         if self._close_error is None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from controlplane.api.flow.control import FlowControl
@@ -17,6 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, ConflictError, NotFoundError, UnavailableError, UnreadableError
+from controlplane.kube.objects import AGENT_CONDITIONS, ENDED_BY_NODE
 from controlplane.kube.users import AUTHENTICATED, Attributes, UserInfo
 from controlplane.pb.k8s import core_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
@@ -33,10 +34,20 @@ _AGENTS: Final = UserInfo("system:nodes", ("system:nodes", AUTHENTICATED))
 _STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
+_SET_BY_AGENTS: Final = frozenset({*AGENT_CONDITIONS, *_REMOVED_BY_AGENTS, "PodScheduled"})
 
 
 class PodStatusWriter:
-    def __init__(self, api: ResourceCalls, flow: FlowControl, clock: Clock) -> None:
+    """Stores reports. ``before_write`` receives the stored pod and the reported phase."""
+
+    def __init__(
+        self,
+        api: ResourceCalls,
+        flow: FlowControl,
+        clock: Clock,
+        before_write: Callable[[core_v1_pb2.Pod, str], None] = lambda _pod, _phase: None,
+    ) -> None:
+        self._before_write = before_write
         self._api = api
         self._flow = flow
         self._clock = clock
@@ -132,17 +143,26 @@ class PodStatusWriter:
         if status == pod.status:
             return False
         wanted = core_v1_pb2.Pod(metadata=pod.metadata, spec=pod.spec, status=status)
+        self._before_write(pod, report.status.phase)
         await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
         return True
 
 
 def merged_status(stored: core_v1_pb2.PodStatus, reported: core_v1_pb2.PodStatus) -> core_v1_pb2.PodStatus:
     """The reported status, completed with stored values that agents do not report: conditions of other types, the QoS
-    class, the nominated node, the claims of devices and the start time."""
+    class, the nominated node, the claims of devices, the start time, and the reason and message of the same phase."""
     status = core_v1_pb2.PodStatus()
     status.CopyFrom(reported)
-    spoken_of = {*_REMOVED_BY_AGENTS, *(condition.type for condition in reported.conditions)}
+    # A report also has copies of the conditions of controllers, which may be outdated.
+    own = [c for c in reported.conditions if c.type in _SET_BY_AGENTS or c.reason == ENDED_BY_NODE]
+    del status.conditions[:]
+    status.conditions.extend(own)
+    spoken_of = {*_REMOVED_BY_AGENTS, *[condition.type for condition in own]}
     status.conditions.extend(c for c in stored.conditions if c.type not in spoken_of)
+    if (stored.reason or stored.message) and stored.phase == status.phase and not status.reason:
+        status.MergeFrom(
+            core_v1_pb2.PodStatus(reason=stored.reason or None, message=status.message or stored.message or None)
+        )
     if stored.HasField("qosClass"):
         status.qosClass = stored.qosClass
     if stored.HasField("nominatedNodeName"):

@@ -6,13 +6,22 @@ A refused report would also lose everything else in it, such as the readiness of
 from __future__ import annotations
 
 from controlplane.api.rules.addresses import parse_ip
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 
 __all__ = ["make_acceptable"]
 
 
 def make_acceptable(status: PodStatus, stored: Pod) -> None:
-    """Change the parts of a reported status that the API would refuse for the stored pod."""
+    """Change the parts of a reported status that the API would refuse for the stored pod, or that would revive it."""
+    # A static pod may run again, because only its file decides that.
+    if (
+        status.phase != stored.status.phase
+        and pod_is_finished(stored)
+        and MIRROR_ANNOTATION not in stored.metadata.annotations
+    ):
+        final = stored.status
+        status.MergeFrom(PodStatus(phase=final.phase, reason=final.reason or None, message=final.message or None))
     _keep_final_states(status, stored)
     # Agents of earlier releases report the host of `--listen`, which may be a name.
     if status.hostIPs and parse_ip(status.hostIP) is None:

@@ -129,7 +129,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._config = config
         self._clock = clock
         self._registration = NodeRegistration(api, PodCIDRs(kv, config.cluster_cidr), clock)
-        self._statuses = PodStatusWriter(api, flow or FlowControl(clock, rand), clock)
+        self._statuses = PodStatusWriter(api, flow or FlowControl(clock, rand), clock, self._reporting)
         self._reporter = _Reporter(group, self._report, config, clock)
         self._boot_id = rand.token(8).hex()
         self._sequence = 0
@@ -270,6 +270,10 @@ class Sessions(node_pb2_grpc.NodesServicer):
         session = self._sessions.get(pod.spec.nodeName) if pod is not None else None
         if session is not None:
             session.pod_changed(old, new)
+
+    def _reporting(self, pod: Pod, phase: str) -> None:
+        if (session := self._sessions.get(pod.spec.nodeName)) is not None:
+            session.reporting(pod, phase)
 
     def _relisted(self) -> None:
         """Restart all sessions without breaking their streams. A snapshot may have replaced the state, so that Node

@@ -72,8 +72,9 @@ def test_pods_that_a_relist_adds_out_of_order_are_all_sent() -> None:
     assert told(log.take()) == (["a@110"], [])
 
 
-def test_a_change_of_deletion_timestamp_labels_or_spec_is_sent_but_a_status_is_not() -> None:
+def test_a_change_of_deletion_timestamp_labels_or_spec_is_sent_but_a_reported_status_is_not() -> None:
     log = started(pod("a", 50))
+    log.reporting(pod("a", 50), "Running")
     assert not log.changed(pod("a", 50), pod("a", 110, phase="Running"))
     assert log.take() is None
     assert log.changed(pod("a", 110, phase="Running"), pod("a", 111, phase="Running", deleting=True))
@@ -86,6 +87,7 @@ def test_a_change_of_deletion_timestamp_labels_or_spec_is_sent_but_a_status_is_n
 def test_an_unsent_change_is_sent_with_the_newest_status() -> None:
     log = started(pod("a", 50))
     log.changed(pod("a", 50), pod("a", 110, deleting=True))
+    log.reporting(pod("a", 110, deleting=True), "Running")
     log.changed(pod("a", 110, deleting=True), pod("a", 111, deleting=True, phase="Running"))
     assert told(log.take()) == (["a@111"], [])
 
@@ -121,3 +123,21 @@ def test_messages_are_bounded() -> None:
     while (message := log.take()) is not None:
         sizes.append(len(message.upserts))
     assert sizes == [ASSIGNMENTS_PODS_MAX, 1]
+
+
+def test_a_gate_or_a_final_phase_is_sent_even_if_its_write_overtakes_a_report() -> None:
+    old, opened, failed = pod("a", 50), pod("a", 110), pod("a", 110, phase="Failed")
+    for one in (old, opened, failed):
+        one.spec.readinessGates.add(conditionType="test/ok")
+    opened.status.conditions.add(type="test/ok", status="True")
+    for new in (opened, failed):
+        log = started(old)
+        log.reporting(pod("a", 50), "Running")
+        assert log.changed(old, new)
+
+
+def test_a_new_owner_is_sent_but_a_finalizer_is_not() -> None:
+    held, adopted = pod("a", 110), pod("a", 110)
+    held.metadata.finalizers.append("test/hold")
+    adopted.metadata.ownerReferences.add(kind="ReplicaSet", controller=True)
+    assert [started(pod("a", 50)).changed(pod("a", 50), new) for new in (held, adopted)] == [False, True]

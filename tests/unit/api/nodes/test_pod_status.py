@@ -61,3 +61,27 @@ def test_the_conditions_of_a_resize_end_when_the_agent_no_longer_reports_them() 
     types = ("PodScheduled", "PodResizePending", "PodResizeInProgress")
     stored = PodStatus(conditions=[PodCondition(type=one, status="True") for one in types])
     assert [one.type for one in merged_status(stored, PodStatus()).conditions] == ["PodScheduled"]
+
+
+def test_a_report_neither_reverts_nor_revives_the_conditions_of_controllers() -> None:
+    stored = PodStatus(conditions=[PodCondition(type="test/closed", status="False")])
+    types = ("Ready", "test/closed", "test/removed", "DisruptionTarget")
+    reported = PodStatus(conditions=[PodCondition(type=one, status="True") for one in types])
+    assert list(merged_status(stored, reported).conditions) == [reported.conditions[0], *stored.conditions]
+    reported.conditions[3].reason = "TerminationByKubelet"
+    assert reported.conditions[3] in merged_status(stored, reported).conditions
+
+
+def test_the_reason_and_message_of_another_writer_last_as_long_as_the_phase() -> None:
+    stored = PodStatus(phase="Running", reason="Noted", message="by hand")
+    assert merged_status(stored, PodStatus(phase="Running")) == stored
+    assert merged_status(stored, PodStatus(phase="Failed")) == PodStatus(phase="Failed")
+
+
+async def test_a_late_report_does_not_revive_a_finished_pod() -> None:
+    cluster = await Cluster().start()
+    made = await cluster.create(pod("one", node="n1"))
+    await cluster.patch("pods", "one", {"status": {"phase": "Failed", "reason": "GivenUp"}}, subresource="status")
+    await report_phase(cluster, made.metadata.uid, "Running")
+    status = (await cluster.get("pods", "one")).status
+    assert (status.phase, status.reason) == ("Failed", "GivenUp")

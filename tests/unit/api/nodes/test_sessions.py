@@ -287,6 +287,21 @@ async def test_a_status_keeps_the_fields_that_the_agent_does_not_report(rig: Rig
     assert after.status.qosClass == pod.status.qosClass
 
 
+async def test_an_agent_receives_the_statuses_of_other_writers_but_not_its_own(rig: Rig) -> None:
+    agent = rig.agent("n1")
+    await agent.hello()
+    pod = await rig.bound_pod("a", "n1")
+    agent.told.clear()
+    await agent.report(1, status_of(pod, "Running"))
+    changed = await rig.client.get(Pod, "a", namespace="default")
+    changed.status.conditions.add(type="test/ok", status="True")
+    changed = await rig.client.update_status(changed)
+    await settle()
+    await agent.report(2, status_of(pod, "Succeeded"))
+    await settle()
+    assert [one.status for message in agent.all("assignments") for one in message.upserts] == [changed.status]
+
+
 async def test_a_status_of_another_pod_of_the_same_name_does_not_count(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()

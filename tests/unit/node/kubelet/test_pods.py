@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node import metrics
 from node.kubelet.container_config import ContainerConfigs
@@ -159,3 +160,37 @@ async def test_a_new_agent_does_not_run_an_evicted_pod_again_that_its_files_have
         await machine.assigned(failed)
         await machine.clock.run_for(10)
     assert machine.starts() == [("main", 0)]
+
+
+async def test_readiness_follows_a_gate_both_ways(machine: Machine) -> None:
+    for value in ("", "True", "False", "True", "Unknown", "True", ""):
+        pod = make_pod("a")
+        pod.spec.readinessGates.add(conditionType="test/ok")
+        if value:
+            pod.status.conditions.add(type="test/ok", status=value)
+        await machine.assigned(pod)
+        assert pod_is_ready(Pod(status=machine.reports["uid-a"].status)) == (value == "True")
+
+
+@pytest.mark.parametrize("phase", ["Failed", "Succeeded"])
+async def test_a_pod_that_another_writer_marks_as_finished_is_stopped_for_good(machine: Machine, phase: str) -> None:
+    pod = make_pod("a")
+    await machine.assigned(pod)
+    pod.status.phase = phase
+    await machine.assigned(pod)
+    await machine.clock.run_for(60)
+    assert machine.pods.running_uids() == []
+    await machine.agent_returns()
+    await machine.assigned(pod)
+    await machine.clock.run_for(60)
+    report = machine.reports["uid-a"]
+    assert (report.status.phase, report.terminated, machine.starts()) == (phase, False, [("main", 0)])
+
+
+async def test_a_withdrawn_disruption_does_not_hide_an_eviction_by_the_node(machine: Machine) -> None:
+    pod = make_pod("a")
+    pod.status.conditions.add(type="DisruptionTarget", status="False")
+    await machine.assigned(pod)
+    machine.pods.evict(machine.pods.workers["uid-a"], "no memory", disrupted=True)
+    conditions = machine.reports["uid-a"].status.conditions
+    assert [one.status for one in conditions if one.type == "DisruptionTarget"] == ["True"]
