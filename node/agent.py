@@ -54,7 +54,7 @@ from node.kubelet.service_links import ServiceLinks
 from node.kubelet.usage import UsageMeter
 from node.layout import Layout
 from node.link.node_object import node_object, resources_of, why_not_ready
-from node.link.session import AgentSession
+from node.link.session import GOODBYE_MAX_S, AgentSession
 from node.network.host_ports import HostPorts
 from node.network.podips import PodIPs, RuntimeIPs
 from node.rules.reserves import rules_for
@@ -81,7 +81,6 @@ _HOUSEKEEPING_S: Final = 5.0
 #: The interval at which the files of static pods are read.
 _STATIC_S: Final = 2.0
 _STORE_MAX_S: Final = 1.0
-_GOODBYE_S: Final = 1.5
 #: The time to wait for a session before a goodbye that leaves the pods running. An upgrade restarts the replica of the
 #: machine just before the agent.
 _REPLICA_BACK_S: Final = 3.0
@@ -409,12 +408,13 @@ class Agent:
         else:
             log.info("agent is stopping its pods pods=%d", len(self.pods.workers))
             drained = await self.pods.shut_down(self._config.shutdown_grace_s, self._config.shutdown_periods)
-        connected = self.session.connected
-        if connected:
+        if self.session.connected:
             await self.session.wait_stored(_STORE_MAX_S)
-        if connected or self._leave_pods:
-            self.session.say_goodbye(Goodbye(reason="the agent was asked to stop", drained=drained))
-            await asyncio.wait({session}, timeout=_GOODBYE_S if connected else _REPLICA_BACK_S)
+        goodbye = Goodbye(reason="the agent was asked to stop", drained=drained)
+        self.session.say_goodbye(goodbye, restart_s=_REPLICA_BACK_S if self._leave_pods else 0.0)
+        await asyncio.wait({session}, timeout=GOODBYE_MAX_S)
+        if not self.session.goodbye_confirmed:
+            log.warning("event=goodbye_not_confirmed: the cluster may treat this stop as a failure of the node")
 
     async def _housekeep(self) -> None:
         last_s = self._clock.monotonic()

@@ -14,14 +14,13 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.pb.quarterdeck.v1.node_pb2 import Goodbye
-from node.link.session import AgentSession
+from node.link.session import GOODBYE_MAX_S, AgentSession
 from node.runtime.base import Runtime
 
 __all__ = ["standing_by"]
 
 #: The time in which a working runtime starts.
 _SOON_S: Final = 1.0
-_GOODBYE_S: Final = 1.5
 
 
 @asynccontextmanager
@@ -42,7 +41,7 @@ async def standing_by(
             starting.result()
         else:  # the pods may be running, and the next agent adopts them
             session.say_goodbye(Goodbye(reason="the agent was asked to stop"))
-            await asyncio.wait({talking}, timeout=_GOODBYE_S if session.connected else 0)
+            await asyncio.wait({talking}, timeout=GOODBYE_MAX_S if session.connected else 0)
         yield starting.done()
     finally:
         for task in (starting, stopping, talking):

@@ -8,6 +8,9 @@ agent tries forever, with pauses of at most a second. Meanwhile its pods keep ru
 
 While replicas are slow, these time limits and pauses are longer; see ``patience``.
 
+A replica confirms a goodbye by ending the stream without an error. Until then, the agent repeats the goodbye in each
+new session, because gRPC discards the unread messages of a cancelled stream.
+
 A broken session is never a reason to stop a pod. Handlers are called only with messages from a replica.
 """
 
@@ -46,7 +49,7 @@ from node.link.patience import Patience
 if TYPE_CHECKING:
     _Call = grpc.aio.StreamStreamCall[AgentMessage, ReplicaMessage]
 
-__all__ = ["AgentSession", "SessionEndedError", "SessionHandler"]
+__all__ = ["GOODBYE_MAX_S", "AgentSession", "SessionEndedError", "SessionHandler"]
 
 log = logging.getLogger("quarterdeck.session")
 
@@ -59,6 +62,9 @@ WELCOME_MAX_S: Final = 2.0
 #: The longest time in which a replica must store statuses. After that, the replica may have no quorum, and another
 #: replica may have one.
 STATUS_ACK_MAX_S: Final = 5.0
+#: The time in which one replica must confirm a goodbye, and the time that a stopping agent spends on all attempts.
+_CONFIRM_MAX_S: Final = 2.0
+GOODBYE_MAX_S: Final = 6.0
 #: The time for which statuses are collected before they are sent.
 COALESCE_S: Final = 0.02
 #: The longest pause before the agent tries another replica for the first time. The pause is random.
@@ -92,6 +98,10 @@ class SessionEndedError(QuarterdeckError):
 
 class _TooSlowError(SessionEndedError):
     """The replica has not answered in time."""
+
+
+class _RefusedError(SessionEndedError):
+    """The replica accepts no connection."""
 
 
 class SessionHandler(Protocol):
@@ -149,9 +159,11 @@ class AgentSession:
         self.outbox = StatusOutbox()
         self._to_send = asyncio.Event()
         self._changed = asyncio.Event()
-        #: The Goodbye message to send, and whether it was sent.
+        #: The Goodbye message to send, and the time until which replicas that refuse connections may return.
         self._goodbye: Goodbye | None = None
-        self._said_goodbye = False
+        self._restart_until_s = 0.0
+        self._leaving = asyncio.Event()
+        self.goodbye_confirmed = False
         self.replica = ""
         self._last_contact_s = clock.monotonic()
 
@@ -183,20 +195,25 @@ class AgentSession:
                 return False
         return True
 
-    def say_goodbye(self, goodbye: Goodbye) -> None:
-        """End the session with a Goodbye message. :meth:`run` returns when a replica has received it."""
+    def say_goodbye(self, goodbye: Goodbye, *, restart_s: float = 0.0) -> None:
+        """End the session with a Goodbye message. :meth:`run` returns when a replica has confirmed it, or when all
+        replicas still refuse connections after ``restart_s``."""
         self._goodbye = goodbye
+        self._restart_until_s = self._clock.monotonic() + restart_s
+        self._leaving.set()
         self._to_send.set()
 
     async def run(self) -> None:
-        """Keep a session open until a Goodbye message was sent, or this call is cancelled."""
+        """Keep a session open until :meth:`say_goodbye` ends it, or this call is cancelled."""
         order = self._shuffled()
         failures = 0
-        while not self._said_goodbye:
+        down: set[str] = set()
+        while True:
             endpoint = order.pop(0)
             try:
                 await self._hold(endpoint)
             except SessionEndedError as ended:
+                down = down | {endpoint} if self._leaving.is_set() and isinstance(ended, _RefusedError) else set()
                 held = bool(self.replica)
                 self.replica = ""
                 metrics.SESSION_MOVES.inc()
@@ -208,14 +225,21 @@ class AgentSession:
                     self._backoff.reset()
                     order = [e for e in self._shuffled() if e != endpoint]
                 order.append(endpoint)
+            else:
+                self.goodbye_confirmed = True
+                return
+            if self._leaving.is_set():
+                if down.issuperset(order) and self._clock.monotonic() >= self._restart_until_s:
+                    return
+                await self._clock.sleep(self._rand.random() * MOVE_JITTER_S)
+                continue
             failures += 1
             if failures <= len(self._endpoints):
                 # Try all replicas once with short pauses, because most likely only one of them has failed.
                 pause_s = self._rand.random() * (MOVE_JITTER_S if failures == 1 else MOVE_JITTER_S / 4)
             else:
                 pause_s = self._backoff.next_s()
-            if not self._said_goodbye:
-                await self._clock.sleep(pause_s * self._return_factor)
+            await wait_event(self._leaving, self._clock, pause_s * self._return_factor)
 
     @property
     def _return_factor(self) -> float:
@@ -226,7 +250,7 @@ class AgentSession:
         return [endpoint for _, endpoint in sorted(keyed)]
 
     async def _hold(self, endpoint: str) -> None:
-        """Run one session from its connection to its end. Return after a Goodbye message. Otherwise raise
+        """Run one session from its connection to its end. Return after a confirmed goodbye. Otherwise raise
         SessionEndedError."""
         connect_s, welcome_s = CONNECT_MAX_S * self._return_factor, WELCOME_MAX_S * self._patience.factor
         async with _stream(endpoint, self._clock, self._credentials, connect_s) as call:
@@ -269,6 +293,7 @@ class _OpenSession:
         #: Heartbeats without an answer: their sequence numbers and the times at which they were sent.
         self._unanswered: deque[tuple[int, float]] = deque()
         self._batch_sent_s: float | None = None
+        self._said_goodbye = False
         # grpc.aio allows one write at a time on a stream.
         self._write_turn = asyncio.Lock()
 
@@ -279,7 +304,8 @@ class _OpenSession:
 
     async def _write(self, message: AgentMessage) -> None:
         async with self._write_turn:
-            if not self._session._said_goodbye:
+            if not self._said_goodbye:
+                self._said_goodbye = message.HasField("goodbye")
                 await self._call.write(message)
 
     async def _read(self) -> None:
@@ -287,7 +313,7 @@ class _OpenSession:
         while True:
             message = await self._call.read()
             if not isinstance(message, ReplicaMessage):
-                if session._said_goodbye:
+                if self._said_goodbye:
                     return
                 raise SessionEndedError("closed by the replica")
             session._note_contact()
@@ -317,7 +343,7 @@ class _OpenSession:
         clock = self._clock
         next_beat_s = due_s = clock.monotonic()
         said = ""
-        while True:
+        while not self._said_goodbye:
             now = clock.monotonic()
             if now - due_s > _OWN_PAUSE_S:
                 # This process was paused, and not the replica. The replica's answers are still in the socket.
@@ -346,6 +372,9 @@ class _OpenSession:
             if self._unanswered and self._unanswered[0][1] + silence_s < due_s:
                 due_s = self._unanswered[0][1] + silence_s
             await clock.sleep(max(0.001, due_s - clock.monotonic()))
+        # After a goodbye, the replica answers no more heartbeats.
+        await clock.sleep(_CONFIRM_MAX_S)
+        raise _TooSlowError(f"the replica has not confirmed the goodbye within {_CONFIRM_MAX_S:g} s")
 
     async def _send(self) -> None:
         session = self._session
@@ -358,12 +387,9 @@ class _OpenSession:
             if batch is not None:
                 self._batch_sent_s = self._clock.monotonic()
                 await self._write(AgentMessage(statuses=batch))
-            elif session._goodbye is not None:
+            if session._goodbye is not None and not self._said_goodbye:
                 await self._write(AgentMessage(goodbye=session._goodbye))
-                session._said_goodbye = True
                 await self._call.done_writing()
-                await self._clock.sleep(SILENCE_MAX_S)
-                return
 
 
 @asynccontextmanager
@@ -393,7 +419,7 @@ async def _connected(channel: grpc.aio.Channel) -> None:
     state = channel.get_state(try_to_connect=True)
     while state is not grpc.ChannelConnectivity.READY:
         if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            raise SessionEndedError("the connection was refused")
+            raise _RefusedError("the connection was refused")
         await channel.wait_for_state_change(state)
         state = channel.get_state(try_to_connect=True)
 

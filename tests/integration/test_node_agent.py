@@ -33,7 +33,7 @@ def no_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wait longer than the usual second for the replica to receive the last messages. Agent and replica share one event
     loop here, which may stall."""
     monkeypatch.setattr("node.agent._STORE_MAX_S", 60.0)
-    monkeypatch.setattr("node.agent._GOODBYE_S", 60.0)
+    monkeypatch.setattr("node.agent.GOODBYE_MAX_S", 60.0)
 
 
 @pytest.fixture

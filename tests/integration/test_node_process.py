@@ -92,20 +92,14 @@ async def test_an_agent_makes_room_for_the_next_one_and_leaves_it_the_pods(
 ) -> None:
     state_dir = tmp_path / "n"
     replica.assign(make_pod("a"))
-    pids = set()
-    for _ in range(3):
-        replica.statuses.clear()
-        async with an_agent(state_dir, replica) as agent:
-            await eventually(lambda: replica.ready("uid-a"))
-            pids.add(container_pid(state_dir, "uid-a"))
-            agent.send_signal(signal.SIGUSR1)
-            assert await agent.wait() == 0
-    [pid] = pids
+    async with an_agent(state_dir, replica) as agent:
+        await eventually(lambda: replica.ready("uid-a"))
+        pid = container_pid(state_dir, "uid-a")
+        agent.send_signal(signal.SIGUSR1)
+        assert await agent.wait() == 0
     assert alive(pid)
+    await eventually(lambda: [goodbye.drained for goodbye in replica.goodbyes] == [False])
     os.killpg(pid, signal.SIGKILL)
-    # An agent waits only briefly for its goodbye to be read, so a stalled machine may lose one.
-    await eventually(lambda: replica.goodbyes)
-    assert not any(goodbye.drained for goodbye in replica.goodbyes)
 
 
 @pytest.mark.slow

@@ -150,11 +150,16 @@ class NodeSession:
         error that :meth:`close` was called with."""
         self._welcomed = await welcome()
         await send(node_pb2.ReplicaMessage(welcome=self._welcomed))
-        await run_until_first(
-            self._read(requests), self._write(send), self._list(welcome), self._store(), self._register_again(welcome)
-        )
-        if self.goodbye is not None:  # only now, because a registration would remove the mark
-            await self._mark_stopped()
+
+        async def converse() -> None:
+            await run_until_first(
+                self._read(requests), self._write(send), self._list(welcome), self._register_again(welcome)
+            )
+            if self.goodbye is not None:
+                await self._mark_stopped()  # only now, because a registration would remove the mark
+                await wait_event(self._batches_stored, self._clock, _GOODBYE_DRAIN_S)
+
+        await run_until_first(converse(), self._store())
 
     async def _read(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> None:
         async for message in requests:
@@ -176,7 +181,6 @@ class NodeSession:
                     self._accept(message.statuses)
                 case "goodbye":
                     self.goodbye = message.goodbye
-                    await wait_event(self._batches_stored, self._clock, _GOODBYE_DRAIN_S)
                     return
                 case other:
                     raise StatusError(
@@ -192,6 +196,8 @@ class NodeSession:
             await self._api.patch(api_pb2.PatchRequest(resource="nodes", name=self.node_name, type=merge, patch=patch))
         except ApiError as error:
             log.warning("event=node_stop_not_recorded node=%s reason=%r", self.node_name, str(error))
+            if isinstance(error, UnavailableError):
+                raise  # the agent repeats its goodbye at another replica
 
     def _note_pressures(self, pressures: Sequence[str]) -> None:
         """Note the current pressures, and register the node again if they have changed."""

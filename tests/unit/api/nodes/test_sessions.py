@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.errors import Code
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import STOPPED_ANNOTATION
@@ -388,6 +389,27 @@ async def test_a_node_counts_as_stopped_from_a_goodbye_until_the_next_hello(trio
     assert STOPPED_ANNOTATION in (await trio.client.get(Node, "n1")).metadata.annotations
     await trio.agent("n1").hello()
     assert STOPPED_ANNOTATION not in (await trio.client.get(Node, "n1")).metadata.annotations
+
+
+async def test_a_goodbye_that_cannot_be_stored_is_not_confirmed(rig: Rig) -> None:
+    agent = rig.agent("n1")
+    await agent.hello()
+    await settle()
+    for _ in range(1_000):
+        rig.replicas[0].raft.fail_next()
+    await agent.goodbye()
+    await rig.pass_time(9.0, 0.5)
+    assert agent.task.done()
+    assert (await agent.error()).code is Code.UNAVAILABLE
+
+
+async def test_a_goodbye_is_stored_while_statuses_still_wait(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PodStatusWriter, "store", lambda *_: asyncio.Event().wait())
+    agent = rig.agent("n1")
+    await agent.hello()
+    await agent.report(1, status_of(await rig.bound_pod("a", "n1"), "Running"))
+    await agent.goodbye()
+    assert STOPPED_ANNOTATION in (await rig.client.get(Node, "n1")).metadata.annotations
 
 
 async def test_an_agent_hears_of_replicas_that_join_after_it(trio: Rig) -> None:

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any, cast
 
 import grpc
+import pytest
 
 from controlplane.base.rand import SeededRand
-from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Goodbye
-from node.link.session import AgentSession, SessionEndedError, _OpenSession
+from controlplane.pb.quarterdeck.v1.node_pb2 import (
+    AgentMessage,
+    Goodbye,
+    Hello,
+    PodStatusReport,
+    ReplicaMessage,
+    Welcome,
+)
+from node.link.session import AgentSession, _OpenSession, _RefusedError
 from tests.unit.node.virtual import VirtualClock
 
 
@@ -48,28 +58,67 @@ class Stream:
             self._closed.set()
 
 
-class Restarted(AgentSession):
-    """A session whose replica refuses sessions at first."""
+class ScriptedStream(Stream):
+    """A stream that welcomes the agent and acknowledges no status. At a goodbye, it "works", "stalls" or "fails"."""
 
-    tried = 0
+    def __init__(self, behaviour: str) -> None:
+        super().__init__()
+        self._behaviour = behaviour
+        self._first = [ReplicaMessage(welcome=Welcome(heartbeat_interval_ms=500))]
 
-    async def _hold(self, endpoint: str) -> None:
-        self.tried += 1
-        if self.tried < 3:
-            raise SessionEndedError(f"{endpoint} refuses")
-        self._said_goodbye = True
+    async def done_writing(self) -> None:
+        if self._behaviour == "works":
+            self.deliver()
+        elif self._behaviour == "fails":
+            self._closed.set()
+
+    async def read(self) -> Any:
+        if self._first:
+            return self._first.pop()
+        end = await super().read()
+        if self._behaviour == "fails":
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        return end
 
 
-async def test_a_goodbye_waits_for_a_replica_that_takes_it() -> None:
-    """Regression: a machine's replica is replaced just before its agent. The agent left without a goodbye, and its pods
-    were given up."""
-    clock = VirtualClock()
-    session = Restarted(["r1:1"], cast(Any, None), clock=clock, rand=SeededRand(1))
-    session.say_goodbye(Goodbye(reason="stop"))
+async def delivered_at_stop(monkeypatch: pytest.MonkeyPatch, *script: str, restart_s: float = 0.0) -> list[str]:
+    """Stop an agent whose connections behave as in ``script``. Return the messages that replicas have read."""
+    clock, behaviours, streams = VirtualClock(), iter(script), []
+
+    @asynccontextmanager
+    async def connect(*_: object) -> AsyncIterator[Stream]:
+        if (behaviour := next(behaviours)) == "refuses":
+            raise _RefusedError("the connection was refused")
+        streams.append(ScriptedStream(behaviour))
+        yield streams[-1]
+
+    monkeypatch.setattr("node.link.session._stream", connect)
+    agent = SimpleNamespace(hello=Hello, welcomed=id, pressures=tuple, not_ready=str, network_problem=str)
+    session = AgentSession(["r1:1", "r2:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
+    session.report(PodStatusReport(uid="a"))
+    session.say_goodbye(Goodbye(reason="stop"), restart_s=restart_s)
     running = asyncio.create_task(session.run())
     await clock.run_for(3)
-    assert running.done()
-    assert session.tried == 3
+    running.result()
+    arrived = [kind for stream in streams for kind in stream.arrived if kind != "heartbeat"]
+    assert session.goodbye_confirmed == ("goodbye" in arrived)
+    return arrived
+
+
+@pytest.mark.parametrize("first", ["stalls", "fails", "refuses"])
+async def test_a_goodbye_is_repeated_until_a_replica_confirms_it(monkeypatch: pytest.MonkeyPatch, first: str) -> None:
+    """Regression: the agent cancelled the stream of a replica that was a second late, with the unread goodbye in it."""
+    assert await delivered_at_stop(monkeypatch, first, "works") == ["hello", "statuses", "goodbye"]
+
+
+async def test_a_goodbye_waits_for_a_replica_that_takes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a machine's replica is replaced just before its agent. The agent left without a goodbye, and its pods
+    were given up."""
+    assert "goodbye" in await delivered_at_stop(monkeypatch, *["refuses"] * 5, "works", restart_s=3)
+
+
+async def test_an_agent_stops_at_once_if_all_replicas_refuse_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await delivered_at_stop(monkeypatch, "refuses", "refuses") == []
 
 
 async def test_a_goodbye_reaches_a_replica_that_reads_it_late() -> None:
