@@ -96,6 +96,9 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         await self._asked("Version", request, context)
         return cri.VersionResponse(runtime_name="fake", runtime_version="7")
 
+    async def RuntimeConfig(self, request: Any, context: Any) -> Any:
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "containerd before 2.0 lacks this method")
+
     async def Status(self, request: Any, context: Any) -> cri.StatusResponse:
         return cri.StatusResponse(info=self.info)
 
