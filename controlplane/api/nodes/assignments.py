@@ -49,12 +49,15 @@ class AssignmentLog:
             self._gone(uid)
         return node_pb2.Assignments(revision=revision, full=True, upserts=pods)
 
-    def reporting(self, pod: Pod, phase: str) -> None:
+    def reporting(self, pod: Pod, phase: str | None) -> None:
         """Note that a report of the agent, with this phase, is about to replace the status of the stored ``pod``.
 
-        The cache may show the write before the write returns, so the new version cannot identify it.
+        The cache may show the write before the write returns, so the new version cannot identify it. The phase
+        None withdraws the note, because the report has changed nothing.
         """
-        if pod.metadata.uid in self._told:
+        if phase is None:
+            self._reported.pop(pod.metadata.uid, None)
+        elif pod.metadata.uid in self._told:
             self._reported[pod.metadata.uid] = _version(pod), phase
 
     def changed(self, old: Pod | None, new: Pod | None) -> bool:

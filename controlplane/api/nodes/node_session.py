@@ -99,7 +99,7 @@ class NodeSession:
         if self._assignments.changed(old, new):
             self._to_send.set()
 
-    def reporting(self, pod: Pod, phase: str) -> None:
+    def reporting(self, pod: Pod, phase: str | None) -> None:
         """Note that a report of the agent is about to be written, so that it is not sent back."""
         self._assignments.reporting(pod, phase)
 

@@ -38,16 +38,17 @@ _SET_BY_AGENTS: Final = frozenset({*AGENT_CONDITIONS, *_REMOVED_BY_AGENTS, "PodS
 
 
 class PodStatusWriter:
-    """Stores reports. ``before_write`` receives the stored pod and the reported phase."""
+    """Stores reports. ``reporting`` receives the stored pod and the reported phase before each write. It is called
+    again with None for the phase if the write has changed nothing."""
 
     def __init__(
         self,
         api: ResourceCalls,
         flow: FlowControl,
         clock: Clock,
-        before_write: Callable[[core_v1_pb2.Pod, str], None] = lambda _pod, _phase: None,
+        reporting: Callable[[core_v1_pb2.Pod, str | None], None] = lambda _pod, _phase: None,
     ) -> None:
-        self._before_write = before_write
+        self._reporting = reporting
         self._api = api
         self._flow = flow
         self._clock = clock
@@ -143,8 +144,10 @@ class PodStatusWriter:
         if status == pod.status:
             return False
         wanted = core_v1_pb2.Pod(metadata=pod.metadata, spec=pod.spec, status=status)
-        self._before_write(pod, report.status.phase)
-        await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
+        self._reporting(pod, report.status.phase)
+        written = await self._api.update_status(api_pb2.UpdateRequest(object=api_pb2.Object(pod=wanted)))
+        if written.pod.metadata.resourceVersion == pod.metadata.resourceVersion:
+            self._reporting(pod, None)
         return True
 
 

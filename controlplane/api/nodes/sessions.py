@@ -271,7 +271,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         if session is not None:
             session.pod_changed(old, new)
 
-    def _reporting(self, pod: Pod, phase: str) -> None:
+    def _reporting(self, pod: Pod, phase: str | None) -> None:
         if (session := self._sessions.get(pod.spec.nodeName)) is not None:
             session.reporting(pod, phase)
 

@@ -303,6 +303,20 @@ async def test_an_agent_receives_the_statuses_of_other_writers_but_not_its_own(r
     assert [one.status for message in agent.all("assignments") for one in message.upserts] == [changed.status]
 
 
+async def test_a_report_that_changes_nothing_does_not_hide_the_next_write(rig: Rig) -> None:
+    agent = rig.agent("n1")
+    await agent.hello()
+    report = status_of(await rig.bound_pod("a", "n1"), "Running")
+    await agent.report(1, report)
+    report.status.message = ""  # present but empty, which the API does not count as a change
+    await agent.report(2, report)
+    changed = await rig.client.get(Pod, "a", namespace="default")
+    changed.status.phase = "Unknown"
+    await rig.client.update_status(changed)
+    await settle()
+    assert agent.all("assignments")[-1].upserts[0].status.phase == "Unknown"
+
+
 async def test_a_status_of_another_pod_of_the_same_name_does_not_count(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
