@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 from controlplane.base.clock import Clock, SystemClock
 
-__all__ = ["EXIT_OUT_OF_MEMORY", "MARK_BYTES", "QUARANTINE_S", "WorkMarks", "read_mark"]
+__all__ = ["EXIT_OUT_OF_MEMORY", "EXIT_STALLED", "MARK_BYTES", "QUARANTINE_S", "WorkMarks", "read_mark"]
 
 T = TypeVar("T")
 
@@ -30,6 +30,8 @@ MARK_BYTES: Final = 1024
 _LENGTH: Final = struct.Struct("<H")
 #: Exit code of a process that ran out of memory while it worked on the marked object.
 EXIT_OUT_OF_MEMORY: Final = 77
+#: Exit code of a manager that has noticed that it does no work.
+EXIT_STALLED: Final = 78
 #: Time between two attempts to work on a quarantined object.
 QUARANTINE_S: Final = 600.0
 

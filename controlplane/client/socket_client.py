@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final, Protocol, TypeVar
@@ -14,6 +15,7 @@ from google.protobuf.message import Message
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import ApiError, FieldCause, UnavailableError
 from controlplane.client.status import api_error
+from controlplane.client.workqueue import CURRENT_QUEUE
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.socket_calls import CallError
@@ -40,6 +42,14 @@ class SocketCalls:
 
     def __init__(self, caller: ReplicaCaller) -> None:
         self._caller = caller
+        #: The numbers of calls by their origin: the name of a work queue or, for other callers, the method.
+        self._begun: Counter[str] = Counter()
+        self._ended: Counter[str] = Counter()
+
+    def ended_calls(self, *origins: str) -> int | None:
+        """Return how many calls of these work queues or methods have ended. None while one waits for its answer."""
+        ended = sum(self._ended[origin] for origin in origins)
+        return ended if ended == sum(self._begun[origin] for origin in origins) else None
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:
         return await self.call("Get", request, api_pb2.Object)
@@ -77,6 +87,8 @@ class SocketCalls:
 
     async def call(self, method: str, request: Message, answer: type[AnswerT]) -> AnswerT:
         """Call a method of the replica. Raises ApiError."""
+        origin = CURRENT_QUEUE.get() or method
+        self._begun[origin] += 1
         try:
             return answer.FromString(await self._caller.call(method, request.SerializeToString()))
         except CallError as error:
@@ -84,6 +96,8 @@ class SocketCalls:
         except ConnectionError as error:
             unknown = method not in _READS
             raise UnavailableError(Code.UNAVAILABLE, str(error), unknown_outcome=unknown) from error
+        finally:
+            self._ended[origin] += 1
 
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:

@@ -24,6 +24,7 @@ import heapq
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable
+from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
 from controlplane.base.cancellation import TaskGroup
@@ -34,7 +35,7 @@ from controlplane.client import metrics
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.interface import ApiError, ConflictError, FencedError, UnavailableError, UnreadableError
 
-__all__ = ["WorkFn", "WorkQueue"]
+__all__ = ["CURRENT_QUEUE", "WorkFn", "WorkQueue"]
 
 log = logging.getLogger("quarterdeck.workqueue")
 
@@ -42,6 +43,9 @@ KeyT = TypeVar("KeyT", bound=Hashable)
 #: Processes one key. Returns the number of seconds after which to process it again, or None. If it raises, the
 #: key is retried with back-off.
 WorkFn = Callable[[KeyT], Awaitable[float | None]]
+
+#: The name of the queue whose worker is the current task, or has started it.
+CURRENT_QUEUE: ContextVar[str] = ContextVar("current_queue", default="")
 
 #: Maximum wait in seconds when no delayed key is due.
 _IDLE_S = 3600.0
@@ -74,6 +78,8 @@ class WorkQueue(Generic[KeyT]):
         self._workers: dict[asyncio.Task[Any], int] = {}  # active worker -> chain length of its key
         self._awaited: dict[KeyT, asyncio.Event] = {}  # dirty key -> set when a worker takes it
         self._sequence = 0
+        #: The number of workers while :meth:`run_workers` runs, otherwise 0.
+        self.worker_count = 0
         self._ready = asyncio.Event()
         self._delays_changed = asyncio.Event()
         self._adds = metrics.QUEUE_ADDS.labels(name)
@@ -158,6 +164,10 @@ class WorkQueue(Generic[KeyT]):
         """The number of waiting keys. Keys that are delayed or in progress do not count."""
         return len(self._waiting)
 
+    def blockers(self) -> tuple[tuple[KeyT, float], ...]:
+        """If keys wait because all workers are occupied: the keys in progress with their start times, oldest first."""
+        return tuple(self._processing.items()) if self._waiting and len(self._processing) == self.worker_count else ()
+
     def unfinished_s(self) -> float:
         """The total time in seconds that all workers have spent on their current keys."""
         now = self._clock.monotonic()
@@ -181,15 +191,18 @@ class WorkQueue(Generic[KeyT]):
         async with TaskGroup() as group:
             tasks = [group.create_task(self._release_delayed(), name=f"{self._name}-delays")]
             tasks += [group.create_task(self._worker(fn, stopped), name=f"{self._name}-worker-{i}") for i in range(n)]
+            self.worker_count = n
             try:
                 ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
+                self.worker_count = 0
                 stopped.set()
             raise RuntimeError(f"the task {ended.pop().get_name()} was cancelled while its queue was running")
 
     async def _worker(self, fn: WorkFn[KeyT], stopped: asyncio.Event) -> None:
         worker = asyncio.current_task()
         assert worker is not None
+        CURRENT_QUEUE.set(self._name)
         while not stopped.is_set():  # ``fn`` may have lost the cancellation
             key = await self._take()
             self._workers[worker] = self._rounds.pop(key, 0)

@@ -22,7 +22,8 @@ log = logging.getLogger("quarterdeck.cloud")
 #: Delay before the controllers start again after a failure, for example if the provider could not be created.
 _RETRY_S: Final = 30.0
 #: How long a provider may take to end its calls after the term has ended.
-_END_S: Final = 5.0
+#: It is shorter than the time after which a manager counts as stalled.
+_END_S: Final = 4.0
 
 
 class CloudOfLeader:

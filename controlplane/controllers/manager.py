@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from controlplane.base.cancellation import TaskGroup
@@ -83,6 +83,8 @@ class ControllerManager:
         self._term: asyncio.Task[None] | None = None
         self._crash: BaseException | None = None
         self._crashed = asyncio.Event()
+        #: Called when the store has refused the fence.
+        self.on_fenced: Callable[[], None] = lambda: None
 
     async def run(self) -> None:
         """Wait until cancelled. If a controller fails outside of ``reconcile``, raise its exception. That is a bug, and
@@ -95,6 +97,16 @@ class ControllerManager:
     def leading(self) -> bool:
         """Whether controllers may write now."""
         return self._client.leading
+
+    @property
+    def is_working(self) -> bool:
+        """Whether all controllers have their workers, apart from those that may still wait for custom kinds."""
+        return all(self._queues[one.name].worker_count or one.reads_all_kinds for one in self._controllers)
+
+    @property
+    def queues(self) -> Mapping[str, WorkQueue[str]]:
+        """The queue of each controller, by name."""
+        return self._queues
 
     async def lead(self, fence: api_pb2.Fence) -> None:
         """Start a term under this fence. Returns at once; the controllers start when the caches are up to date."""
@@ -116,6 +128,7 @@ class ControllerManager:
     def _fenced_off(self) -> None:
         """End the term at once, because the store refused the fence."""
         log.warning("controllers stopped: another controller manager has taken over")
+        self.on_fenced()
         if self._term is not None:
             self._term.cancel()
 

@@ -34,13 +34,14 @@ from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
-from controlplane.base.work_marks import MARK_BYTES
+from controlplane.base.work_marks import EXIT_STALLED, MARK_BYTES
 from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls
 from controlplane.cloud.provider import load_provider
 from controlplane.manager.alone import run_alone
 from controlplane.manager.program import Manager, ManagerSettings
+from controlplane.manager.watchdog import StalledError
 from controlplane.transport.socket_calls import SocketCaller
 from controlplane.transport.tls import Reloader, TlsFiles
 
@@ -83,6 +84,10 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
             await run_until_first(manager.run(), caller.closed.wait())
         except UnavailableError as error:
             log.info("event=replica_gone reason=%s", error)
+        except StalledError as error:
+            log.critical("event=manager_exits reason=%s", error)
+            logging.shutdown()
+            os._exit(EXIT_STALLED)
 
 
 async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: ManagerSettings) -> None:
@@ -98,6 +103,10 @@ async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: M
     reloading = [tls.run()] if tls is not None else []
     try:
         await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *reloading)
+    except StalledError as error:  # no replica restarts this process
+        log.critical("event=manager_restarts reason=%s", error)
+        logging.shutdown()
+        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the same program
     finally:
         await pool.close()
 

@@ -50,7 +50,12 @@ _CLOCKS_DIFFER_S: Final = 60.0
 
 
 async def work_while_held(
-    name: str, client: FencedClient, holder: str, clock: Clock, work: Callable[[], Coroutine[Any, Any, None]]
+    name: str,
+    client: FencedClient,
+    holder: str,
+    clock: Clock,
+    work: Callable[[], Coroutine[Any, Any, None]],
+    awaited: set[str] | None = None,
 ) -> None:
     """Run ``work`` whenever no program of Kubernetes holds the Lease, until cancelled.
 
@@ -58,10 +63,16 @@ async def work_while_held(
         name: name of the Lease.
         holder: describes this process. The Lease shows it.
         work: does the work, until cancelled.
+        awaited: contains ``name`` while this function waits for the Lease.
     """
+    awaited = set() if awaited is None else awaited
     lease = _Lease(name, client, _OURS + holder, clock)
     while True:
-        await lease.wait_until_free()
+        awaited.add(name)
+        try:
+            await lease.wait_until_free()
+        finally:
+            awaited.discard(name)
         await run_until_first(work(), lease.keep())
 
 

@@ -13,7 +13,7 @@ import asyncio
 import gc
 import logging
 import mmap
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -22,7 +22,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Metric
 
 from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
-from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.exposition import metrics_text
 from controlplane.base.rand import Rand
@@ -33,12 +33,17 @@ from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
 from controlplane.manager.remote import RemoteAgents, RemoteKinds, read_extension
 from controlplane.manager.standby import StandbyCaches
+from controlplane.manager.watchdog import StalledError, Step, Watchdog
 from controlplane.manager.workers import Workers
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 
 __all__ = ["Manager", "ManagerSettings"]
 
 log = logging.getLogger("quarterdeck.manager")
+
+_CHECK_S = 0.5
+_NOT_STOPPED = "the work of its last appointment did not stop"
+_NOT_RUNNING = "its controllers or its scheduler did not run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +88,18 @@ class Manager:
         #: The task that holds the caches and the workers.
         self._holding: asyncio.Task[None] | None = None
         self._standby: StandbyCaches | None = None
+        #: The id of the appointment on which that task acts. Empty if there is none.
+        self._acts_on = ""
+        #: The workers, from the end of catching up to the end of the term.
+        self._in_term: Workers | None = None
+        self._watchdog = Watchdog(clock)
 
     async def run(self) -> None:
         """Carry out the replica's orders, until cancelled.
 
         Raises:
             UnavailableError: the replica is gone.
+            StalledError: the manager does no work, and its process must end.
             Exception: a controller or the scheduler failed outside the work on a single object.
         """
         try:
@@ -107,15 +118,40 @@ class Manager:
                 await self._drop_objects()
 
     async def _report(self) -> None:
+        works = self._in_term is not None and self._acts_on == self._appointment.id and self._in_term.are_working()
         report = manager_pb2.ManagerReport(
             appointment=self._appointment.id,
             fenced_off=self._fenced_off == self._appointment.id,
             recovered=self._marks.recovered,
             warming=self._standby is None or not self._standby.are_warm,
+            starting=not works and self._appointment.id not in ("", self._fenced_off),
         )
+        if step := self._watchdog.stalled(self._unfinished(report)):
+            report.stalled, report.stalled_on = step.failure, step.works_on
         if self._order.send_metrics:
             report.metrics = await metrics_text(REGISTRY if self._appointment.id else _StandbyMetrics())
         self._order = await self._calls.call("Report", report, manager_pb2.ManagerOrder)
+        if report.stalled:
+            holding, self._holding = self._holding, None  # waiting for this task could take for ever
+            if holding is not None:
+                holding.cancel()
+            raise StalledError(report.stalled)
+
+    def _unfinished(self, report: manager_pb2.ManagerReport) -> Iterator[Step]:
+        """Yield the steps that the manager has to finish, except those that wait for an answer of the replica."""
+        if self._acts_on not in ("", self._appointment.id):
+            yield Step(_NOT_STOPPED, self._acts_on)
+        elif report.starting and self._in_term is not None and not report.warming:
+            yield Step(_NOT_RUNNING, self._acts_on)
+        elif report.starting:
+            if (calls := self._calls.ended_calls("Kinds", "Changes", "List")) is not None:
+                objects = self._standby.object_count if self._standby is not None else 0
+                yield Step(_NOT_RUNNING, (calls, objects))
+        elif self._in_term is not None:
+            for name, blockers in self._in_term.blocked_controllers():
+                if (calls := self._calls.ended_calls(name)) is not None:
+                    oldest_key, _ = blockers[0]
+                    yield Step(f"all workers of its {name} controller hung", (calls, blockers), f"{name}|{oldest_key}")
 
     def _change_appointment(self, appointment: manager_pb2.Appointment) -> None:
         if self._appointment.id:
@@ -131,7 +167,12 @@ class Manager:
         if holding is None:
             return
         holding.cancel()
-        await asyncio.wait({holding})
+        ended = asyncio.Event()
+        holding.add_done_callback(lambda _task: ended.set())
+        while not await wait_event(ended, self._clock, _CHECK_S):
+            if self._watchdog.stalled([Step(_NOT_STOPPED, self._acts_on)]):
+                raise StalledError(_NOT_STOPPED)
+        self._acts_on = ""
         # All objects are garbage now. They may be frozen, and then the collector would not examine their reference
         # cycles.
         gc.unfreeze()
@@ -176,9 +217,11 @@ class Manager:
             took_s = self._clock.monotonic() - started_s
             log.info("event=caught_up id=%s warm=%s took_s=%.3f", appointment.id, was_warm, took_s)
             REGISTRY.register(workers.metrics)
+            self._in_term = workers
             try:
                 await run_until_first(workers.run_term(appointment.fence), informers.run())
             finally:
+                self._in_term = None
                 REGISTRY.unregister(workers.metrics)
             self._fenced_off = appointment.id
 
@@ -187,6 +230,7 @@ class Manager:
                 group.create_task(part.run())
             while True:
                 self._appointment_changed.clear()
+                self._acts_on = self._appointment.id
                 works = self._appointment.id not in ("", self._fenced_off)
                 role = work(self._appointment) if works else standby.follow()
                 await run_until_first(role, self._appointment_changed.wait())

@@ -49,6 +49,11 @@ class StandbyCaches:
         """Whether the caches that controllers wait for are filled."""
         return all(informer.synced.is_set() for info, informer in self._informers.all() if info in KINDS)
 
+    @property
+    def object_count(self) -> int:
+        """The number of objects in all caches."""
+        return sum(len(informer) for _, informer in self._informers.all())
+
     async def follow(self) -> None:
         """Fill the caches and keep them up to date, until cancelled."""
         self._drop_others()

@@ -6,7 +6,7 @@ They run in a manager process. In tests with a whole cluster in one process, the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -107,6 +107,11 @@ class Workers:
         self.controllers = ControllerManager(
             client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice
         )
+        #: The controllers and the scheduler, by the name of their Lease.
+        self._parts: dict[str, ControllerManager | Scheduler] = {CONTROLLERS: self.controllers}
+        if scheduler is not None:
+            self._parts[SCHEDULER] = scheduler
+        self._awaited_leases: set[str] = set()
         self._cloud: CloudOfLeader | None = None
         if cloud[0]:
             provider = load_provider(cloud[0])
@@ -114,10 +119,23 @@ class Workers:
         #: A collector of metrics about the objects in the caches.
         self.metrics = ObjectMetrics(caches, leading)
 
+    def are_working(self) -> bool:
+        """Whether controllers and scheduler run, as far as they do not wait for their Leases."""
+        return all(
+            lease in self._awaited_leases or (part.leading and part.is_working) for lease, part in self._parts.items()
+        )
+
+    def blocked_controllers(self) -> Iterator[tuple[str, tuple[tuple[str, float], ...]]]:
+        """Yield the name and the ``blockers`` of each controller that has no free worker for its waiting keys. The
+        backup controller is left out: it alone also waits for something other than the replica, its storage."""
+        for name, queue in self.controllers.queues.items():
+            if name != BackupController.name and (blockers := queue.blockers()):
+                yield name, blockers
+
     async def run(self) -> None:
         """Run until cancelled. If a controller or the scheduler fails outside the work on a single object, its
         exception is raised."""
-        await run_until_first(*(one.run() for one in (self.controllers, self.scheduler) if one is not None))
+        await run_until_first(*(one.run() for one in self._parts.values()))
 
     async def run_term(self, fence: api_pb2.Fence) -> None:
         """Work whenever no program of Kubernetes does this work. Every write compares this fence. Return when the store
@@ -127,10 +145,11 @@ class Workers:
         client = FencedClient(self._client, fenced_off.set)
         client.grant(fence)
         holder = f"{self._name}/{fence.mod_revision}"
+        for part in self._parts.values():
+            part.on_fenced = fenced_off.set
         work = [
-            work_while_held(lease, client, holder, self._clock, partial(_work, workers, fence))
-            for lease, workers in ((CONTROLLERS, self.controllers), (SCHEDULER, self.scheduler))
-            if workers is not None
+            work_while_held(lease, client, holder, self._clock, partial(_work, part, fence), self._awaited_leases)
+            for lease, part in self._parts.items()
         ]
         if self._cloud is not None:
             work.append(_work(self._cloud, fence))

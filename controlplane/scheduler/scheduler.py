@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from controlplane.base import failpoints
 from controlplane.base.cancellation import TaskGroup
@@ -108,6 +108,10 @@ class Scheduler:
         self._term: asyncio.Task[None] | None = None
         self._crash: BaseException | None = None
         self._crashed = asyncio.Event()
+        #: Called when the store has refused the fence.
+        self.on_fenced: Callable[[], None] = lambda: None
+        #: Whether the scheduling loop runs.
+        self.is_working = False
         self._claims = PodClaims(
             self._client, caches, lambda: self._retry_unschedulable("PersistentVolumeClaimUpdate"), self._table
         )
@@ -153,6 +157,7 @@ class Scheduler:
 
     def _fenced_off(self) -> None:
         log.warning("scheduler stopped: another controller manager has taken over")
+        self.on_fenced()
         if self._term is not None:
             self._term.cancel()
 
@@ -246,6 +251,7 @@ class Scheduler:
     async def _schedule(self, since_revision: int) -> None:
         await self._caches.wait_for(since_revision)
         binds: set[asyncio.Task[None]] = set()
+        self.is_working = True
         try:
             async with TaskGroup() as group:
                 group.create_task(self._preemptor.run())
@@ -262,6 +268,7 @@ class Scheduler:
                     binds.add(group.create_task(self._place(batch)))
                     await asyncio.sleep(0)  # let the new task make its plan, and then let other tasks run
         finally:
+            self.is_working = False
             self._queue.put_back_now()
 
     async def _place(self, batch: Sequence[QueuedPod]) -> None:

@@ -550,6 +550,7 @@ class App:
 
         def describe(status: operator_pb2.StatusResponse) -> None:
             manager.describe(status)
+            self._remote_managers.last_failure.add_to(status)
             status.problems.extend(map(quarantine_problem, appointer.quarantined))
             self.diagnosis.add_to(status)
 

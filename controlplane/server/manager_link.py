@@ -3,19 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import Final
 
 from controlplane.base.clock import Clock, wait_event
+from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 
-__all__ = ["HUNG_S", "ManagerLink"]
+__all__ = ["HUNG_S", "LastFailure", "ManagerLink"]
+
+log = logging.getLogger("quarterdeck.manager")
 
 #: A manager hangs if it has not reported for this long.
 HUNG_S: Final = 3.0
 #: Maximum delay of the answer to a report. The next report follows at once.
 _REPORT_S: Final = 0.5
 _METRICS_S: Final = 1.0
+#: A failure remains a problem for this long, so that the alert for problems fires.
+_SHOWN_S: Final = 120.0
+_REASON_CHARS_MAX: Final = 200
+
+
+class LastFailure:
+    """Reports the last manager that stopped working. It is replaced within seconds, so nobody would notice it."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._name = self._reason = ""
+        self._at_s, self._at_ms = float("-inf"), 0
+
+    def note(self, reason: str, name: str = "") -> None:
+        """Record a failure. ``name`` is that of a manager without a replica."""
+        log.error("event=manager_stalled manager=%s reason=%s", name or "own", reason)
+        self._name, self._reason = name, reason
+        self._at_s, self._at_ms = self._clock.monotonic(), self._clock.wall_ms()
+
+    def add_to(self, status: StatusResponse) -> None:
+        """Add a recent failure to the findings of the replica."""
+        if self._clock.monotonic() - self._at_s < _SHOWN_S:
+            finding = ClusterFinding(
+                "manager_stalled",
+                f"the manager {self._name or f'of {status.name}'} did no work and had to be replaced: {self._reason}",
+                f"If this happens again, report it with the log of {status.name} (event=manager_stalled)",
+                since_ms=self._at_ms,
+            )
+            status.findings.append(finding.to_message())
 
 
 class ManagerLink:
@@ -43,6 +77,10 @@ class ManagerLink:
         self.healthy = False
         #: Whether the manager's caches were filled at its last report.
         self.warm = False
+        #: Why the manager does no work, by its own report. Empty if it has not reported that.
+        self.stalled = ""
+        #: The id of the appointment under which its controllers and scheduler ran at its last report.
+        self._works_under = ""
         #: Set when the manager stops working under its appointment, so that the leader need not poll for that.
         self.lost = asyncio.Event()
         #: The object on which the last manager hung, ran out of memory or crashed. Empty if there was none.
@@ -63,6 +101,11 @@ class ManagerLink:
     def appointment(self) -> str:
         """The id of the manager's current or next appointment. Empty if there is none."""
         return self._appointment.id if self._appointment is not None else ""
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the manager has reported that it works under its current appointment."""
+        return self.healthy and self._appointment is not None and self._works_under == self._appointment.id
 
     def appoint(self, appointment: manager_pb2.Appointment | None) -> None:
         """Let the manager work with this appointment's fence. None stops its work."""
@@ -94,6 +137,12 @@ class ManagerLink:
 
     async def report(self, report: manager_pb2.ManagerReport) -> manager_pb2.ManagerOrder:
         """Take a report, and answer it when there is a new order, or after half a second."""
+        if report.stalled:
+            self.stalled = report.stalled[:_REASON_CHARS_MAX]
+            self.ended_on, self.ended_in = report.stalled_on, report.appointment
+            self._set_healthy(False)
+            return manager_pb2.ManagerOrder()
+        self._works_under = "" if report.starting else report.appointment
         self._heard_s, self._reporting = self._clock.monotonic(), True
         if not self.healthy:
             self._set_healthy(True)

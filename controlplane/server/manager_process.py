@@ -1,8 +1,10 @@
 """Starts, watches and restarts the manager process of this replica, and answers its calls.
 
-The manager reports at least twice a second. If there is no report for :data:`HUNG_S`, the manager hangs. It is then
-killed and started again, unless it was suspended (SIGSTOP, a debugger). In the meantime, the leader appoints the
-manager of another replica.
+The manager reports at least twice a second. If there is no report for :data:`HUNG_S`, the manager hangs, and the leader
+appoints the manager of another replica. A manager in an endless loop is killed and started again at once. One that is
+blocked or suspended may continue later, so it is killed that early only if the leader finds no other manager.
+
+A manager whose event loop runs but does no work says so itself, and exits (``manager.watchdog``).
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, MARK_BYTES, read_mark
+from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, EXIT_STALLED, MARK_BYTES, read_mark
 from controlplane.client.socket_client import encode_error
 from controlplane.kube.kinds import KindInfo
 from controlplane.kube.users import Attributes
@@ -43,7 +45,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, operator_pb2
 from controlplane.server.changes import ChangeReader
-from controlplane.server.manager_link import HUNG_S, ManagerLink
+from controlplane.server.manager_link import HUNG_S, LastFailure, ManagerLink
 from controlplane.transport.socket_calls import Responder, StreamMethod, UnaryMethod
 
 __all__ = ["HUNG_S", "ManagerProcess", "resource_methods", "watch_method"]
@@ -55,6 +57,10 @@ _SPIN_S: Final = 0.25
 #: A silent manager that does not use the processor is killed after this time, which is the maximum for a start.
 _IDLE_S_MAX: Final = 60.0
 _LOOK_S: Final = 0.25
+#: A silent manager without a substitute is killed when it was in one of these states at this many looks in a row. A
+#: process that waits for a processor, a disk or a debugger has other states.
+_DORMANT: Final = (psutil.STATUS_SLEEPING, psutil.STATUS_STOPPED)
+_DORMANT_LOOKS: Final = 6
 #: A folder in memory, so that a manager can start even if the disk is full.
 _MEMORY: Final = "/dev/shm"  # noqa: S108 - the file there has no name
 _RESTART_S_MIN: Final = 0.1
@@ -112,19 +118,23 @@ class ManagerProcess(ManagerLink):
         self._wanted = asyncio.Event()
         #: Whether a process has ended, or could not be started.
         self._has_ended = False
+        self._last_failure = LastFailure(clock)
 
     def describe(self, status: operator_pb2.StatusResponse) -> None:
         """Add the state of the manager to the replica's status."""
-        if self.healthy:
-            status.manager = "working" if self.appointment else "waiting"
+        if self.is_working:
+            status.manager = "working"
+        elif self.healthy:
+            status.manager = "starting" if self.appointment else "waiting"
         else:
             status.manager = "down" if self._has_ended or self._heard_s is not None else "starting"
         status.manager_pid = self.pid
+        self._last_failure.add_to(status)
 
     # -- interface for the leader ------------------------------------------------------------------------------------
 
     def start_now(self) -> None:
-        """Start the process at once, even if its start was delayed."""
+        """Start the process at once, even if its start was delayed or a silent process must be killed first."""
         self._wanted.set()
 
     # -- the process -------------------------------------------------------------------------------------------------
@@ -176,38 +186,48 @@ class ManagerProcess(ManagerLink):
     async def _watch_process(self, process: subprocess.Popen[bytes], ours: socket.socket, memory: mmap.mmap) -> str:
         _STARTS.inc()
         log.info("event=manager_started pid=%d", process.pid)
-        self.pid = process.pid
+        self.pid, self.stalled = process.pid, ""
         killed_before = _out_of_memory_kills()
         methods = {**self.methods(), "Report": _method(manager_pb2.ManagerReport, self.report)}
         connection = Responder(methods, {"Watch": watch_method(self._api)}, encode_error)
-        spins, used_s, idle_since_s = False, 0.0, self._clock.monotonic()
+        hangs, used_s, idle_since_s, dormant_looks = False, 0.0, self._clock.monotonic(), 0
         try:
             await asyncio.get_running_loop().create_connection(lambda: connection, sock=ours)
-            while not spins and not await wait_event(connection.closed, self._clock, _LOOK_S):
+            while not hangs and not await wait_event(connection.closed, self._clock, _LOOK_S):
+                is_needed = self._wanted.is_set()
+                self._wanted.clear()
                 if self._heard_s is not None and not self._silent_for(self._heard_s, HUNG_S):
-                    used_s, idle_since_s = _processor_s(process.pid), self._clock.monotonic()
+                    used_s, idle_since_s, dormant_looks = _processor_s(process.pid), self._clock.monotonic(), 0
                     continue
-                if _is_stopped(process.pid):
+                state = _state(process.pid)
+                dormant_looks = dormant_looks + 1 if state in _DORMANT and self._heard_s is not None else 0
+                if state in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
                     idle_since_s = self._clock.monotonic()
                 if self._heard_s is not None and _processor_s(process.pid) - used_s >= _SPIN_S:
-                    spins = self._silent_for(idle_since_s, _LOOK_S)
+                    hangs = self._silent_for(idle_since_s, _LOOK_S)
                 else:  # suspended, short of processor time, or still starting
                     self._set_healthy(False)
-                    spins = self._silent_for(idle_since_s, _IDLE_S_MAX)
+                    hangs = self._silent_for(idle_since_s, _IDLE_S_MAX)
+                    hangs |= is_needed and dormant_looks >= _DORMANT_LOOKS
         finally:
             process.kill()
             connection.close()
-            if spins:  # let another manager take over now, because a process that waits for a disk may take long to end
+            if hangs:  # let another manager take over now, because a process that waits for a disk may take long to end
+                self._last_failure.note("its process was blocked, suspended or in an endless loop")
                 self._note_end(read_mark(memory))
             with keep_cancellation():
                 code = await asyncio.shield(asyncio.to_thread(process.wait))
-            reason = _reason(code, spins=spins, out_of_memory=_out_of_memory_kills() > killed_before)
-            if not spins:  # set this only now, because the leader then asks for the object
+            reason = _reason(code, hangs=hangs, out_of_memory=_out_of_memory_kills() > killed_before)
+            if not hangs:  # set this only now, because the leader then asks for the object
+                if reason == "stalled" or (self.appointment and reason != "killed"):
+                    self._last_failure.note(self.stalled or f"its process ended ({reason})")
                 self._note_end(read_mark(memory) if reason in _OBJECTS_FAULT else "")
         return f"{reason} object={self.ended_on}" if self.ended_on else reason
 
     def _note_end(self, worked_on: str) -> None:
-        self.ended_on, self.ended_in, self._has_ended = worked_on, self.appointment, True
+        if not self.stalled:  # otherwise, the last report has named the object
+            self.ended_on, self.ended_in = worked_on, self.appointment
+        self._has_ended = True
         self._heard_s, self._reporting, self._appointment, self.pid = None, False, None, 0
         self._set_healthy(False)
 
@@ -296,10 +316,12 @@ def _write(
     return write
 
 
-def _reason(code: int, *, spins: bool, out_of_memory: bool) -> str:
+def _reason(code: int, *, hangs: bool, out_of_memory: bool) -> str:
     """Return why a manager process has ended. The value is a metric's label, so there are only few different ones."""
-    if spins:
+    if hangs:
         return "hung"
+    if code == EXIT_STALLED:
+        return "stalled"
     if code == EXIT_OUT_OF_MEMORY or (code == -signal.SIGKILL and out_of_memory):
         return "out_of_memory"
     if code in (-signal.SIGKILL, -signal.SIGTERM):
@@ -329,9 +351,9 @@ def _processor_s(pid: int) -> float:
     return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
-def _is_stopped(pid: int) -> bool:
-    """Whether a signal or a debugger has suspended the process."""
+def _state(pid: int) -> str:
+    """Return the state of a process as psutil names it. Empty if the process is gone."""
     try:
-        return psutil.Process(pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+        return psutil.Process(pid).status()
     except psutil.Error:
-        return False
+        return ""

@@ -17,7 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.socket_client import encode_error
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2, manager_pb2_grpc
-from controlplane.server.manager_link import HUNG_S, ManagerLink
+from controlplane.server.manager_link import HUNG_S, LastFailure, ManagerLink
 from controlplane.transport.socket_calls import StreamMethod, UnaryMethod
 
 __all__ = ["RemoteManagers"]
@@ -30,6 +30,8 @@ class _RemoteLink(ManagerLink):
     def check(self) -> bool:
         """Update and return ``healthy``."""
         if self._heard_s is not None and self._silent_for(self._heard_s, HUNG_S):
+            if self.healthy and self.appointment:
+                self.stalled = f"it sent no report for {HUNG_S:g} s"
             self.drop()
         return self.healthy
 
@@ -50,6 +52,7 @@ class RemoteManagers(manager_pb2_grpc.ManagersServicer):
     def __init__(self, *, cluster_id: Callable[[], str], authorities: Callable[[], bytes], clock: Clock) -> None:
         self._new_link = partial(_RemoteLink, cluster_id=cluster_id, authorities=authorities, clock=clock)
         self._methods: _Methods | None = None
+        self.last_failure = LastFailure(clock)
         #: The managers that report, by name. None while this replica does not lead.
         self._links: dict[str, _RemoteLink] | None = None
 
@@ -68,8 +71,11 @@ class RemoteManagers(manager_pb2_grpc.ManagersServicer):
 
     def healthy(self) -> Mapping[str, ManagerLink]:
         """The managers that can take an appointment, by name. The one that has reported longest comes first."""
-        if self._links is not None:
-            self._links = {name: link for name, link in self._links.items() if link.check()}
+        if (known := self._links) is not None:
+            self._links = {name: link for name, link in known.items() if link.check()}
+            for name, link in known.items():
+                if link.stalled:
+                    self.last_failure.note(link.stalled, name)
         return self._links or {}
 
     def appointed(self) -> ManagerLink | None:

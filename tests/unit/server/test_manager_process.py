@@ -184,3 +184,61 @@ async def test_a_hung_manager_that_cannot_be_ended_counts_as_lost(site, monkeypa
     assert not process.ended.is_set()
     process.ended.set()
     caller.close()
+
+
+async def appointed(site: Site, monkeypatch, process: FakeProcess) -> SocketCaller:
+    site.run(monkeypatch, process.start)
+    await site.pass_time_until(lambda: process.socket is not None)
+    _, caller = await asyncio.get_running_loop().create_connection(SocketCaller, sock=process.socket)
+    site.manager.appoint(manager_pb2.Appointment(id="a1"))
+    await caller.call("Report", manager_pb2.ManagerReport().SerializeToString())
+    return caller
+
+
+def described(site: Site) -> StatusResponse:
+    status = StatusResponse(name="r1")
+    site.manager.describe(status)
+    return status
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("state", "is_needed", "is_killed"),
+    [("stopped", True, True), ("sleeping", True, True), ("running", True, False), ("stopped", False, False)],
+)
+async def test_a_silent_manager_without_a_substitute_is_killed_unless_it_waits_for_a_processor(
+    site, monkeypatch, state, is_needed, is_killed
+):
+    monkeypatch.setattr(manager_process, "_state", lambda _pid: state)
+    monkeypatch.setattr(manager_process, "_processor_s", lambda _pid: 0.0)
+    process = FakeProcess()
+    caller = await appointed(site, monkeypatch, process)
+    end_s = site.clock.monotonic() + 6
+
+    def is_over() -> bool:
+        if is_needed:
+            site.manager.start_now()
+        return process.killed or site.clock.monotonic() > end_s
+
+    await site.pass_time_until(is_over)
+    assert process.killed == is_killed
+    assert described(site).manager == "down"
+    caller.close()
+
+
+async def test_a_stalled_manager_is_lost_at_once_and_remains_a_problem_for_two_minutes(site, monkeypatch):
+    process = FakeProcess()
+    process.wait = lambda: manager_process.EXIT_STALLED
+    caller = await appointed(site, monkeypatch, process)
+    assert described(site).manager == "starting"
+    report = manager_pb2.ManagerReport(appointment="a1", stalled="its workers hung", stalled_on="job|default/a")
+    await caller.call("Report", report.SerializeToString())
+    assert site.manager.lost.is_set()
+    assert described(site).manager == "down"
+    caller.close()
+    await site.pass_time_until(lambda: not site.manager.pid)
+    assert (site.manager.ended_on, site.manager.ended_in) == ("job|default/a", "a1")
+    (finding,) = described(site).findings
+    assert finding.what == "the manager of r1 did no work and had to be replaced: its workers hung"
+    site.clock.advance(121)
+    assert not described(site).findings

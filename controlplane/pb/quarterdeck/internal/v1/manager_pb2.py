@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from controlplane.pb.quarterdeck.v1 import api_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_api__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/manager.proto\x12\x17quarterdeck.internal.v1\x1a(controlplane/pb/quarterdeck/v1/api.proto\"\xd9\x01\n\tCallError\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x38\n\x06\x63\x61uses\x18\x04 \x03(\x0b\x32(.quarterdeck.internal.v1.CallError.Cause\x12\x17\n\x0funknown_outcome\x18\x05 \x01(\x08\x12\x11\n\thttp_code\x18\x06 \x01(\x05\x1a\x37\n\x05\x43\x61use\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"T\n\x0b\x41ppointment\x12\n\n\x02id\x18\x01 \x01(\t\x12$\n\x05\x66\x65nce\x18\x02 \x01(\x0b\x32\x15.quarterdeck.v1.Fence\x12\x13\n\x0bquarantined\x18\x03 \x03(\t\"m\n\rManagerReport\x12\x13\n\x0b\x61ppointment\x18\x01 \x01(\t\x12\x0f\n\x07metrics\x18\x02 \x01(\x0c\x12\x12\n\nfenced_off\x18\x03 \x01(\x08\x12\x11\n\trecovered\x18\x04 \x03(\t\x12\x0f\n\x07warming\x18\x05 \x01(\x08\"\x9a\x01\n\x0cManagerOrder\x12\x39\n\x0b\x61ppointment\x18\x01 \x01(\x0b\x32$.quarterdeck.internal.v1.Appointment\x12\x14\n\x0csend_metrics\x18\x02 \x01(\x08\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x13\n\x0b\x61uthorities\x18\x04 \x01(\x0c\x12\x10\n\x08stand_by\x18\x05 \x01(\x08\"\x90\x01\n\x0e\x43hangesRequest\x12\x41\n\x05since\x18\x01 \x03(\x0b\x32\x32.quarterdeck.internal.v1.ChangesRequest.SinceEntry\x12\r\n\x05until\x18\x02 \x01(\x03\x1a,\n\nSinceEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"w\n\x0f\x43hangesResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x33\n\x05kinds\x18\x02 \x03(\x0b\x32$.quarterdeck.internal.v1.KindChanges\x12\x0f\n\x07\x65xpired\x18\x03 \x03(\t\x12\x0c\n\x04more\x18\x04 \x01(\x08\"\x95\x01\n\x0bKindChanges\x12\x10\n\x08resource\x18\x01 \x01(\t\x12:\n\x07\x64\x65leted\x18\x02 \x03(\x0b\x32).quarterdeck.internal.v1.KindChanges.Name\x12\x0f\n\x07objects\x18\x03 \x03(\x0c\x1a\'\n\x04Name\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"N\n\tAgentCall\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\"\\\n\x0eManagerRequest\x12\x39\n\x0b\x61ppointment\x18\x01 \x01(\x0b\x32$.quarterdeck.internal.v1.Appointment\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\"y\n\x0cManagerState\x12\x0f\n\x07healthy\x18\x01 \x01(\x08\x12\x13\n\x0b\x61ppointment\x18\x02 \x01(\t\x12\x10\n\x08\x65nded_on\x18\x03 \x01(\t\x12\x10\n\x08\x65nded_in\x18\x04 \x01(\t\x12\x11\n\trecovered\x18\x05 \x03(\t\x12\x0c\n\x04warm\x18\x06 \x01(\x08\"?\n\x0bManagerCall\x12\x0f\n\x07manager\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\">\n\rManagerAnswer\x12\x11\n\x07payload\x18\x01 \x01(\x0cH\x00\x12\x0f\n\x05\x65rror\x18\x02 \x01(\x0cH\x00\x42\t\n\x07outcome2\xb9\x01\n\x08Managers\x12T\n\x04\x43\x61ll\x12$.quarterdeck.internal.v1.ManagerCall\x1a&.quarterdeck.internal.v1.ManagerAnswer\x12W\n\x05Watch\x12$.quarterdeck.internal.v1.ManagerCall\x1a&.quarterdeck.internal.v1.ManagerAnswer0\x01\x42g\n\x1aquarterdeck.pb.internal.v1B\x0cManagerProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/manager.proto\x12\x17quarterdeck.internal.v1\x1a(controlplane/pb/quarterdeck/v1/api.proto\"\xd9\x01\n\tCallError\x12\x0c\n\x04\x63ode\x18\x01 \x01(\x05\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\x12\x38\n\x06\x63\x61uses\x18\x04 \x03(\x0b\x32(.quarterdeck.internal.v1.CallError.Cause\x12\x17\n\x0funknown_outcome\x18\x05 \x01(\x08\x12\x11\n\thttp_code\x18\x06 \x01(\x05\x1a\x37\n\x05\x43\x61use\x12\r\n\x05\x66ield\x18\x01 \x01(\t\x12\x0f\n\x07message\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"T\n\x0b\x41ppointment\x12\n\n\x02id\x18\x01 \x01(\t\x12$\n\x05\x66\x65nce\x18\x02 \x01(\x0b\x32\x15.quarterdeck.v1.Fence\x12\x13\n\x0bquarantined\x18\x03 \x03(\t\"\xa4\x01\n\rManagerReport\x12\x13\n\x0b\x61ppointment\x18\x01 \x01(\t\x12\x0f\n\x07metrics\x18\x02 \x01(\x0c\x12\x12\n\nfenced_off\x18\x03 \x01(\x08\x12\x11\n\trecovered\x18\x04 \x03(\t\x12\x0f\n\x07warming\x18\x05 \x01(\x08\x12\x10\n\x08starting\x18\x06 \x01(\x08\x12\x0f\n\x07stalled\x18\x07 \x01(\t\x12\x12\n\nstalled_on\x18\x08 \x01(\t\"\x9a\x01\n\x0cManagerOrder\x12\x39\n\x0b\x61ppointment\x18\x01 \x01(\x0b\x32$.quarterdeck.internal.v1.Appointment\x12\x14\n\x0csend_metrics\x18\x02 \x01(\x08\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x13\n\x0b\x61uthorities\x18\x04 \x01(\x0c\x12\x10\n\x08stand_by\x18\x05 \x01(\x08\"\x90\x01\n\x0e\x43hangesRequest\x12\x41\n\x05since\x18\x01 \x03(\x0b\x32\x32.quarterdeck.internal.v1.ChangesRequest.SinceEntry\x12\r\n\x05until\x18\x02 \x01(\x03\x1a,\n\nSinceEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"w\n\x0f\x43hangesResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x33\n\x05kinds\x18\x02 \x03(\x0b\x32$.quarterdeck.internal.v1.KindChanges\x12\x0f\n\x07\x65xpired\x18\x03 \x03(\t\x12\x0c\n\x04more\x18\x04 \x01(\x08\"\x95\x01\n\x0bKindChanges\x12\x10\n\x08resource\x18\x01 \x01(\t\x12:\n\x07\x64\x65leted\x18\x02 \x03(\x0b\x32).quarterdeck.internal.v1.KindChanges.Name\x12\x0f\n\x07objects\x18\x03 \x03(\x0c\x1a\'\n\x04Name\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"N\n\tAgentCall\x12\x0c\n\x04node\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x03\"\\\n\x0eManagerRequest\x12\x39\n\x0b\x61ppointment\x18\x01 \x01(\x0b\x32$.quarterdeck.internal.v1.Appointment\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x03\"y\n\x0cManagerState\x12\x0f\n\x07healthy\x18\x01 \x01(\x08\x12\x13\n\x0b\x61ppointment\x18\x02 \x01(\t\x12\x10\n\x08\x65nded_on\x18\x03 \x01(\t\x12\x10\n\x08\x65nded_in\x18\x04 \x01(\t\x12\x11\n\trecovered\x18\x05 \x03(\t\x12\x0c\n\x04warm\x18\x06 \x01(\x08\"?\n\x0bManagerCall\x12\x0f\n\x07manager\x18\x01 \x01(\t\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\">\n\rManagerAnswer\x12\x11\n\x07payload\x18\x01 \x01(\x0cH\x00\x12\x0f\n\x05\x65rror\x18\x02 \x01(\x0cH\x00\x42\t\n\x07outcome2\xb9\x01\n\x08Managers\x12T\n\x04\x43\x61ll\x12$.quarterdeck.internal.v1.ManagerCall\x1a&.quarterdeck.internal.v1.ManagerAnswer\x12W\n\x05Watch\x12$.quarterdeck.internal.v1.ManagerCall\x1a&.quarterdeck.internal.v1.ManagerAnswer0\x01\x42g\n\x1aquarterdeck.pb.internal.v1B\x0cManagerProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,30 +41,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLERROR_CAUSE']._serialized_end=342
   _globals['_APPOINTMENT']._serialized_start=344
   _globals['_APPOINTMENT']._serialized_end=428
-  _globals['_MANAGERREPORT']._serialized_start=430
-  _globals['_MANAGERREPORT']._serialized_end=539
-  _globals['_MANAGERORDER']._serialized_start=542
-  _globals['_MANAGERORDER']._serialized_end=696
-  _globals['_CHANGESREQUEST']._serialized_start=699
-  _globals['_CHANGESREQUEST']._serialized_end=843
-  _globals['_CHANGESREQUEST_SINCEENTRY']._serialized_start=799
-  _globals['_CHANGESREQUEST_SINCEENTRY']._serialized_end=843
-  _globals['_CHANGESRESPONSE']._serialized_start=845
-  _globals['_CHANGESRESPONSE']._serialized_end=964
-  _globals['_KINDCHANGES']._serialized_start=967
-  _globals['_KINDCHANGES']._serialized_end=1116
-  _globals['_KINDCHANGES_NAME']._serialized_start=1077
-  _globals['_KINDCHANGES_NAME']._serialized_end=1116
-  _globals['_AGENTCALL']._serialized_start=1118
-  _globals['_AGENTCALL']._serialized_end=1196
-  _globals['_MANAGERREQUEST']._serialized_start=1198
-  _globals['_MANAGERREQUEST']._serialized_end=1290
-  _globals['_MANAGERSTATE']._serialized_start=1292
-  _globals['_MANAGERSTATE']._serialized_end=1413
-  _globals['_MANAGERCALL']._serialized_start=1415
-  _globals['_MANAGERCALL']._serialized_end=1478
-  _globals['_MANAGERANSWER']._serialized_start=1480
-  _globals['_MANAGERANSWER']._serialized_end=1542
-  _globals['_MANAGERS']._serialized_start=1545
-  _globals['_MANAGERS']._serialized_end=1730
+  _globals['_MANAGERREPORT']._serialized_start=431
+  _globals['_MANAGERREPORT']._serialized_end=595
+  _globals['_MANAGERORDER']._serialized_start=598
+  _globals['_MANAGERORDER']._serialized_end=752
+  _globals['_CHANGESREQUEST']._serialized_start=755
+  _globals['_CHANGESREQUEST']._serialized_end=899
+  _globals['_CHANGESREQUEST_SINCEENTRY']._serialized_start=855
+  _globals['_CHANGESREQUEST_SINCEENTRY']._serialized_end=899
+  _globals['_CHANGESRESPONSE']._serialized_start=901
+  _globals['_CHANGESRESPONSE']._serialized_end=1020
+  _globals['_KINDCHANGES']._serialized_start=1023
+  _globals['_KINDCHANGES']._serialized_end=1172
+  _globals['_KINDCHANGES_NAME']._serialized_start=1133
+  _globals['_KINDCHANGES_NAME']._serialized_end=1172
+  _globals['_AGENTCALL']._serialized_start=1174
+  _globals['_AGENTCALL']._serialized_end=1252
+  _globals['_MANAGERREQUEST']._serialized_start=1254
+  _globals['_MANAGERREQUEST']._serialized_end=1346
+  _globals['_MANAGERSTATE']._serialized_start=1348
+  _globals['_MANAGERSTATE']._serialized_end=1469
+  _globals['_MANAGERCALL']._serialized_start=1471
+  _globals['_MANAGERCALL']._serialized_end=1534
+  _globals['_MANAGERANSWER']._serialized_start=1536
+  _globals['_MANAGERANSWER']._serialized_end=1598
+  _globals['_MANAGERS']._serialized_start=1601
+  _globals['_MANAGERS']._serialized_end=1786
 # @@protoc_insertion_point(module_scope)

@@ -124,6 +124,9 @@ class ManagerReport(_message.Message):
     FENCED_OFF_FIELD_NUMBER: _builtins.int
     RECOVERED_FIELD_NUMBER: _builtins.int
     WARMING_FIELD_NUMBER: _builtins.int
+    STARTING_FIELD_NUMBER: _builtins.int
+    STALLED_FIELD_NUMBER: _builtins.int
+    STALLED_ON_FIELD_NUMBER: _builtins.int
     appointment: _builtins.str
     """Id of the appointment that it works on; empty: none."""
     metrics: _builtins.bytes
@@ -132,6 +135,12 @@ class ManagerReport(_message.Message):
     """The appointment's fence was refused: another manager or replica leads."""
     warming: _builtins.bool
     """Its caches are not filled yet. Releases without standbys never say so."""
+    starting: _builtins.bool
+    """It is appointed, but its controllers or its scheduler do not run yet."""
+    stalled: _builtins.str
+    """Why it does no work. This is the last report of the process."""
+    stalled_on: _builtins.str
+    """The object that it has stalled on, as in ManagerState.ended_on."""
     @_builtins.property
     def recovered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Quarantined objects on which the work has ended well now."""
@@ -144,10 +153,13 @@ class ManagerReport(_message.Message):
         fenced_off: _builtins.bool = ...,
         recovered: _abc.Iterable[_builtins.str] | None = ...,
         warming: _builtins.bool = ...,
+        starting: _builtins.bool = ...,
+        stalled: _builtins.str = ...,
+        stalled_on: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "fenced_off", b"fenced_off", "metrics", b"metrics", "recovered", b"recovered", "warming", b"warming"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appointment", b"appointment", "fenced_off", b"fenced_off", "metrics", b"metrics", "recovered", b"recovered", "stalled", b"stalled", "stalled_on", b"stalled_on", "starting", b"starting", "warming", b"warming"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
