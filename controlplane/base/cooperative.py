@@ -30,7 +30,7 @@ from controlplane.base.gaps import Gap
 
 __all__ = [
     "LONG_S", "LONG_S_MAX", "SHORT_US", "STEPS_A_PASS", "CooperativeLoop", "Parts", "call_cooperatively",
-    "is_cooperative", "let_others_run", "run_cooperatively", "share_loop", "wake_in_turn",
+    "has_background_work", "is_cooperative", "let_others_run", "run_cooperatively", "share_loop", "wake_in_turn",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -69,6 +69,11 @@ class _BackgroundQueue:
         #: The loop's time at which the latest slice should have ended. None: no slice is scheduled.
         self._ended_s: float | None = None
         self._gap = Gap(_GAP_S)
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether another slice follows."""
+        return self._ended_s is not None
 
     def schedule(self) -> float:
         """Renew the budget in the next iteration. Return when the latest slice should have ended."""
@@ -152,6 +157,11 @@ _queues: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _BackgroundQueue]] =
 def _queue() -> _BackgroundQueue:
     loop = asyncio.get_running_loop()
     return _queues.get(loop) or _queues.setdefault(loop, _BackgroundQueue())
+
+
+def has_background_work() -> bool:
+    """Whether work that shares the loop runs in this iteration, or waits for its turn."""
+    return _queue().is_scheduled
 
 
 async def share_loop() -> None:

@@ -84,10 +84,10 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
             await run_until_first(manager.run(), caller.closed.wait())
         except UnavailableError as error:
             log.info("event=replica_gone reason=%s", error)
-        except StalledError as error:
-            log.critical("event=manager_exits reason=%s", error)
-            logging.shutdown()
-            os._exit(EXIT_STALLED)
+        except Exception as error:
+            # Closing the loop may hang. It also closes the socket, and the replica would kill this process unheard.
+            log.critical("event=manager_exits reason=%s", error, exc_info=not isinstance(error, QuarterdeckError))
+            os._exit(EXIT_STALLED if isinstance(error, StalledError) else 1)
 
 
 async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: ManagerSettings) -> None:
@@ -105,7 +105,6 @@ async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: M
         await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *reloading)
     except StalledError as error:  # no replica restarts this process
         log.critical("event=manager_restarts reason=%s", error)
-        logging.shutdown()
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the same program
     finally:
         await pool.close()

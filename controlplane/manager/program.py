@@ -24,6 +24,7 @@ from controlplane.base.autoscaler_settings import AutoscalerSettings
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.controller_choice import ControllerChoice
+from controlplane.base.cooperative import has_background_work
 from controlplane.base.exposition import metrics_text
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
@@ -147,7 +148,7 @@ class Manager:
             if (calls := self._calls.ended_calls("Kinds", "Changes", "List")) is not None:
                 objects = self._standby.object_count if self._standby is not None else 0
                 yield Step(_NOT_RUNNING, (calls, objects))
-        elif self._in_term is not None:
+        elif self._in_term is not None and not has_background_work():  # a long computation makes no calls
             for name, blockers in self._in_term.blocked_controllers():
                 if (calls := self._calls.ended_calls(name)) is not None:
                     oldest_key, _ = blockers[0]

@@ -20,6 +20,7 @@ from controlplane.kube.kinds import KINDS
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server import manager_process
 from controlplane.server.manager_process import ManagerProcess
 from controlplane.store.store import Store
@@ -28,8 +29,10 @@ from tests.unit.node.support import eventually
 
 pytestmark = pytest.mark.slow
 
-#: Python runs this code in each process that has the folder in PYTHONPATH. It makes the controller spin on one object.
+#: Python runs this code in each process that has the folder in PYTHONPATH. It makes the controller spin on one object,
+#: and lose a worker on another.
 SPINS = """
+import asyncio
 import sys
 
 if "controlplane.manager" in sys.orig_argv:
@@ -40,6 +43,8 @@ if "controlplane.manager" in sys.orig_argv:
     async def spin(self, key):
         while key == "default/poison":
             pass
+        if key == "default/cancels":
+            raise asyncio.CancelledError
         return await reconcile(self, key)
 
     DeploymentController.reconcile = spin
@@ -140,3 +145,14 @@ async def test_a_stopped_manager_is_left_alone_and_one_that_spins_is_ended_with_
     await eventually(lambda: site.manager.ended_on)
     assert site.manager.ended_on == "deployment|default/poison"
     assert site.manager.ended_in == "1"
+
+
+@pytest.mark.provokes("event=manager_exits|was cancelled while its queue was running")
+async def test_a_manager_that_loses_a_worker_logs_why_and_is_reported(capfd, site):
+    await site.appoint()
+    await site.deploy("cancels")
+    await eventually(lambda: site.manager.ended_in)
+    status = StatusResponse(name="r1")
+    site.manager.describe(status)
+    assert [finding.cause for finding in status.findings] == ["manager_stalled"]
+    assert "was cancelled while its queue was running" in capfd.readouterr().err

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from controlplane.base.clock import ManualClock
+from controlplane.base.cooperative import share_loop
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.workloads.replicaset import ReplicaSetController
@@ -100,6 +101,18 @@ async def test_workers_that_wait_for_a_slow_webhook_have_not_stalled(monkeypatch
     async with appointed(cluster) as (replica, _):
         await replica.pass_time(8)
         assert "replicaset" in dict(replica.manager._in_term.blocked_controllers())
+        assert replica.link.is_working
+
+
+@pytest.mark.usefixtures("one_worker_for_two_keys")
+async def test_workers_in_a_long_computation_have_not_stalled(monkeypatch):
+    async def compute(*_arguments) -> None:
+        while True:
+            await share_loop()
+
+    monkeypatch.setattr(ReplicaSetController, "reconcile", compute)
+    async with appointed() as (replica, _):
+        await replica.pass_time(8)
         assert replica.link.is_working
 
 

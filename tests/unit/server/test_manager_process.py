@@ -90,6 +90,7 @@ async def site():
     await asyncio.wait({made.running}, timeout=0.1)
 
 
+@pytest.mark.provokes("event=manager_not_started")
 async def test_a_replica_goes_on_when_no_manager_can_be_started(site, monkeypatch):
     starts = []
 
@@ -102,6 +103,7 @@ async def test_a_replica_goes_on_when_no_manager_can_be_started(site, monkeypatc
     assert not site.running.done()
 
 
+@pytest.mark.provokes("event=manager_not_started")
 async def test_a_manager_that_has_ended_starts_again_after_the_delay_or_when_it_is_needed(site, monkeypatch):
     starts_s = []
 
@@ -117,6 +119,7 @@ async def test_a_manager_that_has_ended_starts_again_after_the_delay_or_when_it_
     await site.pass_time_until(lambda: len(starts_s) == 3, within_s=1)
 
 
+@pytest.mark.provokes("event=manager_not_started")
 async def test_a_manager_is_starting_until_it_has_failed_once(site, monkeypatch):
     def state():
         status = StatusResponse()
@@ -131,6 +134,7 @@ async def test_a_manager_is_starting_until_it_has_failed_once(site, monkeypatch)
     await site.pass_time_until(lambda: state() == "down")
 
 
+@pytest.mark.provokes("event=manager_not_started")
 async def test_a_process_that_cannot_be_connected_is_ended(site, monkeypatch):
     """Otherwise the process would work at the same time as the next one."""
     process = FakeProcess()
@@ -240,5 +244,6 @@ async def test_a_stalled_manager_is_lost_at_once_and_remains_a_problem_for_two_m
     assert (site.manager.ended_on, site.manager.ended_in) == ("job|default/a", "a1")
     (finding,) = described(site).findings
     assert finding.what == "the manager of r1 did no work and had to be replaced: its workers hung"
+    site.running.cancel()
     site.clock.advance(121)
     assert not described(site).findings
