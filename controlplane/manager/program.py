@@ -34,7 +34,7 @@ from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
 from controlplane.manager.remote import RemoteAgents, RemoteKinds, read_extension
 from controlplane.manager.standby import StandbyCaches
-from controlplane.manager.watchdog import StalledError, Step, Watchdog
+from controlplane.manager.watchdog import PendingStep, StalledError, Watchdog
 from controlplane.manager.workers import Workers
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 
@@ -138,21 +138,23 @@ class Manager:
                 holding.cancel()
             raise StalledError(report.stalled)
 
-    def _unfinished(self, report: manager_pb2.ManagerReport) -> Iterator[Step]:
+    def _unfinished(self, report: manager_pb2.ManagerReport) -> Iterator[PendingStep]:
         """Yield the steps that the manager has to finish, except those that wait for an answer of the replica."""
         if self._acts_on not in ("", self._appointment.id):
-            yield Step(_NOT_STOPPED, self._acts_on)
+            yield PendingStep(_NOT_STOPPED, self._acts_on)
         elif report.starting and self._in_term is not None and not report.warming:
-            yield Step(_NOT_RUNNING, self._acts_on)
+            yield PendingStep(_NOT_RUNNING, self._acts_on)
         elif report.starting:
             if (calls := self._calls.ended_calls("Kinds", "Changes", "List")) is not None:
                 objects = self._standby.object_count if self._standby is not None else 0
-                yield Step(_NOT_RUNNING, (calls, objects))
+                yield PendingStep(_NOT_RUNNING, (calls, objects))
         elif self._in_term is not None and not has_background_work():  # a long computation makes no calls
             for name, blockers in self._in_term.blocked_controllers():
                 if (calls := self._calls.ended_calls(name)) is not None:
                     oldest_key, _ = blockers[0]
-                    yield Step(f"all workers of its {name} controller hung", (calls, blockers), f"{name}|{oldest_key}")
+                    yield PendingStep(
+                        f"all workers of its {name} controller hung", (calls, blockers), f"{name}|{oldest_key}"
+                    )
 
     def _change_appointment(self, appointment: manager_pb2.Appointment) -> None:
         if self._appointment.id:
@@ -171,7 +173,7 @@ class Manager:
         ended = asyncio.Event()
         holding.add_done_callback(lambda _task: ended.set())
         while not await wait_event(ended, self._clock, _CHECK_S):
-            if self._watchdog.stalled([Step(_NOT_STOPPED, self._acts_on)]):
+            if self._watchdog.stalled([PendingStep(_NOT_STOPPED, self._acts_on)]):
                 raise StalledError(_NOT_STOPPED)
         self._acts_on = ""
         # All objects are garbage now. They may be frozen, and then the collector would not examine their reference

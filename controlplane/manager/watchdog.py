@@ -14,7 +14,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 
-__all__ = ["STALL_S", "StalledError", "Step", "Watchdog"]
+__all__ = ["STALL_S", "PendingStep", "StalledError", "Watchdog"]
 
 #: Longer than every pause between two attempts of a request.
 STALL_S: Final = 5.0
@@ -29,7 +29,7 @@ class StalledError(QuarterdeckError):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class PendingStep:
     """Something that a manager has to finish.
 
     Attributes:
@@ -49,9 +49,9 @@ class Watchdog:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._checked_s = clock.monotonic()
-        self._unchanged_s: dict[Step, float] = {}
+        self._unchanged_s: dict[PendingStep, float] = {}
 
-    def stalled(self, unfinished: Iterable[Step]) -> Step | None:
+    def stalled(self, unfinished: Iterable[PendingStep]) -> PendingStep | None:
         """Note the steps that are unfinished now, and return one that has stalled."""
         now_s, before = self._clock.monotonic(), self._unchanged_s
         passed_s, self._checked_s = now_s - self._checked_s, now_s

@@ -148,11 +148,11 @@ async def test_a_stopped_manager_is_left_alone_and_one_that_spins_is_ended_with_
 
 
 @pytest.mark.provokes("event=manager_exits|was cancelled while its queue was running")
-async def test_a_manager_that_loses_a_worker_logs_why_and_is_reported(capfd, site):
+async def test_a_manager_that_loses_a_worker_exits_and_is_reported(site):
     await site.appoint()
     await site.deploy("cancels")
     await eventually(lambda: site.manager.ended_in)
     status = StatusResponse(name="r1")
     site.manager.describe(status)
     assert [finding.cause for finding in status.findings] == ["manager_stalled"]
-    assert "was cancelled while its queue was running" in capfd.readouterr().err
+    assert status.findings[0].what.endswith("its process ended (failed)")

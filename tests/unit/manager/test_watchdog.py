@@ -15,10 +15,10 @@ from controlplane.controllers.workloads.replicaset import ReplicaSetController
 from controlplane.manager import leases
 from controlplane.manager.remote import RemoteKinds
 from controlplane.manager.standby import StandbyCaches
-from controlplane.manager.watchdog import StalledError, Step, Watchdog
+from controlplane.manager.watchdog import PendingStep, StalledError, Watchdog
 from controlplane.scheduler.scheduler import Scheduler
 from tests.unit.api.support import Cluster
-from tests.unit.manager.test_standby import ReplicaWithManager
+from tests.unit.manager.support import ReplicaWithManager
 
 pytestmark = pytest.mark.slow
 
@@ -149,5 +149,5 @@ def test_a_step_stalls_only_if_it_had_processor_time_and_made_no_progress(interv
     watchdog = Watchdog(clock)
     for check in range(20):
         clock.advance(interval_s)
-        stalled = watchdog.stalled([Step("it hung", check if advances else 0)])
+        stalled = watchdog.stalled([PendingStep("it hung", check if advances else 0)])
     assert (stalled is not None) == stalls
