@@ -14,8 +14,8 @@ Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``fa
 Chaos Toolkit. ``app`` is the command ``qd chaos app``, and ``causes`` explains why an application did not pass a trial.
 
 ``demo`` chooses the experiments of the demo. ``console`` is the command ``qd console``, and ``releases`` unpacks
-earlier releases for rolling upgrades. The tools ``relay``, ``clocks`` and ``damage`` are in
-``controlplane.local``, whose map gives the reasons.
+earlier releases for rolling upgrades. ``tracebacks`` finds the bugs that logs show. The tools ``relay``, ``clocks`` and
+``damage`` are in ``controlplane.local``, whose map gives the reasons.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

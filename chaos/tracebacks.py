@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-__all__ = ["LogReader", "summary", "unexpected_errors"]
+__all__ = ["LogReader", "LogWatch", "summary", "unexpected_errors"]
 
 _RECORD: Final = re.compile(r"\d{4}-\d\d-\d\dT")
 _TRACEBACK: Final = re.compile(
@@ -21,15 +21,16 @@ _SUMMARY_CHARS_MAX: Final = 200
 
 
 class LogReader:
-    """Reads the text that is added to a log after the reader was created. The log may be missing or get truncated."""
+    """Reads the text that is added to a log after the reader was created, or the whole log with ``from_start``. The
+    log may be missing or get truncated."""
 
     #: This many bytes before the offset show whether the file still has the text that was read.
     _OVERLAP: Final = 256
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, from_start: bool = False) -> None:
         self.path = path
         self._offset, self._last = 0, b""
-        if path.is_file():
+        if path.is_file() and not from_start:
             self._offset = max(0, path.stat().st_size - self._OVERLAP)
             self.read()
 
@@ -47,6 +48,23 @@ class LogReader:
             return ""
         self._last = (self._last + added[-self._OVERLAP :])[-self._OVERLAP :]
         return added.decode(errors="replace")
+
+
+class LogWatch:
+    """Searches the logs of a cluster for new errors. ``paths`` lists the logs, which change with the processes."""
+
+    def __init__(self, paths: Callable[[], Iterable[Path]]) -> None:
+        self._paths = paths
+        self._readers = {path: LogReader(path) for path in paths()}
+
+    def errors(self, provoked: Iterable[str] = ()) -> list[tuple[Path, str]]:
+        """Return the unexpected errors since the last call, each with its log."""
+        for path in set(self._paths()) - self._readers.keys():
+            self._readers[path] = LogReader(path, from_start=True)
+        provoked = tuple(provoked)
+        return [
+            (log.path, error) for log in self._readers.values() for error in unexpected_errors(log.read(), provoked)
+        ]
 
 
 def unexpected_errors(log: str, provoked: Iterable[str] = ()) -> list[str]:

@@ -32,7 +32,16 @@ from controlplane.local.spec import ClusterSpec, NodeSpec, ReplicaSpec
 from controlplane.machine.settings import MachineSettings, pki_of
 from node.runtime.helper.linux import setns
 
-__all__ = ["CLIENT", "FOLDER", "MACHINES_MAX", "MachineCluster", "check_possible", "has_machines", "remove_machines"]
+__all__ = [
+    "CLIENT",
+    "FOLDER",
+    "MACHINES_MAX",
+    "MachineCluster",
+    "check_possible",
+    "has_machines",
+    "log_paths",
+    "remove_machines",
+]
 
 #: The name of the cluster's folder, inside that of the local cluster.
 FOLDER: Final = "machines"
@@ -43,6 +52,8 @@ CLIENT: Final = "chaos-client"
 _DISK_MIB: Final = 1024
 #: The networks of ``controlplane.local.hosts`` from which the cluster takes a free one.
 _NETWORKS: Final = range(480, 512)
+#: The processes that ``qd server`` and ``qd join`` supervise.
+_PROCESSES: Final = ("replica", "agent")
 
 
 def check_possible(what: str) -> None:
@@ -63,9 +74,14 @@ class _MachineLogs(Processes):
         return self._machines.log_path(name)
 
     def log_tail(self, name: str, lines: int = 8, bytes_max: int = 64 * 1024) -> str:
-        own = Processes(self._machines.folder / name / "run", self._machines.folder / name / "log")
-        parts = [own.log_tail(part, lines, bytes_max // 3) for part in ("replica", "agent")]
+        parts = [self._on(name).log_tail(part, lines, bytes_max // 3) for part in _PROCESSES]
         return "\n".join([*parts, super().log_tail(name, lines, bytes_max // 3)])
+
+    def log_paths(self, name: str) -> list[Path]:
+        return [*(self._on(name).log_path(part) for part in _PROCESSES), self.log_path(name)]
+
+    def _on(self, name: str) -> Processes:
+        return Processes(self._machines.folder / name / "run", self._machines.folder / name / "log")
 
 
 class MachineCluster(LocalCluster):
@@ -173,6 +189,14 @@ class MachineCluster(LocalCluster):
     def start(self, name: str) -> int:
         self.machines.plug_in(name)
         return 0
+
+
+def log_paths(cluster: LocalCluster) -> list[Path]:
+    """Return the logs of all processes of a local cluster, or of a cluster on test machines."""
+    logs = cluster.processes
+    if isinstance(logs, _MachineLogs):
+        return [path for name in cluster.names for path in logs.log_paths(name)]
+    return [] if cluster.remote else [logs.log_path(name) for name in cluster.names]
 
 
 def has_machines(root: Path) -> bool:

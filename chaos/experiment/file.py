@@ -351,7 +351,7 @@ BUDGETS: Final = (
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
-    "nodes_min", "machines", "cores_min",
+    "nodes_min", "machines", "cores_min", "provokes",
 )  # fmt: skip
 
 
@@ -370,6 +370,8 @@ class ExperimentSettings:
         machines: the number of test machines that the experiment creates. 0: it uses the running cluster.
         app: the fault and the subject of a trial of ``qd chaos app``, for its ``begin`` mark. Files cannot set it.
         cores_min: the cores that the experiment needs to meet its budgets. With fewer, it runs after a warning.
+        provokes: regular expressions for the tracebacks and internal errors that the faults are meant to cause. Any
+            other one in the log of a process fails the trial.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
@@ -384,6 +386,7 @@ class ExperimentSettings:
     machines: int = 0
     app: Mapping[str, str] = field(default_factory=dict)
     cores_min: int = 1
+    provokes: tuple[str, ...] = ()
 
 
 def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
@@ -416,6 +419,12 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     for claim in proves:
         if claim not in CLAIMS:
             reader.refuse(f"{where}.proves", f"{claim!r}: unknown{near(claim, CLAIMS)}")
+    provokes = tuple(str(pattern) for pattern in reader.items(raw.get("provokes"), f"{where}.provokes"))
+    for pattern in provokes:
+        try:
+            re.compile(pattern)
+        except re.error as error:
+            reader.refuse(f"{where}.provokes", f"{pattern!r} is not a regular expression: {error}")
     store = raw.get("store", "")
     if store not in ("", "embedded", "etcd"):
         reader.refuse(f"{where}.store", f"{store!r}: must be embedded or etcd")
@@ -434,6 +443,7 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
         steady_s=reader.number(raw.get("steady_s", 2), f"{where}.steady_s", 0.5, 600.0),
         store=str(store),
         proves=proves,
+        provokes=provokes,
         replicas_min=reader.whole(raw.get("replicas_min", 1), f"{where}.replicas_min", 1, 9),
         nodes_min=reader.whole(raw.get("nodes_min", 1), f"{where}.nodes_min", 0, 200),
         cores_min=reader.whole(raw.get("cores_min", 1), f"{where}.cores_min", 1, 1024),

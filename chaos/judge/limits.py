@@ -36,6 +36,7 @@ _DETAILS: Final[Mapping[str, Mapping[str, tuple[type, ...]]]] = {
     "fault": {"fault": (str,), "victims": _LIST, "excused": _LIST},
     "healed": {"proof": _OBJECT},
     "blocked": {"pods": _LIST, "budgets": _LIST},
+    "logged-errors": {"errors": _LIST},
     "left-out": {"items": _LIST},
     "seen": {"roles": (dict,), "term": (int,)},
     "rate": {"per_s": (int, float)},

@@ -213,6 +213,7 @@ class _Trial:
         findings += self._evictions()
         findings += replacement_findings(objects, self._marks)
         findings += self._claimed()
+        findings += self._logged_errors()
         if "api" in self._workload and self._faults:
             observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}
         if DEMAND in self._workload and "impossible" not in self._first:
@@ -334,6 +335,13 @@ class _Trial:
         if not self._faults:
             return []
         return claim_findings(claims, self._marks, self._timeline, self._workload, self.window.end_ns)
+
+    def _logged_errors(self) -> list[Finding]:
+        """Report the bugs that processes survived. Return nothing if there were none."""
+        if "logged-errors" not in self._last:
+            return []
+        errors = [str(error) for error in self._last["logged-errors"].detail.get("errors") or ()]
+        return [judge("no process logged a traceback or an internal error", len(errors), errors)]
 
     def _steady(self, when: str, window: Window) -> Finding:
         """Check that there was enough load. Without load, a fault could not disturb anything."""

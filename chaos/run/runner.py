@@ -24,7 +24,7 @@ import psutil
 
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
 from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster, await_to_end, run_in_thread
-from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.machine_cluster import MachineCluster, log_paths
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.cluster.undo import FaultError, UndoList, only_one
 from chaos.cluster.workloads import read_workload
@@ -44,6 +44,7 @@ from chaos.run.probes import PROBE_KEYS, workload_address
 from chaos.run.retarget import retargeted
 from chaos.run.steady_state import SteadyState
 from chaos.run.trial import Trial, undo_entry
+from chaos.tracebacks import LogWatch, summary
 from chaos.workload import fetch
 from chaos.workload.load import Load, LoadError, Rates, StallDetector, shared_prefix
 from controlplane.base.cancellation import keep_cancellation
@@ -62,6 +63,8 @@ __all__ = ["Conductor", "RunResult", "check_runnable", "heal_cluster", "put_back
 #: the report reads.
 _LOG_LINES: Final = 50_000
 _LOG_BYTES: Final = 4_000_000
+#: The history records at most this many errors from the logs of one trial.
+_ERRORS_MAX: Final = 20
 
 #: Plays the trials of a run with its last argument. It returns why the run ended early, or an empty string.
 Conductor = Callable[[TestCluster, SteadyState, Recorder, Callable[[Experiment], Awaitable[TrialLog]]], Awaitable[str]]
@@ -368,6 +371,7 @@ class _Runner:
         self, cluster: TestCluster, steady_state: SteadyState, lookout: ReplicaObserver, load_: Load, recorder: Recorder
     ) -> str:
         """Play all trials. Return the reason why they ended early, or an empty string."""
+        logs = await asyncio.to_thread(LogWatch, lambda: log_paths(self._local))
 
         async def play(experiment: Experiment, n: int = 1) -> TrialLog:
             self._current = (experiment.name, n)
@@ -381,6 +385,9 @@ class _Runner:
             finally:
                 self._current = ("run", 1)
             self._trials.append((experiment, log))
+            if errors := await asyncio.to_thread(logs.errors, experiment.settings.provokes):
+                found = [f"{os.path.relpath(path, self._local.root)}: {summary(error)}" for path, error in errors]
+                trial.mark("logged-errors", errors=found[:_ERRORS_MAX])
             return log
 
         if self.conductor is not None:

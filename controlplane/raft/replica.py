@@ -30,7 +30,7 @@ from typing import Protocol, TypeVar
 
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.errors import Code, RemovedError, StatusError, StoppedError, StorageError
+from controlplane.base.errors import Code, QuarterdeckError, RemovedError, StatusError, StoppedError, StorageError
 from controlplane.base.listener import Listener
 from controlplane.base.process import uncollected
 from controlplane.base.rand import Rand, SystemRand
@@ -470,8 +470,9 @@ class Replica:
             self.failed.set_result(error)
         if not self.failed.done():
             _log.critical(
-                "replica stops name=%s error=%s: %s", self._me.name, type(error).__name__, error, exc_info=error
-            )
+                "replica stops name=%s error=%s: %s", self._me.name, type(error).__name__, error,
+                exc_info=None if isinstance(error, QuarterdeckError) else error,
+            )  # fmt: skip
             self.failed.set_result(error)
         self.kick()
 

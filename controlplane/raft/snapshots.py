@@ -574,8 +574,8 @@ def _publish(disk: Disk, file: DiskFile, name: str, ref: SnapshotRef, step: str)
         failpoints.hit(f"{step}.rename.after")
         disk.fsync_dir(SNAPSHOT_DIR)
         failpoints.hit(f"{step}.dirsync.after")
-    except StorageError:
-        _log.exception("snapshot not saved index=%d term=%d", ref.index, ref.term)
+    except StorageError as error:
+        _log.error("snapshot not saved index=%d term=%d: %s", ref.index, ref.term, error)
         raise
     finally:
         file.close()

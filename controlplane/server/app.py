@@ -745,7 +745,8 @@ class App:
             return
         error = task.exception()
         if error is not None and self._broken is not None and not self._broken.done():
-            log.critical("event=part-failed part=%s error=%r", task.get_name(), error, exc_info=error)
+            traceback = None if isinstance(error, QuarterdeckError) else error
+            log.critical("event=part-failed part=%s error=%r", task.get_name(), error, exc_info=traceback)
             self._broken.set_result(error)
 
     # -- leadership ------------------------------------------------------------------------------------------------

@@ -100,8 +100,8 @@ class IngressProcess:
         while True:
             try:
                 await run_until_first(self.watch.run(), self._follow())
-            except Exception:  # neither an Ingress nor a lack of memory for the process may stop the agent
-                log.exception("event=ingress-process-failed")
+            except Exception as error:  # neither an Ingress nor a lack of memory for the process may stop the agent
+                log.error("event=ingress-process-failed error=%r", error, exc_info=not isinstance(error, OSError))
             await self._clock.sleep(_CHECK_S)
 
     async def stop(self, *, leave: bool = False) -> None:

@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from chaos.tracebacks import LogReader, summary, unexpected_errors
 from controlplane.base.errors import QuarterdeckError
 from tools.bench.peers import OURS, PEER
 from tools.drill.beside import BOTH, beside_etcd, drill_of
@@ -27,6 +28,7 @@ from tools.drill.data_drills import DATA_DRILLS, DataDrills, missing_programs
 from tools.drill.drills import DRILLS
 from tools.drill.fleet import Fleet
 from tools.drill.row import DrillRow, DrillVerdict, print_table, verdict_of
+from tools.harness.logs import collected_logs
 
 _INTERRUPTED = 130
 err = Console(stderr=True, highlight=False, markup=False, soft_wrap=True)
@@ -51,7 +53,8 @@ def main(
     interrupted = False
     try:
         names = only or [*DRILLS, *(() if without_data else DATA_DRILLS)]
-        asyncio.run(_run(rows, names, fleet_keys, () if without_etcd or only else keys, port_base))
+        with collected_logs() as logs:
+            asyncio.run(_run(rows, logs, names, fleet_keys, () if without_etcd or only else keys, port_base))
     except (KeyboardInterrupt, asyncio.CancelledError):
         interrupted = True
     print_table(rows)
@@ -63,13 +66,13 @@ def main(
 
 
 async def _run(
-    rows: list[DrillRow], names: Sequence[str], fleet_keys: int, keys: Sequence[int], port_base: int
+    rows: list[DrillRow], logs: LogReader, names: Sequence[str], fleet_keys: int, keys: Sequence[int], port_base: int
 ) -> None:
     _cancel_on_first_signal()
     if chosen := [name for name in names if name in DRILLS]:
-        await _on_fleet(rows, chosen, fleet_keys, port_base)
+        await _on_fleet(rows, logs, chosen, fleet_keys, port_base)
     if chosen := [name for name in names if name in DATA_DRILLS]:
-        await _with_data(rows, chosen, port_base + 200)
+        await _with_data(rows, logs, chosen, port_base + 200)
     if not keys:
         return
     missing = _missing_etcd()
@@ -77,7 +80,7 @@ async def _run(
         err.print(f"NOT COMPARED with etcd: {missing}")
     for size in keys:
         err.print(f"{'only our system' if missing else 'both systems'}: {size} keys of 1 KB are lost and restored")
-        await _beside(rows, size, port_base + 300, missing)
+        await _beside(rows, logs, size, port_base + 300, missing)
 
 
 def _cancel_on_first_signal() -> None:
@@ -96,7 +99,9 @@ def _cancel_on_first_signal() -> None:
         asyncio.get_running_loop().add_signal_handler(signum, cancel)
 
 
-async def _on_fleet(rows: list[DrillRow], names: Sequence[str], fleet_keys: int, port_base: int) -> None:
+async def _on_fleet(
+    rows: list[DrillRow], logs: LogReader, names: Sequence[str], fleet_keys: int, port_base: int
+) -> None:
     with tempfile.TemporaryDirectory(prefix="qd-drill-") as folder:
         fleet = Fleet(Path(folder), port_base)
         try:
@@ -104,14 +109,14 @@ async def _on_fleet(rows: list[DrillRow], names: Sequence[str], fleet_keys: int,
             await fleet.up(fleet_keys)
             for name in names:
                 row = DrillRow(name, fleet_keys)
-                await _drill(rows, row, partial(DRILLS[name], fleet, row, Path(folder)))
+                await _drill(rows, logs, row, partial(DRILLS[name], fleet, row, Path(folder)))
         finally:
             # This blocks on purpose. If a signal cancelled the wait for a thread, the folder would be deleted with the
             # records of processes that still run.
             fleet.down()
 
 
-async def _with_data(rows: list[DrillRow], names: Sequence[str], port_base: int) -> None:
+async def _with_data(rows: list[DrillRow], logs: LogReader, names: Sequence[str], port_base: int) -> None:
     """Run the drills with a database. After a failure, the next drill gets new machines."""
     if missing := missing_programs():
         rows += [DrillRow(name, 0, verdict=DrillVerdict.NOT_RUN, notes=[missing]) for name in names]
@@ -130,7 +135,7 @@ async def _with_data(rows: list[DrillRow], names: Sequence[str], port_base: int)
             try:
                 while waiting and (len(rows) == count or rows[-1].verdict is not DrillVerdict.FAIL):
                     row = DrillRow(waiting.pop(0), 0)
-                    await _drill(rows, row, partial(run, drills, row, is_first=len(rows) == count))
+                    await _drill(rows, logs, row, partial(run, drills, row, is_first=len(rows) == count))
             finally:
                 stopping = asyncio.create_task(drills.down())
                 try:
@@ -145,7 +150,7 @@ def _missing_etcd() -> str:
     return f"{' and '.join(missing)} not on PATH (Debian: etcd-server, etcd-client)" if missing else ""
 
 
-async def _beside(rows: list[DrillRow], keys: int, port_base: int, missing: str) -> None:
+async def _beside(rows: list[DrillRow], logs: LogReader, keys: int, port_base: int, missing: str) -> None:
     """Add a row for each system, whatever the result is."""
     first = len(rows)
     try:
@@ -153,6 +158,7 @@ async def _beside(rows: list[DrillRow], keys: int, port_base: int, missing: str)
     except (QuarterdeckError, RuntimeError) as error:
         rows[-1].verdict = DrillVerdict.FAIL
         rows[-1].notes.append(str(error))
+    _judge_logs(rows[first], logs)  # the first row is Quarterdeck's
     for row in rows[first:]:
         row.verdict = DrillVerdict.PASS if row.verdict is DrillVerdict.UNENDED else row.verdict
         err.print(f"  {row.drill}: {row.verdict}" + "".join(f"; {note}" for note in row.notes))
@@ -160,7 +166,7 @@ async def _beside(rows: list[DrillRow], keys: int, port_base: int, missing: str)
         rows.append(DrillRow(drill_of(PEER), keys, verdict=DrillVerdict.NOT_COMPARED, notes=[missing]))
 
 
-async def _drill(rows: list[DrillRow], row: DrillRow, run: Callable[[], Awaitable[None]]) -> None:
+async def _drill(rows: list[DrillRow], logs: LogReader, row: DrillRow, run: Callable[[], Awaitable[None]]) -> None:
     rows.append(row)
     began_s = time.monotonic()
     err.print(f"drill: {row.drill}")
@@ -169,9 +175,18 @@ async def _drill(rows: list[DrillRow], row: DrillRow, run: Callable[[], Awaitabl
     except QuarterdeckError as error:
         row.verdict = DrillVerdict.FAIL
         row.notes.append(str(error))
+    _judge_logs(row, logs)
     if row.verdict is DrillVerdict.UNENDED:
         row.verdict = DrillVerdict.PASS
     err.print(f"  {row.verdict} after {time.monotonic() - began_s:.1f} s" + "".join(f"; {note}" for note in row.notes))
+
+
+def _judge_logs(row: DrillRow, logs: LogReader) -> None:
+    """Fail a drill if a process has logged a traceback or an internal error since the previous drill."""
+    if errors := unexpected_errors(logs.read()):
+        row.verdict = DrillVerdict.FAIL
+        row.notes.append(f"unexpected error in a log ({len(errors)} in all): {summary(errors[0])}")
+        err.print(errors[0])
 
 
 if __name__ == "__main__":

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import os
 import re
+import sys
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from chaos.tracebacks import LogReader
 from controlplane.base.errors import ConfigError
 from controlplane.client.etcd_client import Acknowledged
 from tools.drill import __main__ as command
@@ -17,6 +21,7 @@ from tools.drill.drills import DRILLS, inside, outside, recovery_point_s
 from tools.drill.fleet import DrillFailedError, Fleet
 from tools.drill.row import DrillRow, DrillVerdict, print_table, verdict_of
 from tools.harness.cluster import CommandResult
+from tools.harness.logs import collected_logs
 from tools.harness.writer import TimedWrite
 
 NOBODY = cast(Fleet, None)
@@ -30,7 +35,8 @@ async def practise(name: str, error: Exception | None) -> DrillRow:
 
     rows: list[DrillRow] = []
     row = DrillRow(name, 7)
-    await _drill(rows, row, lambda: drill(NOBODY, row, Path()))
+    with collected_logs() as logs:
+        await _drill(rows, logs, row, lambda: drill(NOBODY, row, Path()))
     return rows[0]
 
 
@@ -39,6 +45,18 @@ async def test_a_drill_that_falls_short_fails_with_its_reason() -> None:
         row = await practise("all replicas lost", error)
         assert (row.verdict, row.notes) == ("FAIL", [str(error)])
     assert (await practise("all replicas lost", None)).verdict == "PASS"
+
+
+async def test_a_traceback_of_any_process_fails_the_drill() -> None:
+    async def drill() -> None:
+        child = await asyncio.create_subprocess_exec(sys.executable, "-c", "import controlplane; {}['key']")
+        await child.wait()
+
+    row = DrillRow("all replicas lost", 7)
+    with collected_logs() as logs:
+        await _drill([], logs, row, drill)
+    assert row.verdict == "FAIL"
+    assert row.notes == ["unexpected error in a log (1 in all): Traceback (most recent call last): … KeyError: 'key'"]
 
 
 async def test_an_exception_in_a_drill_is_raised_instead_of_a_verdict() -> None:
@@ -94,7 +112,7 @@ async def test_without_etcd_ours_is_lost_and_restored_and_etcds_line_says_why_no
 
     monkeypatch.setattr(command, "beside_etcd", beside)
     rows: list[DrillRow] = []
-    await _beside(rows, 300, 1, _missing_etcd())
+    await _beside(rows, LogReader(Path(os.devnull)), 300, 1, _missing_etcd())
     assert asked == ["quarterdeck"]
     assert [(row.drill, row.verdict) for row in rows] == [
         ("all lost, quarterdeck", DrillVerdict.PASS), ("all lost, etcd", DrillVerdict.NOT_COMPARED),
@@ -110,7 +128,7 @@ async def test_what_falls_short_beside_etcd_is_a_line_too(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(command, "beside_etcd", beside)
     rows: list[DrillRow] = []
-    await _beside(rows, 300, 1, "")
+    await _beside(rows, LogReader(Path(os.devnull)), 300, 1, "")
     assert [(row.verdict, row.notes) for row in rows] == [(DrillVerdict.FAIL, ["299 of 300 keys"])]
 
 
