@@ -34,12 +34,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance image test test-all test-long,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance image test test-all test-unit test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-long release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -189,30 +189,61 @@ TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 # Tests run in a random order, but in CI always in the same one, so that a failure there can be repeated.
 TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
+PYTEST = $(BIN)/python -m pytest $(if $(CI),--junitxml=reports/ci/$@.xml)
+UNIT_FOLDERS := tests/unit tests/tidy tests/sim
+
 test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real cluster
-	@$(BIN)/python -m pytest -m "not slow and not long" $(TWO_WORKERS)
+	@$(PYTEST) -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: setup-dev ## Run the other tests of CI; about 30 minutes
-	@$(BIN)/python -m pytest -m "slow and not long" $(TWO_WORKERS)
-	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),80)
-	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100)
-	@$(MAKE) --no-print-directory test-native
+test-all: ## Run the next four targets; about 30 minutes
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-native test-promises test-clusters
 
-# Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
-test-long: setup-dev ## Run the tests that are too long for CI (root)
-	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
-	@$(MAKE) --no-print-directory clients lowest pythons sim
+# Each command runs even if an earlier one has failed.
+test-unit: setup-dev ## Run the slow unit tests, and more simulations
+	@failed=0; export PYTHONHASHSEED=0; \
+	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) $(UNIT_FOLDERS) || failed=1; \
+	  $(BIN)/python -m tests.sim --first 21 --seeds $(if $(call said,SEEDS,yes),$(SEEDS),60) || failed=1; \
+	  $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100) || failed=1; \
+	  exit $$failed
 
 test-native: export PYTHONPATH := $(abspath $(COMPILED)):$(CURDIR)
 # Or the sources in this folder would come first.
 test-native: export PYTHONSAFEPATH := 1
 test-native: setup-dev native ## Test the compiled modules
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
-	@$(BIN)/python -m pytest $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
+	@$(PYTEST) $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
 	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py base/test_gaps.py kube/test_quantity.py) \
 	  $(addprefix tests/unit/rest/,test_deletion.py test_flow.py test_parameters.py) \
 	  tests/integration/test_histories_under_faults.py
+
+test-promises: setup-dev ## Run the README's four experiments; needs an idle machine (root)
+## SLACK=2                 the factor for their time limits
+	@QD_PROMISE_SLACK=$(or $(SLACK),2) $(PYTEST) -p no:randomly tests/e2e/test_promises.py
+
+test-clusters: setup-dev ## Run the tests that start processes and clusters
+	@$(PYTEST) -m "slow and not long and not promise" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS))
+
+# Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
+test-long: setup-dev ## Run all long tests; takes hours (root)
+	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
+	@$(MAKE) --no-print-directory clients lowest pythons sim
+
+test-slice: setup-dev ## Run the long tests that fit into a time (root)
+## SLICE=COMMIT            chooses their order (default: HEAD)
+## SLICE_S=300             the time in seconds
+	@$(PYTEST) -m long -o faulthandler_timeout=0 -v -p no:randomly \
+	  --slice $(or $(SLICE),$$(git rev-parse HEAD | cut -c-8)) --slice-seconds $(or $(SLICE_S),300)
+
+# Tests with a time limit may fail while they are measured, so their failures do not stop the report.
+coverage: export COVERAGE_ROOT := $(CURDIR)
+coverage: setup-dev ## Measure the branch coverage of the tests, with their subprocesses
+	@rm -rf reports/coverage && mkdir -p reports/coverage && chmod a+rwx reports/coverage
+	-@COVERAGE_PROCESS_START=$(CURDIR)/.coveragerc $(PYTEST) -m "not long and not promise" $(TWO_WORKERS) -o faulthandler_timeout=0
+	@$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet --directory reports/coverage/html
+	@for package in controlplane/*/ node/ chaos/ quarterdeck/; do [[ $$package == */pb/ || $$package == */__pycache__/ ]] || \
+	  printf '%3s %% %s\n' "$$($(BIN)/coverage report --format=total --include="$$package*")" "$$package"; done
+	@echo "each line and branch: reports/coverage/html/index.html"
 
 sim: setup-dev ## Simulate clusters with faults in virtual time
 ## SEEDS=200               how many simulations
@@ -313,7 +344,8 @@ kube-apiserver: setup ## Install the kube-apiserver for api-diff (needs micromam
 
 conformance: setup-dev ## Test Kubernetes' conformance behaviours (root); takes RUNTIME
 ## ONLY="TEXT ..."         only behaviours whose name contains one of these
-	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(ONLY)
+## SLICE=COMMIT            only the few behaviours that this commit chooses
+	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(if $(SLICE),--slice $(SLICE)) $(ONLY)
 
 transcripts: setup-dev ## Record what etcdctl and etcd's Python clients print, in reports/
 	@$(BIN)/python -m tests.clients.transcripts --port-base $(PORT_BASE)

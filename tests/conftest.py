@@ -2,15 +2,18 @@
 
 ``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, if it is in
 ``slow.txt`` (see ``slow.py``), or if it is not in one of the folders ``unit``, ``tidy`` and ``sim``. The marker
-``quick`` overrules the list and the folder. Only ``make test-long`` runs the tests with the marker ``long``: whole
-applications, drills, and Kubernetes' own programs.
+``quick`` overrules the list and the folder. ``make test-long`` runs the tests with the marker ``long``: whole
+applications, drills, and Kubernetes' own programs. CI takes a slice of them (see ``long_slice.py``).
+
+No test in the three quick folders may depend on the machine's speed. Only the tests with the marker ``promise`` check
+real time limits, so ``make test-promises`` runs them alone.
 
 ``@pytest.mark.needs("etcdctl", "etcd-client")`` skips the test where the program is missing, and says which Debian
 package has it. ``@pytest.mark.hosts`` is the same for tests that need network namespaces. In CI (the
 environment variable ``CI`` is set) nothing is skipped: a missing program is a failure.
 
-The first two targets use two workers. Each starts with half of the tests of whole clusters, one after the other,
-which mostly wait. Then both take the rest, file by file.
+``make test`` and ``make test-all`` use two workers. Each starts with half of the tests of whole clusters, one after the
+other, which mostly wait. Then both take the rest, file by file.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from hypothesis.internal.conjecture import providers
 from controlplane.local.hosts import missing
 from tests import slow
 
-pytest_plugins = ["tests.log_check"]
+pytest_plugins = ["tests.log_check", "tests.long_slice"]
 
 #: Folders with programs that are not in an ordinary user's PATH.
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")

@@ -7,27 +7,33 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import shutil
 import signal
 import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from chaos.tracebacks import unexpected_errors
 from controlplane.local.containerd import missing
 from tests.conformance.cluster import running_cluster
 from tests.conformance.page import PAGE, page
 from tests.conformance.results import FAILED, NOT_RUN, PASSED, RUNTIMES, read_results, record_results
 from tests.e2e.support import REPOSITORY
+from tests.long_slice import rank
+from tools.harness.logs import collected_logs
 
 #: These behaviours disturb other tests, so each runs alone: they evict all pods of a node, or interrupt discovery.
 ALONE: Final = ("NoExecuteTaintManager", "Aggregator Should")
 #: These behaviours wait for minutes, so they start first.
 LONG: Final = ("compacted away", "monotonically increasing", "CronJob should")
+SLICE_SIZE: Final = 32
 
 
 class Recorder:
@@ -45,6 +51,7 @@ class Recorder:
         self.outcomes[name] = FAILED if report.failed else PASSED
         say(f"{len(self.outcomes):3}/{self._total} {self.outcomes[name]} {report.duration:4.0f} s  {name}")
         if report.failed:
+            say(f"  replay: .venv/bin/python -m tests.conformance {shlex.quote(name)}")
             with self._failures.open("a") as file:
                 file.write(f"=== {name}\n{report.longreprtext}\n\n")
 
@@ -60,6 +67,11 @@ def say(text: str) -> None:
 
 def matches(name: str, texts: Sequence[str]) -> bool:
     return any(text.lower() in name.lower() for text in texts)
+
+
+def slice_of(names: Sequence[str], commit: str) -> list[str]:
+    """Return the behaviours that a commit chooses. Those that wait for minutes are left to a whole run."""
+    return sorted((name for name in names if not matches(name, LONG)), key=partial(rank, commit))[:SLICE_SIZE]
 
 
 def run_behaviours(names: Sequence[str], jobs: int, recorder: Recorder, reports: Path) -> None:
@@ -83,6 +95,7 @@ def parse_arguments() -> argparse.Namespace:
     add("texts", nargs="*", metavar="TEXT", help="run only the behaviours whose name contains one of these texts")
     add("--runtime", choices=RUNTIMES, default="cri", help="cri runs containers and needs root (default: cri)")
     add("--failed", action="store_true", help="run only the behaviours that have not passed with this runtime")
+    add("--slice", metavar="COMMIT", help=f"run only the {SLICE_SIZE} behaviours that it chooses, and record nothing")
     add("--jobs", type=int, default=8, help="number of tests that run at a time (default: 8)")
     add("--replicas", type=int, default=1, help="number of replicas (default: 1)")
     add("--port-base", type=int, default=19_600, help="first port of the cluster (default: 19600)")
@@ -98,6 +111,8 @@ def main() -> int:
         for name, results in read_results().items()
         if matches(name, arguments.texts or [""]) and not (arguments.failed and results[runtime] == PASSED)
     ]
+    if arguments.slice:
+        names = slice_of(names, arguments.slice)
     if not names:
         sys.exit("No behaviour is selected. tests/conformance/results.tsv lists their names and results.")
     reports = REPOSITORY / "reports" / "conformance" / runtime
@@ -115,19 +130,24 @@ def main() -> int:
     recorder = Recorder(len(names), reports / "failures.txt")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    errors = []
     try:
-        with cluster as kubeconfig:
-            os.environ["CONFORMANCE_KUBECONFIG"] = str(kubeconfig)
-            run_behaviours(names, arguments.jobs, recorder, reports)
+        with collected_logs() as logs:
+            with cluster as kubeconfig:
+                os.environ["CONFORMANCE_KUBECONFIG"] = str(kubeconfig)
+                run_behaviours(names, arguments.jobs, recorder, reports)
+            errors = unexpected_errors(logs.read())
     except KeyboardInterrupt:
         say("Interrupted.")
     finally:
-        if not arguments.kubeconfig:
+        if not (arguments.kubeconfig or arguments.slice):
             record_results(runtime, recorder.outcomes)
             PAGE.write_text(page(), encoding="utf-8")
     counts = Counter(recorder.outcomes.get(name, NOT_RUN) for name in names)
     say(", ".join(f"{counts[outcome]} {outcome}" for outcome in (PASSED, FAILED, NOT_RUN)) + f". Details: {reports}")
-    return 0 if counts[PASSED] == len(names) else 1
+    for error in errors:
+        say(f"unexpected error in a log:\n{error}")
+    return 0 if counts[PASSED] == len(names) and not errors else 1
 
 
 if __name__ == "__main__":

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from chaos.cluster.kubelet_machine import KubeletMachine, missing
 from controlplane.local.containerd_image import IMAGE
 from tests.conftest import not_run
@@ -72,6 +74,10 @@ def serving_on_agent(text: str) -> dict[str, Any]:
 def workload(kind: str, name: str, pod: dict[str, Any], **more: Any) -> dict[str, Any]:
     template = {"metadata": {"labels": {"app": name}}, "spec": pod}
     return named("apps/v1", kind, name, spec={"selector": {"matchLabels": {"app": name}}, "template": template, **more})
+
+
+#: Keeps a test out of the slice of a machine without Kubernetes' programs.
+NEEDS_KUBELET = pytest.mark.needs("kubelet", "kubernetes-node of conda-forge")
 
 
 def need_kubelets(folder: Path, *more: str) -> None:

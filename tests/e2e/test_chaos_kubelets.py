@@ -8,10 +8,10 @@ import pytest
 
 from chaos.judge.findings import Verdict
 from tests.broken import BUILDS, play
-from tests.e2e.kubelets import need_kubelets
+from tests.e2e.kubelets import NEEDS_KUBELET, need_kubelets
 from tests.e2e.support import SLACK, WEB, Qd
 
-pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1500), NEEDS_KUBELET]
 
 
 def test_the_pod_of_a_silent_kubelet_moves_while_the_agents_serve(tmp_path: Path) -> None:

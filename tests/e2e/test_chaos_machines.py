@@ -48,11 +48,6 @@ def history_of(qd: Qd) -> Path:
     return history
 
 
-def test_the_application_stays_reachable_when_the_plug_of_its_address_is_pulled(qd: Qd) -> None:
-    done = qd.ok("chaos", "run", "plug-holder", *BUSY, "-o", "json", timeout_s=600)
-    assert plug_verdicts(done) == ["PASS"] * 5
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("name", ON_MACHINES)
 def test_the_experiment_passes_with_its_exact_limits(qd: Qd, name: str) -> None:

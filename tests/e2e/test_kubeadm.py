@@ -11,6 +11,7 @@ import pytest
 from chaos.cluster.kubelet_machine import CUT_OFF, KILL, RECONNECT, RESTART
 from controlplane.local.containerd_image import IMAGE
 from tests.e2e.kubelets import (
+    NEEDS_KUBELET,
     WAIT,
     WEB,
     MixedCluster,
@@ -25,7 +26,7 @@ from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import wait_until
 from tests.unit.node.policy.support import app, manifest
 
-pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600), NEEDS_KUBELET]
 
 NEIGHBORS = ("on-agent", "on-kubelet")
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.kubelets import WEB, MixedCluster, booted, in_background, named, need_kubelets, running
+from tests.e2e.kubelets import NEEDS_KUBELET, WEB, MixedCluster, booted, in_background, named, need_kubelets, running
 from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import QD, wait_until
 
-pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900), NEEDS_KUBELET]
 
 
 def test_a_kubelet_follows_the_address_to_the_next_holder(tmp_path: Path) -> None:

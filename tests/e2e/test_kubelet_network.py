@@ -15,6 +15,7 @@ import pytest
 
 from controlplane.network.plan import ADDRESS_ANNOTATION
 from tests.e2e.kubelets import (
+    NEEDS_KUBELET,
     WAIT,
     WEB,
     MixedCluster,
@@ -29,7 +30,7 @@ from tests.e2e.machines import PATIENCE_S, machines_on
 from tests.e2e.support import QD, wait_until
 from tests.unit.node.policy.support import app, manifest
 
-pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900), NEEDS_KUBELET]
 
 NODES = ("m1", "c1", "k1", "k2")
 #: The signal of `qd upgrade`.

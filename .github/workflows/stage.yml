@@ -1,0 +1,36 @@
+# Runs one stage of .ci/run. The tests need Debian's packages, and root for network namespaces and containers.
+name: stage
+on:
+  workflow_call:
+    inputs:
+      stage: {type: string, required: true}
+      minutes: {type: number, required: true}
+permissions:
+  contents: read
+jobs:
+  run:
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ inputs.minutes }}
+    container:
+      image: debian:12
+      # containerd cannot mount overlays on the container's own overlay, so /tmp is a volume.
+      options: --privileged --init --volume /tmp
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git make python3
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # the tests of upgrades unpack earlier releases
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: git config --global --add safe.directory '*'
+      - run: .ci/run "$STAGE"
+        env:
+          STAGE: ${{ inputs.stage }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: reports-${{ inputs.stage }}
+          path: reports/

@@ -1,0 +1,98 @@
+"""A pytest plugin that runs as many long tests as fit into a time, in an order that a commit chooses.
+
+``--slice COMMIT`` leaves out the tests that need a program which this machine lacks. When ``--slice-seconds`` have
+passed, the running test is interrupted as by Ctrl-C. It then has no verdict, and the summary says so.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import signal
+import threading
+from collections.abc import Generator
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from tests.conftest import find_program
+
+#: The time in which the programs of an interrupted test can clean up, before the test itself is interrupted.
+_GRACE_S = 30
+
+
+def rank(commit: str, name: str) -> bytes:
+    """Return a sort key that shuffles names differently for each commit."""
+    return hashlib.sha256(f"{commit} {name}".encode()).digest()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--slice", metavar="COMMIT", help="run the tests in the order that this commit chooses")
+    parser.addoption("--slice-seconds", type=float, default=300, help="end the slice after this time")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if commit := config.getoption("--slice"):
+        config.pluginmanager.register(_Slice(commit, config.getoption("--slice-seconds")))
+
+
+class _Slice:
+    def __init__(self, commit: str, seconds: float) -> None:
+        self._commit, self._seconds = commit, seconds
+        self._is_over = threading.Event()
+        self._has_ended = threading.Event()
+        self._interrupted = ""
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # the order of other plugins must not be the last one
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
+        yield
+        lacking = [item for item in items if not all(find_program(need.args[0]) for need in item.iter_markers("needs"))]
+        config.hook.pytest_deselected(items=lacking)
+        # The tests of a file stay together, because they may share a cluster.
+        items[:] = sorted(
+            (item for item in items if item not in lacking),
+            key=lambda item: (rank(self._commit, item.nodeid.partition("::")[0]), rank(self._commit, item.nodeid)),
+        )
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
+        if session.testsfailed or session.config.option.collectonly:
+            return None
+        timer = threading.Thread(target=self._end_in_time, args=[session], daemon=True)
+        timer.start()
+        try:
+            for item, next_item in zip(session.items, [*session.items[1:], None], strict=False):
+                if self._is_over.is_set():
+                    break
+                item.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
+        finally:
+            self._has_ended.set()
+            timer.join()
+        return True
+
+    def _end_in_time(self, session: pytest.Session) -> None:
+        if self._has_ended.wait(self._seconds):
+            return
+        session.shouldstop = "the slice's time is over"  # the running test then tears down all fixtures
+        self._is_over.set()
+        for child in psutil.Process().children():
+            with suppress(psutil.NoSuchProcess):
+                child.send_signal(signal.SIGINT)
+        if not self._has_ended.wait(_GRACE_S) and callable(signal.getsignal(signal.SIGALRM)):
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)  # pytest-timeout ends the test
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # it sees the verdict of all other plugins
+    def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        report = yield
+        if self._is_over.is_set() and report.failed:
+            self._interrupted = item.nodeid
+            report.outcome, report.longrepr = "interrupted", None
+        return report
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
+        return ("", "i", "INTERRUPTED") if report.outcome == "interrupted" else None
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if self._interrupted:
+            terminalreporter.write_line(f"REMARK: the slice's time ended in {self._interrupted}, which has no verdict")

@@ -1,0 +1,71 @@
+"""The plugins of our own tests, each in a pytest run of its own."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.tidy.sources import ROOT
+
+pytestmark = pytest.mark.slow
+
+HEAD = "import logging, pathlib, subprocess, sys, pytest\n"
+
+
+def pytest_in(folder: Path, plugin: str, *options: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", plugin, "-v", *options]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+def outcomes(done: subprocess.CompletedProcess[str]) -> list[tuple[str, str]]:
+    return re.findall(r"^\S+::test_(\S+) ([A-Z]+)", done.stdout, re.MULTILINE)
+
+
+def test_a_traceback_of_any_process_fails_the_test_that_did_not_declare_it(tmp_path: Path) -> None:
+    (tmp_path / "test_x.py").write_text(f"""{HEAD}
+def crash(): subprocess.run([sys.executable, "-c", "import controlplane; 1 / 0"], capture_output=True)
+def test_child(): crash()
+def test_clean(): logging.getLogger("quarterdeck").error("the disk is full")
+def test_own(): logging.getLogger("quarterdeck").warning("internal error")
+@pytest.mark.provokes("ZeroDivisionError")
+def test_declared(): crash()
+@pytest.mark.provokes("KeyError")
+def test_other(): crash()
+""")
+    assert dict(outcomes(pytest_in(tmp_path, "tests.log_check"))) == {
+        "child": "FAILED", "clean": "PASSED", "own": "FAILED", "declared": "PASSED", "other": "FAILED",
+    }  # fmt: skip
+
+
+def test_a_commit_chooses_the_order_of_a_slice_whose_failures_count(tmp_path: Path) -> None:
+    (tmp_path / "test_x.py").write_text(f"""{HEAD}
+@pytest.mark.parametrize("n", range(9))
+def test_n(n): assert n
+@pytest.mark.needs("no-such-program", "none")
+def test_lacking(): pass
+""")
+    first, again, other = (pytest_in(tmp_path, "tests.long_slice", "--slice", commit) for commit in "aab")
+    assert outcomes(first) == outcomes(again) != outcomes(other)
+    assert sorted(outcomes(other)) == [("n[0]", "FAILED"), *((f"n[{n}]", "PASSED") for n in range(1, 9))]
+    assert first.returncode == 1
+
+
+def test_a_slice_interrupts_its_last_test_and_cleans_up(tmp_path: Path) -> None:
+    (tmp_path / "test_x.py").write_text(f"""{HEAD}
+@pytest.fixture(scope="module")
+def cluster():
+    yield
+    pathlib.Path("cleaned").touch()
+@pytest.mark.parametrize("n", range(2))
+def test_endless(cluster, n): subprocess.run(["sleep", "600"], check=True)
+""")
+    done = pytest_in(tmp_path, "tests.long_slice", "--slice", "a", "--slice-seconds", "3")
+    assert ([outcome for _, outcome in outcomes(done)], done.returncode) == (["INTERRUPTED"], 0)
+    assert "REMARK: the slice's time ended in test_x.py::test_endless" in done.stdout
+    assert (tmp_path / "cleaned").exists()

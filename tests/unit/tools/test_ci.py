@@ -1,0 +1,70 @@
+"""CI runs every step, reports every failure, and builds only beside the steps that allow it."""
+
+from __future__ import annotations
+
+import re
+import time
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.golden.public_names import make_targets
+from tests.tidy.sources import ROOT
+from tools.ci import DEFAULT_STAGES, STAGES, Run, Stage, Step, report
+
+
+def played(folder: Path, *stages: Stage, elapsed=time.monotonic) -> Run:
+    run = Run(folder, "c0ffee", elapsed)
+    run.play(stages)
+    return run
+
+
+def test_the_report_names_the_command_that_repeats_each_failure_of_each_stage(tmp_path: Path) -> None:
+    tests = "echo 'FAILED tests/unit/test_a.py::test_b[x - y]@group - assert 1'; echo 'ERROR tests/test_c.py'; exit 1"
+    first = Stage([Step("tests", tests), Step("fine", "echo 'REMARK: a trial is repeated'")])
+    second = Stage([Step("sim", "echo '  replay: make sim SEED=7' >&2; false")])
+    assert list(report(played(tmp_path, first, second, elapsed=lambda: 0).results)) == [
+        "tests              FAILED     0 s",
+        f"    repeat the step: CI=true PYTHONHASHSEED=0 {tests}",
+        "    repeat a failure: .venv/bin/python -m pytest tests/unit/test_a.py::test_b",
+        "    repeat a failure: .venv/bin/python -m pytest tests/test_c.py",
+        "fine               passed     0 s",
+        "    a trial is repeated",
+        "sim                FAILED     0 s",
+        "    repeat the step: CI=true PYTHONHASHSEED=0 echo '  replay: make sim SEED=7' >&2; false",
+        "    repeat a failure: make sim SEED=7",
+    ]
+
+
+def test_builds_run_beside_the_first_steps_and_end_before_the_others(tmp_path: Path) -> None:
+    (tmp_path / "Makefile").write_text("built:\n\tuntil [ -e begun ]; do sleep 0.01; done; touch built\n")
+    first = Stage([Step("beside", "test ! -e built && touch begun", beside_builds=True)])
+    run = played(tmp_path, first, Stage([Step("alone", "test -e built")], builds=["built"]))
+    assert [(result.name, result.exit_code) for result in run.results] == [("beside", 0), ("builds", 0), ("alone", 0)]
+
+
+def test_a_failed_build_is_a_failure(tmp_path: Path) -> None:
+    (tmp_path / "Makefile").write_text("built:\n\tfalse\n")
+    assert [result.exit_code for result in played(tmp_path, Stage([], builds=["built"])).results] == [2]
+
+
+@pytest.mark.parametrize(("minutes", "seconds"), [(0, 300), (40, 120), (50, 60)])
+def test_the_slice_gets_the_time_that_is_left(tmp_path: Path, minutes: int, seconds: int) -> None:
+    run = played(tmp_path, Stage([Step("slice", "echo {commit} {slice_s}")]), elapsed=lambda: 60 * minutes)
+    assert run.results[0].output == f"c0ffee {seconds}\n"
+
+
+def test_the_stages_call_targets_that_exist() -> None:
+    commands = " ".join(step.command for stage in STAGES.values() for step in stage.steps)
+    called = {*re.findall(r"make (?:--\S+ )*([a-z-]+)", commands), *(t for s in STAGES.values() for t in s.builds)}
+    assert {"check", "test"} <= called <= make_targets()
+
+
+def test_the_workflows_run_every_stage() -> None:
+    def stages(name: str) -> list[str]:
+        (job,) = yaml.safe_load((ROOT / ".github" / "workflows" / name).read_text())["jobs"].values()
+        return job["strategy"]["matrix"]["stage"]
+
+    assert stages("ci.yml") == list(DEFAULT_STAGES)
+    assert [*stages("ci.yml"), *stages("nightly.yml")] == list(STAGES)

@@ -1,0 +1,209 @@
+"""Runs the stages of CI. ``.ci/run`` installs the machine's programs, and then calls this module.
+
+A step that fails does not stop the later ones. The report at the end lists all failures, each with the command that
+repeats it. The output of each step is also in ``reports/ci``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+_ROOT: Final = Path(__file__).resolve().parent.parent
+#: The long tests get the time until the run has lasted this long, but within the two bounds.
+_RUN_S: Final = 42 * 60
+_SLICE_MIN_S, _SLICE_MAX_S = 60, 300
+_FAILED_TEST: Final = re.compile(r"^(?:FAILED|ERROR) (tests/\S+?\.py(?:::\w+)*)", re.MULTILINE)
+_FAILED_SEED: Final = re.compile(r"^ *replay: (.+)$", re.MULTILINE)
+#: A test prints a line with this prefix if the report should mention something although the test passes.
+_REMARK: Final = re.compile(r"REMARK: (.+)$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """A shell command, in which ``{commit}`` and ``{slice_s}`` are replaced. Unless it runs ``beside_builds``, it first
+    waits for all builds."""
+
+    name: str
+    command: str
+    beside_builds: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """``builds`` are the make targets that the steps need. They start with the run, and use idle time."""
+
+    steps: Sequence[Step]
+    builds: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class StepResult:
+    name: str
+    command: str
+    exit_code: int
+    took_s: float
+    output: str
+
+
+DEFAULT_STAGES: Final = ("unit", "clusters", "slice")
+STAGES: Final[Mapping[str, Stage]] = {
+    "unit": Stage(
+        [
+            Step("check", "make --keep-going check", beside_builds=True),
+            Step("test", "make test", beside_builds=True),
+            Step("test-unit", "make test-unit", beside_builds=True),
+            Step("test-native", "make test-native"),
+        ],
+        builds=["native"],
+    ),
+    "clusters": Stage(
+        [
+            Step("test-promises", "make test-promises"),
+            Step("test-clusters", "make test-clusters"),
+            Step("test-go", "make test-go"),
+        ],
+        builds=["kube-apiserver", "grpc-examples", "go-operator"],
+    ),
+    "slice": Stage(
+        [
+            Step("conformance-slice", "make conformance SLICE={commit}"),
+            Step("test-slice", "make test-slice SLICE={commit} SLICE_S={slice_s}"),
+        ],
+        builds=["kube-apiserver", "grpc-examples", "go-operator"],
+    ),
+    "long": Stage(
+        [Step("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
+    ),
+    "conformance": Stage([Step("conformance", "make release-check STEPS='conformance api-diff'")]),
+    "limits": Stage(
+        [
+            Step("exact-promises", "make test-promises SLACK=1"),
+            Step("chaos", "make chaos; failed=$?; make down; exit $failed"),
+            Step("dr-drill", "make dr-drill"),
+        ]
+    ),
+    "pythons": Stage([Step("pythons", "make pythons"), Step("lowest", "make lowest")]),
+    "newest": Stage(
+        [
+            Step("upgrade", ".venv/bin/python -m pip install --upgrade --upgrade-strategy eager --editable ."),
+            Step("test-newest", "make test"),
+            Step("test-unit-newest", "make test-unit"),
+        ]
+    ),
+}
+
+
+class Run:
+    """One run of some stages in the folder ``root``. ``elapsed_s`` returns the time since the run began."""
+
+    def __init__(self, root: Path, commit: str, elapsed_s: Callable[[], float]) -> None:
+        self._root, self._commit, self._elapsed_s = root, commit, elapsed_s
+        self._logs = root / "reports" / "ci"
+        self.results: list[StepResult] = []
+
+    def play(self, stages: Sequence[Stage]) -> None:
+        """Run all steps, and add their results."""
+        self._logs.mkdir(parents=True, exist_ok=True)
+        targets = dict.fromkeys(target for stage in stages for target in stage.builds)
+        with self._building(" ".join(targets)) as wait_for_builds:
+            for step in (step for stage in stages for step in stage.steps):
+                if not step.beside_builds:
+                    wait_for_builds()
+                self._run(step)
+            wait_for_builds()
+
+    def _run(self, step: Step) -> None:
+        began_s = self._elapsed_s()
+        slice_s = int(min(max(_RUN_S - began_s, _SLICE_MIN_S), _SLICE_MAX_S))
+        command = step.command.format(commit=self._commit, slice_s=slice_s)
+        print(f"\n== {command}", flush=True)
+        log = self._logs / f"{step.name}.log"
+        shell = ("bash", "-o", "pipefail", "-c", f'({command}) 2>&1 | tee "$0"', str(log))
+        code = subprocess.call(shell, cwd=self._root)
+        self._add(step.name, command, code, began_s, log)
+
+    @contextmanager
+    def _building(self, targets: str) -> Iterator[Callable[[], None]]:
+        """Build in the background, and yield a function that waits for the end. No build outlives the block."""
+        if not targets:
+            yield lambda: None
+            return
+        command, log = f"make --keep-going {targets}", self._logs / "builds.log"
+        with log.open("wb") as output:  # the command is repeated, because a download may fail once
+            builds = subprocess.Popen(
+                ("nice", "-n", "19", "bash", "-c", f"{command} || {command}"),  # noqa: S607
+                cwd=self._root, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0,
+            )  # fmt: skip
+
+        def wait() -> None:
+            if builds.returncode is None:
+                began_s = self._elapsed_s()
+                print(f"\n== waiting for {command}", flush=True)
+                self._add("builds", command, builds.wait(), began_s, log)
+                print(self.results[-1].output, flush=True)
+
+        try:
+            yield wait
+        finally:
+            if builds.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(builds.pid, signal.SIGTERM)
+                builds.wait()
+
+    def _add(self, name: str, command: str, exit_code: int, began_s: float, log: Path) -> None:
+        output = log.read_text(errors="replace")
+        self.results.append(StepResult(name, command, exit_code, self._elapsed_s() - began_s, output))
+
+
+def report(results: Sequence[StepResult]) -> Iterator[str]:
+    """Yield a line for each step. Below a failed step are the commands that repeat it and each of its failures."""
+    for result in results:
+        yield f"{result.name:<18} {'FAILED' if result.exit_code else 'passed'} {result.took_s:5.0f} s"
+        yield from (f"    {remark}" for remark in _REMARK.findall(result.output))
+        if result.exit_code:
+            tests = [f".venv/bin/python -m pytest {test}" for test in _FAILED_TEST.findall(result.output)]
+            yield f"    repeat the step: CI=true PYTHONHASHSEED=0 {result.command}"
+            for command in dict.fromkeys([*tests, *_FAILED_SEED.findall(result.output)]):
+                yield f"    repeat a failure: {command}"
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog=".ci/run", description="Run the stages of CI, and report all failures.")
+    parser.add_argument(
+        "stages", nargs="*", metavar="STAGE", help=f"of: {', '.join(STAGES)} (default: {' '.join(DEFAULT_STAGES)})"
+    )
+    parser.add_argument("--elapsed", type=float, default=0.0, metavar="SECONDS", help="the time that the set-up took")
+    options = parser.parse_args(arguments)
+    if unknown := [name for name in options.stages if name not in STAGES]:
+        parser.error(f"there is no stage {unknown[0]!r}; the stages are {', '.join(STAGES)}")
+    began_s = time.monotonic() - options.elapsed
+    run = Run(_ROOT, _commit(), lambda: time.monotonic() - began_s)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        run.play([STAGES[name] for name in options.stages or DEFAULT_STAGES])
+    except KeyboardInterrupt:
+        return 130
+    finally:
+        print(f"\n== results after {time.monotonic() - began_s:.0f} s", *report(run.results), sep="\n")
+    return int(any(result.exit_code for result in run.results))
+
+
+def _commit() -> str:
+    """Return the commit that is checked out. A source archive has none, and always gets the same slice."""
+    found = subprocess.run(("git", "rev-parse", "HEAD"), cwd=_ROOT, capture_output=True, text=True, check=False)  # noqa: S607
+    return found.stdout[:8] if found.returncode == 0 else "0"
+
+
+if __name__ == "__main__":
+    sys.exit(main())
