@@ -15,6 +15,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wai
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from tests.sim.logs import no_logged_traceback
 from tests.sim.options import FAULTS, draw
 from tests.sim.world import Result, World
 
@@ -33,7 +34,8 @@ def run(seed: int, without: tuple[str, ...]) -> Outcome:
     options = draw(seed)
     options = replace(options, faults=options.faults - set(without))
     try:
-        return Outcome(seed, World(seed, options=options).run())
+        with no_logged_traceback():
+            return Outcome(seed, World(seed, options=options).run())
     except Exception:  # noqa: BLE001 - the seed replays any error
         return Outcome(seed, None, f"{traceback.format_exc()}\n{_replay(seed, without)}\n  options: {options.line()}")
 
@@ -69,7 +71,7 @@ def _in_parallel(seeds: range, without: tuple[str, ...], jobs: int) -> Iterator[
 
 def _in_child() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent process handles the signal and ends this one
-    logging.disable(logging.CRITICAL)
+    logging.disable(logging.WARNING)
 
 
 def main() -> int:
@@ -86,9 +88,8 @@ def main() -> int:
     if unknown := set(without) - set(FAULTS):
         parser.error(f"no such fault: {', '.join(sorted(unknown))}")
     if options.seed is not None:
-        logging.basicConfig(
-            level=logging.INFO if options.verbose else logging.CRITICAL + 1, format="%(name)s %(message)s"
-        )
+        if options.verbose:
+            logging.basicConfig(level=logging.INFO, format="%(name)s %(message)s")
         return _show(run(options.seed, without))
     return _many(range(options.first, options.first + options.seeds), without, options.jobs, options.keep_going)
 

@@ -19,14 +19,18 @@ from functools import partial
 from pathlib import Path
 
 from chaos import releases
+from tests.sim.logs import no_logged_traceback
 from tests.sim.violation import ViolationError
 from tests.sim.volumes.world import World
+
+_REPLAY = ".venv/bin/python -m tests.sim.volumes --seed"
 
 
 def _run(seed, only):
     world, failure = World(seed, only), ""
     try:
-        world.run()
+        with no_logged_traceback():
+            world.run()
     except ViolationError as error:
         failure = str(error)
     except Exception:  # noqa: BLE001 - a defect fails its seed
@@ -39,6 +43,7 @@ def _on_release(version):
     with tempfile.TemporaryDirectory() as folder:
         source = releases.source_of(version, Path(folder))
         shutil.copytree(Path(__file__).parent, source / "tests" / "sim" / "volumes", dirs_exist_ok=True)
+        shutil.copy(Path(__file__).parent.with_name("logs.py"), source / "tests" / "sim")
         return subprocess.call([sys.executable, "-m", __package__, *sys.argv[1:], "--release="], cwd=source)
 
 
@@ -55,7 +60,7 @@ def main():
     if options.release:
         return _on_release(options.release)
     gc.freeze()
-    logging.disable(logging.CRITICAL)
+    logging.disable(logging.WARNING)
     seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
     began_s, totals, ended, failed = time.monotonic(), Counter(), 0, 0
     with multiprocessing.Pool(options.jobs, signal.signal, (signal.SIGINT, signal.SIG_IGN)) as pool:
@@ -64,7 +69,7 @@ def main():
             if options.seed is not None or (failure and not options.keep_going):
                 print("\n".join(log))  # noqa: T201
             if failure:
-                print(f"seed {seed}: {failure}", flush=True)  # noqa: T201
+                print(f"seed {seed}: {failure}\n  replay: {_REPLAY} {seed}", flush=True)  # noqa: T201
                 if not options.keep_going:
                     break
             if sys.stderr.isatty():
