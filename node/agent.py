@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
@@ -366,7 +367,8 @@ class Agent:
                 await self._image_server.start()
             await self._work()
         finally:
-            await self._close()
+            with keep_cancellation():
+                await self._close()
 
     async def _work(self) -> None:
         session = asyncio.get_running_loop().create_task(self.session.run())

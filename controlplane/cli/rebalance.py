@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import click
 
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
@@ -220,7 +221,8 @@ class _Run:
                 loop.remove_signal_handler(signum)
             try:
                 if why:
-                    await self._cancel()
+                    with keep_cancellation():
+                        await self._cancel()
             finally:
                 for watch in watches:
                     watch.cancel()

@@ -13,6 +13,7 @@ from typing import Final
 
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes.reported_status import make_acceptable
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.kube.calls import ResourceCalls
@@ -65,7 +66,7 @@ class PodStatusWriter:
             async with slots:
                 await self._store_one(node_name, report)
 
-        async with asyncio.TaskGroup() as group:
+        async with TaskGroup() as group:
             for report in reports:
                 group.create_task(one(report))
 
