@@ -168,6 +168,7 @@ class VolumeBackup(JsonRecord):
         tried_ms: when a trial has read the backup.
         replaced_ms: when the files were saved because a restore had replaced them.
         orphaned_ms: when the controller noticed that the volume was deleted. Only the newest backup has it.
+        source_volume: the other volume from whose backup a user has restored these files, or an empty string.
     """
 
     volume: str = ""
@@ -191,6 +192,7 @@ class VolumeBackup(JsonRecord):
     tried_ms: int = 0
     replaced_ms: int = 0
     orphaned_ms: int = 0
+    source_volume: str = ""
 
     @property
     def name(self) -> str:

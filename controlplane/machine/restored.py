@@ -46,6 +46,7 @@ from controlplane.kube.backups import (
     node_of,
     order_of,
 )
+from controlplane.kube.volume_lineage import earlier_volumes
 from controlplane.kube.volumes import claims_of
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, Pod
@@ -127,6 +128,13 @@ def plan_recovery(
             lines.append(
                 f"volume {claim_of(volume)}: as of {moment_text(backup.time_ms)}, snapshot {backup.snapshot[:8]}"
             )
+            if earlier := earlier_volumes(backup, volume, backups):
+                reference = volume.spec.claimRef
+                lines.append(
+                    f"! the claim {claim_of(volume)} was created again after {moment_text(earlier[0].time_ms)}. For "
+                    f"its earlier files, run `qd backup restore -n {reference.namespace} --claim {reference.name} "
+                    f"--volume {earlier[0].volume}` afterwards"
+                )
     if stored is None:
         return None, lines
     lost = {node: uid for node, uid in nodes.items() if node != name and node not in survivors}

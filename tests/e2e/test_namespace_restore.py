@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
@@ -99,6 +100,25 @@ def test_a_retained_volume_keeps_its_newer_files(qd: Qd) -> None:
     assert shop.shell("cat /mnt/db") == "newer"
     shop.namespace = "copy"
     assert shop.shell("cat /mnt/db") == "saved"
+
+
+@pytest.mark.parametrize(("namespace", "scope"), [("again-claim", ("--claim", "data-db-0")), ("again", ())])
+def test_the_user_chooses_among_the_volumes_of_a_recreated_claim(qd: Qd, namespace: str, scope: tuple[str]) -> None:
+    """The restore took the backup of the new, empty volume, and exited with 0."""
+    shop = Shop(qd, namespace)
+    shop.kubectl("delete", "statefulset/db", "pvc/data-db-0", "--ignore-not-found")
+    shop.kubectl("apply", "-f", str(qd.folder / "db.yaml"))
+    shop.shell("echo second >/mnt/db")
+    qd.ok("backup", "now")
+    shop.shell("echo unsaved >/mnt/db")
+    _, earlier = re.findall(r"^  qd (.*)", shop.backup("restore", *scope, code=2), re.MULTILINE)
+    assert shop.shell("cat /mnt/db") == "unsaved"
+    qd.ok(*shlex.split(earlier))
+    assert shop.shell("cat /mnt/db; echo later >/mnt/db") == "saved"
+    qd.ok("backup", "now")
+    shop.shell("rm /mnt/db")
+    shop.backup("restore", *scope)
+    assert shop.shell("cat /mnt/db") == "later"
 
 
 def test_an_undo_brings_back_the_replaced_files(qd: Qd) -> None:

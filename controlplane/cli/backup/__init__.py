@@ -4,9 +4,9 @@ The commands only write settings, requests and orders (``kube.backups``), and fo
 the work. ``common`` has what the commands share, and ``orders`` gives and follows restore orders.
 
 Start with ``enable``. ``show`` has ``list`` and ``status``, and ``move`` restores the volumes of a lost machine
-elsewhere. ``restore`` uses ``namespaces`` to read the objects of a namespace from a backup, and ``claims`` for their
-files. ``undoable`` records what it replaces, for ``undo`` and ``volume_undo``. ``accept`` ends the report of a loss,
-and ``adopt`` takes over the backups of another cluster.
+elsewhere. ``restore`` uses ``namespaces`` to read the objects of a namespace from a backup, ``choice`` to choose the
+backups of its claims, and ``claims`` for their files. ``undoable`` records what it replaces, for ``undo`` and
+``volume_undo``. ``accept`` ends the report of a loss, and ``adopt`` takes over the backups of another cluster.
 """
 
 from __future__ import annotations

@@ -26,10 +26,11 @@ from controlplane.kube.backups import (
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.objects import node_serves, queue_key, split_key
 from controlplane.kube.volume_groups import groups
+from controlplane.kube.volume_lineage import RESTORED_PREFIX
 from controlplane.kube.volumes import LOCAL_PROVISIONER, class_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim
 
-__all__ = ["ClaimRestore", "claim_for", "newest_backup", "order_claims", "plan_claims"]
+__all__ = ["ClaimRestore", "claim_for", "order_claims", "plan_claims"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +53,6 @@ class ClaimRestore:
         what = "replace the files of" if self.volume is not None else "create"
         source = f"{self.backup.claim} as of {moment_text(self.backup.time_ms)}"
         return f"{what} claim {queue_key(self.claim)}: {source}{self.remark}"
-
-
-def newest_backup(backups: Sequence[VolumeBackup], claim: str) -> VolumeBackup:
-    if not backups:
-        raise ConfigError(
-            f"the claim {claim} has no backup of that time or before, so nothing was changed; see `qd backup list`. "
-            "`qd snapshot restore` restores objects without their volumes"
-        )
-    return backups[-1]
 
 
 def claim_for(backup: VolumeBackup, namespace: str, name: str) -> PersistentVolumeClaim:
@@ -174,7 +166,7 @@ def _new_volume(one: ClaimRestore) -> PersistentVolume:
     """A volume that is reserved for a claim. Its directory does not exist until the order is carried out."""
     volume, claim = PersistentVolume(), one.claim
     meta, spec = volume.metadata, volume.spec
-    meta.name = f"restored-{SystemRand().token(8).hex()}"
+    meta.name = f"{RESTORED_PREFIX}{SystemRand().token(8).hex()}"
     meta.annotations["pv.kubernetes.io/provisioned-by"] = LOCAL_PROVISIONER
     spec.capacity["storage"].CopyFrom(claim.spec.resources.requests["storage"])
     spec.accessModes.extend(claim.spec.accessModes)

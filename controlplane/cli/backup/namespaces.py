@@ -10,12 +10,12 @@ from typing import Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, NotCoveredError
-from controlplane.cli.backup.claims import newest_backup
+from controlplane.cli.backup.choice import BackupChoice, newest_backup
 from controlplane.cli.common import Client, CliSettings, err
 from controlplane.client import EtcdClient
 from controlplane.client.backup_objects import CLAIMS, read_settings
 from controlplane.client.storage_objects import read
-from controlplane.kube.backups import NAMESPACE, VolumeBackup, current_backup, is_excluded, is_local, moment_text
+from controlplane.kube.backups import NAMESPACE, VolumeBackup, is_excluded, is_local, moment_text
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, PersistentVolume
@@ -125,35 +125,35 @@ def find_deletions(
 
 
 async def choose_backups(
-    client: Client,
-    saved: Contents,
-    namespace: str,
-    record: UndoRecord,
-    time_ms: int | None,
-    backups: Sequence[VolumeBackup],
+    client: Client, saved: Contents, namespace: str, record: UndoRecord, choice: BackupChoice
 ) -> dict[str, VolumeBackup]:
-    """Return the backup for each claim that gets its files from one. Raises ConfigError if a backup is missing.
+    """Return the backup for each claim that gets its files from one. Raises ConfigError if a backup is missing, or if
+    the user must choose among the volumes of a claim.
 
-    A retained volume has newer files than its backup, so a deleted claim gets that volume instead. There are two
-    exceptions: the user has chosen a time before the volume's last backup, or another claim of its pod needs a backup.
+    A retained volume has newer files than its backup, so a deleted claim gets that volume instead. There are three
+    exceptions: the user has chosen a time before the volume's last backup, the user has chosen another volume, or
+    another claim of its pod needs a backup.
     """
-    due = [one for one in backups if time_ms is None or one.time_ms <= time_ms]
-    outdated = {one.volume for one in backups if time_ms is not None and one.time_ms > time_ms}
+    outdated = {one.volume for one in choice.backups if choice.time_ms is not None and one.time_ms > choice.time_ms}
     objects = in_namespace(saved, namespace)
-    choices: dict[str, list[VolumeBackup]] = {}
+    volumes: dict[str, PersistentVolume] = {}
     retained: dict[str, str] = {}
     for which in (one for one in objects if one.kind == CLAIM and not why_left_out(saved, one)):
         bound = volume_id(claim := saved.objects[which])
         volume = read(saved.objects[bound], PersistentVolume) if bound in saved.objects else None
-        if volume is None or not is_local(volume):
+        if volume is None or not is_local(volume) or (is_excluded(claim) and choice.of_volume(volume) is None):
             continue
-        current = current_backup(volume, due)
-        own = [current] if current else [one for one in due if one.volume == bound.name]
-        if own or not is_excluded(claim):
-            choices[which.name] = own
-            is_missing = record.namespace == namespace and await find_live(client, which, CLAIMS) is None
-            if (is_missing or which.name in record.retained) and await is_retained(client, which, bound):
-                retained[which.name] = bound.name
+        volumes[which.name] = volume
+        is_missing = record.namespace == namespace and await find_live(client, which, CLAIMS) is None
+        if (is_missing or which.name in record.retained) and await is_retained(client, which, bound):
+            retained[which.name] = bound.name
+    found = choice.for_namespace({f"{namespace}/{name}": volume for name, volume in volumes.items()}, retained.values())
+    choices = {name: [found[key]] if (key := f"{namespace}/{name}") in found else [] for name in volumes}
+    outdated |= {
+        volume.metadata.name
+        for name, volume in volumes.items()
+        if found.get(f"{namespace}/{name}") is not choice.of_volume(volume)
+    }
     outdated -= set(record.retained.values())
     chosen = {name for name in choices if name not in retained or retained[name] in outdated}
     groups = [choices.keys() & claims_of(saved.objects[which]) for which in objects if which.kind == "Pod"]

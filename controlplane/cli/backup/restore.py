@@ -15,7 +15,8 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup.claims import ClaimRestore, claim_for, newest_backup, order_claims, plan_claims
+from controlplane.cli.backup.choice import AmbiguousRestoreError, BackupChoice, command_for
+from controlplane.cli.backup.claims import ClaimRestore, claim_for, order_claims, plan_claims
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
@@ -57,6 +58,13 @@ class _Restore:
 @click.option("--namespace", "-n", shell_complete=offer_namespaces, help="The namespace, or that of the claim.")
 @click.option("--claim", help="Restore only the files of this claim.")
 @click.option("--to-time", metavar="TIME", help="The state at this time: 2026-01-31T12:00:00Z, or local time.")
+@click.option(
+    "--volume",
+    "volumes",
+    metavar="NAME",
+    multiple=True,
+    help="Of a claim's volumes, restore this one. Can be repeated.",
+)
 @click.option("--as", "new_name", metavar="NAME", help="Restore into the namespace or claim with this name.")
 @encryption_option
 @click.option("--dry-run", is_flag=True, help="Only show what would be restored.")
@@ -69,6 +77,7 @@ async def restore(
     namespace: str | None,
     claim: str | None,
     to_time: str | None,
+    volumes: tuple[str, ...],
     new_name: str | None,
     encryption_provider_config: Path | None,
     dry_run: bool,
@@ -79,7 +88,7 @@ async def restore(
 
     The command shows its plan first. Missing objects are created, changed ones are reset, and newer ones stay. The pods
     of an existing claim are restarted. `qd backup undo` takes the restore back. The exit code is 0 only if everything
-    is back.
+    is back. If a claim was deleted and created again, the command lists its volumes, and you choose with --volume.
     """
     namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
     if not namespace:
@@ -92,14 +101,19 @@ async def restore(
     async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         target = namespace if claim else new_name or namespace
-        request = "" if claim else f"restore {namespace} {time_ms}"
+        request = "" if claim else " ".join((f"restore {namespace} {time_ms}", *sorted(volumes)))
         plan = _Restore(await begin_record(client, target, request, no_undo=no_undo))
         is_continued = bool(plan.record.state_ms)
-        if claim:
-            await _plan_claim(client, plan, claim, new_name or claim, time_ms, backups)
-        else:
-            history = await open_history(settings_of(context), client, encryption_provider_config)
-            await _plan_namespace(client, plan, history, namespace, time_ms, backups)
+        choice = BackupChoice(backups, time_ms, volumes)
+        try:
+            if claim:
+                await _plan_claim(client, plan, claim, new_name or claim, choice)
+            else:
+                history = await open_history(settings_of(context), client, encryption_provider_config)
+                await _plan_namespace(client, plan, history, namespace, choice)
+        except AmbiguousRestoreError as error:
+            commands = "".join(f"\n  {command_for(context, one)}" for one in error.choices)
+            raise ConfigError(f"{error}\nchoose with one of these commands:{commands}") from error
         for line in (*(() if claim else plan.objects.lines()), *plan.claims, *plan.deletions):
             click.echo(str(line))
         if not (plan.objects.changes or plan.claims or is_continued):
@@ -116,14 +130,9 @@ async def restore(
         fail_for(plan.objects.problems)
 
 
-async def _plan_claim(
-    client: Client, plan: _Restore, claim: str, name: str, time_ms: int | None, backups: Sequence[VolumeBackup]
-) -> None:
+async def _plan_claim(client: Client, plan: _Restore, claim: str, name: str, choice: BackupChoice) -> None:
     namespace = plan.record.namespace
-    due = [
-        one for one in backups if one.claim == f"{namespace}/{claim}" and (time_ms is None or one.time_ms <= time_ms)
-    ]
-    backup = newest_backup(due, f"{namespace}/{claim}")
+    backup = choice.for_claim(f"{namespace}/{claim}", await list_local_volumes(client), is_copy=name != claim)
     plan.claims = await plan_claims(client, [(backup, claim_for(backup, namespace, name))])
     plan.objects.steps += [  # so that an undo removes them
         ObjectStep(ObjectId(CLAIM, namespace, one.claim.metadata.name), CLAIMS, one.claim)
@@ -133,17 +142,12 @@ async def _plan_claim(
 
 
 async def _plan_namespace(
-    client: Client,
-    plan: _Restore,
-    history: ClusterHistory,
-    namespace: str,
-    time_ms: int | None,
-    backups: Sequence[VolumeBackup],
+    client: Client, plan: _Restore, history: ClusterHistory, namespace: str, choice: BackupChoice
 ) -> None:
-    record = plan.record
+    record, time_ms, backups = plan.record, choice.time_ms, choice.backups
     state = await asyncio.to_thread(read_namespace, history, namespace, record.state_ms or time_ms, backups)
     click.echo(f"objects of {namespace}: revision {state.revision}, {moment_text(state.time_ms)}")
-    files = await choose_backups(client, state.contents, namespace, record, time_ms, backups)
+    files = await choose_backups(client, state.contents, namespace, record, choice)
     plan.objects = await plan_namespace(
         client, state.contents, namespace, now_ms=record.time_ms, target=record.namespace, with_files=files
     )

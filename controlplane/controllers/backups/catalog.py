@@ -36,6 +36,7 @@ from controlplane.kube.backups import (
 )
 from controlplane.kube.volume_groups import home_of
 from controlplane.kube.volume_history import VolumeCatalog, VolumeHistory, history_of
+from controlplane.kube.volume_lineage import source_volume
 from controlplane.kube.volumes import class_of
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SaveResult, SaveVolumes, VolumeJob
@@ -158,6 +159,7 @@ class BackupCatalog:
                 capacity=volume.spec.capacity["storage"].string, storage_class=class_of(volume),
                 reclaim_policy=volume.spec.persistentVolumeReclaimPolicy, parts=len(volumes),
                 replaced_ms=self._env.clock.wall_ms() if is_replaced else 0,
+                source_volume=source_volume(volume, saved.handle, self.backups),
             )
             for volume, saved in zip(volumes, result.volumes, strict=True)
         ]  # fmt: skip

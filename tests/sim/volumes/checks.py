@@ -92,6 +92,12 @@ class Checks:
             is_back = now_s - source.session_since_s > _SESSION_S or now_s - source.answers_since_s > _ANSWERS_S
             self.require(1, not is_back, f"{what} although {source.name} could be reached")
 
+    def volume_deleted(self, name):
+        """A user has given up the directories of a volume. Its backups must stay."""
+        home = self.home.pop(name)
+        home.machine.disk = {handle: one for handle, one in home.machine.disk.items() if one is not home}
+        self.switches = [one for one in self.switches if one.old.volume != name]
+
     def started(self, container):
         app, directories = container.app, container.directories
         self._world.note(f"  {app} starts on {directories[0].machine.name}")

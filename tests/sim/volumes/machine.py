@@ -12,7 +12,6 @@ from unittest.mock import patch
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import ApiError
 from controlplane.kube.backups import handle_of
-from controlplane.kube.volumes import claims_of
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume, SaveResult
 from node.backup import fence, jobs
 from node.backup.pause import PausedContainers
@@ -126,7 +125,7 @@ class Machine:
                 self.containers.pop(uid, None)
                 world.store.remove("Pod", pod.metadata.name)
             elif uid not in self.containers:
-                directories = [self.disk.get(handle_of(world.volumes[name])) for name in claims_of(pod)]
+                directories = [self.disk.get(handle_of(world.volumes[name])) for name in world.apps[pod.metadata.name]]
                 if all(directories):
                     self.containers[uid] = Container(uid, uid, pod.metadata.name, directories)
                     world.checks.started(self.containers[uid])

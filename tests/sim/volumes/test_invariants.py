@@ -50,6 +50,8 @@ async def _returns_at_once(*_arguments):
         (5, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
         (6, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
         (6, "controlplane.cli.backup.orders.follow_orders", _returns_at_once),
+        (6, "controlplane.cli.backup.choice.earlier_volumes", lambda *_: []),
+        (6, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
         ("pauses", f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
     ],
 )

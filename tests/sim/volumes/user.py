@@ -8,14 +8,20 @@ import io
 from unittest.mock import patch
 
 from controlplane.base.errors import ConfigError
-from controlplane.cli.backup import accept, claims, move, orders, volume_undo
+from controlplane.cli.backup import accept, choice, claims, move, orders, volume_undo
 from controlplane.cli.common import CommandError
 from controlplane.client import ConflictError
-from controlplane.client.backup_objects import are_volumes_settled, list_backups, read_status, write_status
+from controlplane.client.backup_objects import (
+    are_volumes_settled,
+    list_backups,
+    list_local_volumes,
+    read_status,
+    write_status,
+)
 from controlplane.kube.backups import BackupRequests
 from controlplane.kube.volume_history import VolumeCatalog
 from tests.sim.volumes.checks import WEEK_MS
-from tests.sim.volumes.faults import drained
+from tests.sim.volumes.faults import drained, new_manager
 
 _PATIENCE_S = 60.0
 
@@ -52,18 +58,82 @@ def _got(world, order):
 async def restore(world):
     if not (backups := await list_backups(world.user, "p1")):
         return
-    backup, order = world.random.choice(backups), world.rand.token(4).hex()
-    files = world.place.saved.get(backup.snapshot, {})
+    await _restore(world, world.random.choice(backups))
+
+
+async def _restore(world, backup):
+    order, files = world.rand.token(4).hex(), world.place.saved.get(backup.snapshot, {})
+    claim = claims.claim_for(backup, "default", world.claim_of(backup.volume))
 
     async def command():
-        plans = await claims.plan_claims(world.user, [(backup, claims.claim_for(backup, "default", backup.volume))])
+        plans = await claims.plan_claims(world.user, [(backup, claim)])
         await orders.follow_orders(
             world.user, await claims.order_claims(world.user, plans, order, is_alone=True), order
         )
 
-    if await _succeeds(world, f"restore {backup.name} as {order}", command()):
+    if is_done := await _succeeds(world, f"restore {backup.name} as {order}", command()):
         wanted = dict.fromkeys(world.apps[world.app_of[backup.volume]], files.get(backup.handle))
         world.checks.require(6, _got(world, order) == wanted, f"the restore {order} has not brought back its backup")
+    return is_done
+
+
+async def _choose(world, claim, time_ms=None):
+    """Return the backups that ``qd backup restore --claim`` takes: one, or one for each command that it offers."""
+    backups, live = await list_backups(world.user, "p1"), await list_local_volumes(world.user)
+
+    def backup_for(time_ms, volumes):
+        return choice.BackupChoice(backups, time_ms, volumes).for_claim(f"default/{claim}", live)
+
+    try:
+        return [backup_for(time_ms, ())]
+    except choice.AmbiguousRestoreError as error:
+        return [backup_for(one.time_ms, one.volumes) for one in error.choices]
+
+
+async def _next_backup(world, volume):
+    """Wait for a backup of the volume's present files. Return whether it has come."""
+    since_ms = world.clock.wall_ms()
+    for _ in range(40):
+        await asyncio.sleep(5)
+        if any(one.volume == volume and one.time_ms > since_ms for one in await list_backups(world.user, "p1")):
+            return True
+    return False
+
+
+async def restore_recreated_claim(world):
+    """The claims of a pod are deleted and created again, once or twice. Then the user wants the first files back.
+
+    This step ends a story, because the other steps expect that each claim keeps its volume.
+    """
+    app, require = world.random.choice(list(world.apps)), world.checks.require
+    position = world.random.randrange(len(world.apps[app]))
+    volumes = [claim := world.apps[app][position]]
+    if not await are_volumes_settled(world.user) or not await _next_backup(world, claim):
+        return
+    for _ in range(world.random.choice((1, 1, 2))):
+        world.note(f"the claims of {app} are created again")
+        world.recreate_claims(app)
+        volumes.append(world.apps[app][position])
+        await new_manager(world)
+        if not await _next_backup(world, volumes[-1]):
+            return
+    if world.random.random() < 0.5:
+        world.note("20 days pass")
+        world.clock.skipped_ms += 20 * 86_400_000
+        await asyncio.sleep(130)  # retention runs
+    offered = await _choose(world, claim, world.random.choice((None, world.clock.wall_ms() + 1)))
+    require(6, [one.volume for one in offered] == volumes[::-1], f"the restore of {claim} does not offer all volumes")
+    if not await _restore(world, offered[-1]):
+        return
+    world.counts["recreated claims"] += 1
+    restored = world.place.saved[offered[-1].snapshot][offered[-1].handle]
+    for is_moved in (False, False, True):
+        if is_moved:
+            await move_living(world)
+        taken = await _choose(world, claim)
+        files = world.place.saved[taken[0].snapshot][taken[0].handle]
+        require(6, len(taken) == 1 and not restored & ~files, f"the next restore of {claim} ignores the user's choice")
+        await _next_backup(world, volumes[-1])
 
 
 async def move_living(world):

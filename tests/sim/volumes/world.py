@@ -33,6 +33,8 @@ if IS_CURRENT:
 _STEPS = 9
 _SILENT_S = 4.0
 _SETTLE_S = 400
+#: The share of the stories that end with the restore of a recreated claim.
+_RECREATED = 0.3
 
 
 class World:
@@ -96,6 +98,8 @@ class World:
         if IS_CURRENT:
             await self._settle()
             await user.undo(self, must_work=True)
+            if self.random.random() < _RECREATED:
+                await user.restore_recreated_claim(self)
         self.checks.after_step()
         if not self._ended.done():
             self._ended.set_result(None)
@@ -123,24 +127,46 @@ class World:
             machine.start_agent()
         self.store.watchers.append(self._changed)
         for volumes in self.apps.values():
-            machine = self.random.choice(list(self.machines.values()))
-            for name in volumes:
-                self.checks.home[name] = machine.disk[name] = Directory(machine, name)
-                marks = {FAILOVER: "true"} if self.random.random() < 0.6 else {}
-                meta = {"namespace": "default", "name": name}
-                claim = PersistentVolumeClaim(metadata=meta | {"annotations": marks}, spec={"volumeName": name})
-                csi = {"driver": LOCAL_PROVISIONER, "volumeHandle": name, "volumeAttributes": {"node": machine.name}}
-                spec = {"claimRef": meta, "persistentVolumeSource": {"csi": csi}}
-                for obj in (claim, PersistentVolume(metadata={"name": name}, spec=spec, status={"phase": "Bound"})):
-                    self.store.put(as_unstructured(obj, "v1"))
+            self._provision(volumes)
         settings = BackupSettings(
             "/place", "p1", every_s=self.random.choice((30, 60)), trial_every_s=self.random.choice((50, 200)),
             keep_last=1, keep_hourly=0, keep_daily=1, since_ms=self.clock.wall_ms(), node_key_id="k", cluster_id="c1",
         )  # fmt: skip
         await write_settings(self.user, settings)
 
+    def _provision(self, volumes):
+        machine = self.random.choice(list(self.machines.values()))
+        for name in volumes:
+            self.checks.home[name] = machine.disk[name] = Directory(machine, name)
+            marks = {FAILOVER: "true"} if self.random.random() < 0.6 else {}
+            meta = {"namespace": "default", "name": self.claim_of(name)}
+            claim = PersistentVolumeClaim(metadata=meta | {"annotations": marks}, spec={"volumeName": name})
+            csi = {"driver": LOCAL_PROVISIONER, "volumeHandle": name, "volumeAttributes": {"node": machine.name}}
+            spec = {"claimRef": meta, "persistentVolumeSource": {"csi": csi}}
+            for obj in (claim, PersistentVolume(metadata={"name": name}, spec=spec, status={"phase": "Bound"})):
+                self.store.put(as_unstructured(obj, "v1"))
+
+    @staticmethod
+    def claim_of(volume):
+        """The first volume of a claim has the claim's name, and later ones add a suffix."""
+        return volume.partition("-")[0]
+
+    def recreate_claims(self, app):
+        """Delete the pod of an application with its claims and volumes, and create the claims again."""
+        if app in self.store.objects["Pod"]:
+            self.store.remove("Pod", app)
+        for name in self.apps[app]:
+            self.store.remove("PersistentVolumeClaim", self.claim_of(name))
+            self.store.remove("PersistentVolume", name)
+            self.checks.volume_deleted(name)
+        self.apps[app] = [f"{self.claim_of(name)}-{self.store.revision}" for name in self.apps[app]]
+        self.app_of |= dict.fromkeys(self.apps[app], app)
+        self._provision(self.apps[app])
+
     def _changed(self, kind, name, obj):
-        if kind == "PersistentVolume":
+        if kind == "PersistentVolume" and obj is None:
+            del self.volumes[name]
+        elif kind == "PersistentVolume":
             self.volumes[name] = read(obj, PersistentVolume)
             self.checks.volume_changed(name)
             if self.manager is not None and self.random.random() < 0.1:  # some snapshots have an order in progress
@@ -216,7 +242,7 @@ class World:
             pod = Pod(metadata={"namespace": "default", "name": app})
             pod.metadata.ownerReferences.add(kind="StatefulSet", name=app.partition("-")[0], controller=True)
             for name in self.apps[app]:
-                pod.spec.volumes.add(name=name).volumeSource.persistentVolumeClaim.claimName = name
+                pod.spec.volumes.add(name=name).volumeSource.persistentVolumeClaim.claimName = self.claim_of(name)
             self.store.put(pod)
         elif not pod.spec.nodeName:
             wanted = {node_of(self.volumes[name]) for name in self.apps[app]} - {""}
