@@ -13,7 +13,7 @@ Start with ``server.app``, which connects all parts of one replica. A package im
 - etcd's API: ``etcd``; below it consensus (``raft``) and the state machine (``store``).
 - Shared parts: ``transport``, ``kube``, ``base``, and the generated messages in ``pb``.
 
-``config`` has the settings of a replica, and ``moved`` keeps the old names of modules importable.
+``config`` has the settings of a replica, and ``moved`` keeps old Python names working.
 """
 
 from controlplane import moved

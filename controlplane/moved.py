@@ -1,16 +1,22 @@
-"""Keep the old names of moved modules importable, for programs that were written against earlier releases."""
+"""Keep the old names of modules, functions and classes working, for programs that were written for earlier releases.
+
+Each use of an old name issues a DeprecationWarning with the new name. Nothing is imported before that use. The modules
+themselves contain no aliases, so type checkers refuse the old names, and a compiled module needs no special code.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+import warnings
+from collections.abc import Callable, Sequence
+from functools import partial, reduce
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
-from types import CodeType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, Final
 
-__all__ = ["MOVED", "RENAMED_MODULES", "install"]
+__all__ = ["MOVED", "RENAMED_MODULES", "RENAMED_NAMES", "install"]
 
 #: The old name of a module → the modules that have its contents. All names are below ``controlplane``.
 MOVED: Final = {
@@ -20,8 +26,10 @@ MOVED: Final = {
     "api.stored.byte_limited_cache": ("base.byte_limited_cache",),
     "api.stored_columns": ("api.columns",),
     "base.cron": ("kube.cron",),
+    "base.loop_share": ("base.cooperative",),
     "cli.diagnosis": ("diagnosis.cluster", "diagnosis.replicas"),
     "client.api_service": ("kube.api_service",),
+    "client.charge": ("client.fence",),
     "client.codec": ("kube.encoding.documents", "kube.encoding.config_file", "api.codec"),
     "client.ingresses": ("kube.ingresses",),
     "client.kinds": ("kube.kinds",),
@@ -85,10 +93,110 @@ RENAMED_MODULES: Final = {
         for name in names.split()
     },
 }
+#: A module → the names that it has lost → their new places, as ``module:name``.
+RENAMED_NAMES: Final = {
+    "chaos.experiment.file": {"kind": "chaos.experiment.reader:kind"},
+    "controlplane.api.access.node_access": {"why_no_token": "controlplane.api.access.node_access:why_not_for_pod"},
+    "controlplane.api.codec": {"fields_from_dict": "controlplane.api.codec:read_object"},
+    "controlplane.api.patches.codec": {"fields_from_dict": "controlplane.api.codec:read_object"},
+    "controlplane.api.rules.apiextensions": {"new_definition": "controlplane.api.rules.apiextensions:accept"},
+    "controlplane.api.rules.core.service": {
+        "service_status_warnings": "controlplane.api.rules.addresses:load_balancer_warnings"
+    },
+    "controlplane.api.rules.networking": {
+        "ingress_status_warnings": "controlplane.api.rules.addresses:load_balancer_warnings"
+    },
+    "controlplane.cli.backup.common": {"connected": "controlplane.cli.common:CliSettings.connected"},
+    "controlplane.cli.live_view": {"local_cluster_at": "controlplane.cli.common:CliSettings.local_at"},
+    "controlplane.client.charge": {"take_charge": "controlplane.client.fence:acquire_fence"},
+    "controlplane.client.codec": {"fields_from_dict": "controlplane.api.codec:read_object"},
+    "controlplane.client.serving": {"listen_on": "controlplane.transport.server:listen"},
+    "controlplane.cloud.manager": {"ObjectWriter": "controlplane.cloud.client:CloudClient"},
+    "controlplane.controllers.workloads.podautoscaler_decide": {
+        "PodUsage": "controlplane.controllers.workloads.podautoscaler_usage:PodUsage"
+    },
+    "controlplane.etcd.local_watch": {"SharedResponses": "controlplane.etcd.watch:SharedResponses"},
+    "controlplane.rest.tables": {"shown": "controlplane.api.codec:as_answered"},
+    "controlplane.scheduler.volumes": {"Terms": "controlplane.scheduler.claim_rules:Terms"},
+    "node.ingress.forward": {
+        "HEADER_BYTES_MAX": "node.ingress.server:HEADER_BYTES_MAX",
+        "path_of": "node.ingress.headers:path_of",
+    },
+    "node.kubelet.usage": {"ContainerTotals": "node.serving.resource_metrics:ContainerTotals"},
+    "node.serving.resource_metrics": {"measure_machine": "node.stats.containers:measure_machine"},
+}
 #: Packages that only a clone of the repository has → the make target that runs them.
 _TOOLS: Final = {"chaos.bench": "bench", "chaos.drill": "dr-drill"}
 _PACKAGE: Final = "controlplane."
-_RENAMED: Final = {"listen_on": "listen"}
+#: The frames of these modules lie between a program and its use of an old name.
+_MACHINERY: Final = (__name__, "importlib", "importlib._bootstrap", "importlib.util", "_frozen_importlib", "runpy")
+
+
+def _fields_from_dict(new: Any, kind: Any, manifest: Any, unknown: list[str] | None = None) -> tuple[Any, tuple[()]]:
+    return new(kind, manifest, unknown), ()
+
+
+def _connected(new: Any, context: Any) -> Any:
+    return new(import_module("controlplane.cli.common").settings_of(context))
+
+
+def _measure_machine(new: Any) -> Any:
+    machine = new()
+    return import_module("node.serving.resource_metrics").MachineTotals(machine.cpu_s, machine.memory.working_set)
+
+
+#: Old functions whose arguments or results differ from the new function's. An adapter gets the new function first.
+_ADAPTERS: Final[dict[str, Callable[..., Any]]] = {
+    "connected": _connected,
+    "fields_from_dict": _fields_from_dict,
+    "measure_machine": _measure_machine,
+}
+
+
+def _warn(old: str, new: str) -> None:
+    """Issue a DeprecationWarning at the line that has used the name ``old``."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__") in _MACHINERY:
+        frame = frame.f_back
+    text = f"{old} is deprecated; use {new}"
+    if frame is None:  # python -m
+        warnings.warn_explicit(text, DeprecationWarning, "<command line>", 1, "__main__")
+        return
+    module = frame.f_globals.get("__name__", "<string>")
+    registry = frame.f_globals.setdefault("__warningregistry__", {})
+    warnings.warn_explicit(text, DeprecationWarning, frame.f_code.co_filename, frame.f_lineno, module, registry)
+
+
+def _add_old_names(module: ModuleType) -> None:
+    """Let a module of :data:`RENAMED_NAMES` find its old names when they are used."""
+
+    def find(name: str) -> Any:
+        if (place := RENAMED_NAMES[module.__name__].get(name)) is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}", name=name, obj=module)
+        _warn(f"{module.__name__}.{name}", place.replace(":", "."))
+        new_module, _, path = place.partition(":")
+        new: Any = reduce(getattr, path.split("."), import_module(new_module))
+        return partial(_ADAPTERS[name], new) if name in _ADAPTERS else new
+
+    if module.__name__ in RENAMED_NAMES:
+        vars(module).setdefault("__getattr__", find)
+
+
+class _LoaderWithOldNames:
+    """Loads a module of :data:`RENAMED_NAMES` with its usual loader, for source or compiled code, and adds the old
+    names."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _add_old_names(module)
 
 
 class _Importer:
@@ -102,16 +210,23 @@ class _Importer:
         """Let Python create an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        names = vars(module)
-        for new in MOVED[module.__name__[len(_PACKAGE) :]]:
-            names.update((name, value) for name, value in vars(import_module(_PACKAGE + new)).items() if name[0] != "_")
-        names.update({old: names[new] for old, new in _RENAMED.items() if new in names})
+        places = [_PACKAGE + new for new in MOVED[module.__name__[len(_PACKAGE) :]]]
+        _warn(module.__name__, " and ".join(places))
+        for new in places:
+            vars(module).update((name, value) for name, value in vars(import_module(new)).items() if name[0] != "_")
+        _add_old_names(module)
 
 
 class _Renamer:
-    """Finds and loads the modules of :data:`RENAMED_MODULES`, also for ``python -m``."""
+    """Finds and loads the modules of :data:`RENAMED_MODULES`, also for ``python -m``. It also finds the modules of
+    :data:`RENAMED_NAMES`."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        loader: Any
+        if name in RENAMED_NAMES and (spec := PathFinder.find_spec(name, path, target)) is not None:
+            loader = _LoaderWithOldNames(spec.loader)
+            spec.loader = spec.loader and loader  # a folder without __init__.py has no loader
+            return spec
         if (new := _new_name(name)) is None:
             return None
         if name in RENAMED_MODULES and PathFinder.find_spec(name, path) is not None:
@@ -121,7 +236,7 @@ class _Renamer:
             raise ImportError(text, name=name)
         if (found := find_spec(new)) is None:
             return None
-        loader: Any = self
+        loader = self
         is_package = found.submodule_search_locations is not None
         return ModuleSpec(name, loader, origin=found.origin, loader_state=found, is_package=is_package)
 
@@ -130,11 +245,15 @@ class _Renamer:
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
-        sys.modules[module.__name__] = import_module(module.__spec__.loader_state.name)
+        new = module.__spec__.loader_state.name
+        _warn(module.__name__, new)
+        sys.modules[module.__name__] = import_module(new)
 
     def get_code(self, name: str) -> CodeType:
         spec = self.find_spec(name, None)
         assert spec is not None
+        if not name.endswith(".__main__"):  # the import of its package has warned
+            _warn(name, spec.loader_state.name)
         code: CodeType = spec.loader_state.loader.get_code(spec.loader_state.name)
         return code
 

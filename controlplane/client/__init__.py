@@ -9,7 +9,7 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
 - Particular objects: ``storage_objects``, ``backup_objects``.
 
-``metrics`` has the clients' metrics, and ``charge`` keeps the old names of ``fence``.
+``metrics`` has the clients' metrics.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
@@ -60,7 +61,8 @@ def missing(lines: Iterable[str]) -> list[str]:
                 return (ROOT / path).is_file()
             case ["import", module, name]:
                 try:
-                    exec(f"from {module} import {name}", {})
+                    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # an alias counts
+                        exec(f"from {module} import {name}", {})
                 except ImportError:
                     return False
                 return True
