@@ -139,13 +139,13 @@ class H2Client(asyncio.Protocol):
                 (":method", "POST"), (":scheme", self._scheme), (":path", path), (":authority", self._authority),
                 ("content-type", "application/grpc"), ("te", "trailers"), ("user-agent", "quarterdeck-bench"),
             ]  # fmt: skip
-            entries = self._encoder.header_table.dynamic_entries
-            before, resized = len(entries), bool(self._encoder.table_size_changes)
             block = self._encoder.encode(headers)
-            if len(entries) != before:
-                self._paths.clear()  # the entries of the table have moved, so older references are wrong now
-            elif not resized:
+            # RFC 7541, section 6: a reference starts with the bit 1, and a change of the table's size with 001.
+            only_refers, resizes = min(block) >= 0x80, block[0] >> 5 == 0b001
+            if only_refers or (self._encoder.header_table_size == 0 and not resizes):
                 self._paths[path] = block
+            else:
+                self._paths.clear()  # the entries of the table have moved, so older references are wrong now
         return block
 
     def _write_data(self, stream_id: int, message: bytes, *, end: bool) -> None:

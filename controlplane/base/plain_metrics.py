@@ -12,7 +12,6 @@ from typing import Any
 
 from prometheus_client import REGISTRY
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.utils import floatToGoString
 
 __all__ = ["LabeledCounter", "LabeledGauge", "Observations", "PlainCounter", "PlainGauge", "PlainHistogram", "Series"]
 
@@ -110,7 +109,15 @@ class PlainHistogram:
 
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(self._name, self._text, labels=self._labels)
-        bounds = [*map(floatToGoString, self._bounds), "+Inf"]
+        bounds = [*map(_bound_text, self._bounds), "+Inf"]
         for values, series in list(self._series.items()):
             family.add_metric(values, list(zip(bounds, accumulate(series.counts), strict=True)), series.sum)
         yield family
+
+
+def _bound_text(bound: float) -> str:
+    """Return the label ``le`` of a bucket as the Prometheus library writes it: from a million on, with an exponent."""
+    if bound < 1e6:
+        return repr(float(bound))
+    digits, _, exponent = format(bound, ".14e").partition("e")
+    return f"{digits.rstrip('0').rstrip('.')}e{exponent}"

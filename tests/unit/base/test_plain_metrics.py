@@ -10,9 +10,10 @@ from controlplane.base import plain_metrics
 
 @pytest.mark.parametrize("labels", [{}, {"verb": "GET", "code": "200"}])
 def test_a_plain_histogram_has_the_samples_of_the_librarys(labels: dict[str, str]) -> None:
-    plain = plain_metrics.PlainHistogram("took", "Time.", list(labels), buckets=(0.5, 1, 2))
+    buckets = (0.00001, 0.5, 1, 2, 999_999, 1e6, 2**20, 1_500_000.5, 1e10)
+    plain = plain_metrics.PlainHistogram("took", "Time.", list(labels), buckets=buckets)
     plain_metrics.REGISTRY.unregister(plain)
-    library = Histogram("took", "Time.", list(labels), buckets=(0.5, 1, 2), registry=CollectorRegistry())
+    library = Histogram("took", "Time.", list(labels), buckets=buckets, registry=CollectorRegistry())
     for value in (0, 0.5, 0.75, 1, 7):
         plain.labels(*labels.values()).observe(value)
         (library.labels(*labels.values()) if labels else library).observe(value)

@@ -11,6 +11,7 @@ from typing import Any
 import pysyncobj
 import pysyncobj.syncobj as library
 import pytest
+from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from controlplane.base.clock import ManualClock
@@ -76,6 +77,15 @@ def test_private_name_exists_with_its_type(name: str, kind: Any) -> None:
 @pytest.mark.parametrize("name", ["_SyncObj__raftLeader", "_SyncObj__serializer"])
 def test_private_name_exists(name: str) -> None:
     assert hasattr(engine(), name)
+
+
+@pytest.mark.parametrize("name", ["_onNodeConnected", "_onNodeDisconnected", "_onMessageReceived"])
+def test_a_private_method_of_a_transport_calls_its_callback(name: str) -> None:
+    transport, calls = Transport(None, None, []), []
+    getattr(transport, f"setOn{name.removeprefix('_on')}Callback")(lambda *arguments: calls.append(arguments))
+    arguments = ("node", "message") if name == "_onMessageReceived" else ("node",)
+    getattr(transport, name)(*arguments)
+    assert calls == [arguments]
 
 
 def test_roles_are_numbered_as_expected() -> None:

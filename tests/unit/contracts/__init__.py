@@ -1,0 +1,1 @@
+"""The private and undocumented names of libraries that we use, and their behaviour. One file for each library."""
