@@ -30,7 +30,7 @@ _REMARK: Final = re.compile(r"REMARK: (.+)$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class CiStep:
     """A shell command, in which ``{commit}`` and ``{slice_s}`` are replaced. Unless it runs ``beside_builds``, it first
     waits for all builds."""
 
@@ -43,7 +43,7 @@ class Step:
 class Stage:
     """``builds`` are the make targets that the steps need. They start with the run, and use idle time."""
 
-    steps: Sequence[Step]
+    steps: Sequence[CiStep]
     builds: Sequence[str] = ()
 
 
@@ -60,45 +60,45 @@ DEFAULT_STAGES: Final = ("unit", "clusters", "slice")
 STAGES: Final[Mapping[str, Stage]] = {
     "unit": Stage(
         [
-            Step("check", "make --keep-going check", beside_builds=True),
-            Step("test", "make test", beside_builds=True),
-            Step("test-unit", "make test-unit", beside_builds=True),
-            Step("test-native", "make test-native"),
+            CiStep("check", "make --keep-going check", beside_builds=True),
+            CiStep("test", "make test", beside_builds=True),
+            CiStep("test-unit", "make test-unit", beside_builds=True),
+            CiStep("test-native", "make test-native"),
         ],
         builds=["native"],
     ),
     "clusters": Stage(
         [
-            Step("test-promises", "make test-promises"),
-            Step("test-clusters", "make test-clusters"),
-            Step("test-go", "make test-go"),
+            CiStep("test-promises", "make test-promises"),
+            CiStep("test-clusters", "make test-clusters"),
+            CiStep("test-go", "make test-go"),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
     ),
     "slice": Stage(
         [
-            Step("conformance-slice", "make conformance SLICE={commit}"),
-            Step("test-slice", "make test-slice SLICE={commit} SLICE_S={slice_s}"),
+            CiStep("conformance-slice", "make conformance SLICE={commit}"),
+            CiStep("test-slice", "make test-slice SLICE={commit} SLICE_S={slice_s}"),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
     ),
     "long": Stage(
-        [Step("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
+        [CiStep("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
     ),
-    "conformance": Stage([Step("conformance", "make release-check STEPS='conformance api-diff'")]),
+    "conformance": Stage([CiStep("conformance", "make release-check STEPS='conformance api-diff'")]),
     "limits": Stage(
         [
-            Step("exact-promises", "make test-promises SLACK=1"),
-            Step("chaos", "make chaos; failed=$?; make down; exit $failed"),
-            Step("dr-drill", "make dr-drill"),
+            CiStep("exact-promises", "make test-promises SLACK=1"),
+            CiStep("chaos", "make chaos; failed=$?; make down; exit $failed"),
+            CiStep("dr-drill", "make dr-drill"),
         ]
     ),
-    "pythons": Stage([Step("pythons", "make pythons"), Step("lowest", "make lowest")]),
+    "pythons": Stage([CiStep("pythons", "make pythons"), CiStep("lowest", "make lowest")]),
     "newest": Stage(
         [
-            Step("upgrade", ".venv/bin/python -m pip install --upgrade --upgrade-strategy eager --editable ."),
-            Step("test-newest", "make test"),
-            Step("test-unit-newest", "make test-unit"),
+            CiStep("upgrade", ".venv/bin/python -m pip install --upgrade --upgrade-strategy eager --editable ."),
+            CiStep("test-newest", "make test"),
+            CiStep("test-unit-newest", "make test-unit"),
         ]
     ),
 }
@@ -123,7 +123,7 @@ class Run:
                 self._run(step)
             wait_for_builds()
 
-    def _run(self, step: Step) -> None:
+    def _run(self, step: CiStep) -> None:
         began_s = self._elapsed_s()
         slice_s = int(min(max(_RUN_S - began_s, _SLICE_MIN_S), _SLICE_MAX_S))
         command = step.command.format(commit=self._commit, slice_s=slice_s)

@@ -23,7 +23,7 @@ from typing import Any, Protocol, cast
 from urllib.parse import urlsplit
 
 from aiohttp import web
-from aiohttp.http import StreamWriter
+from aiohttp.http import HttpProcessingError, StreamWriter
 from multidict import CIMultiDict
 from prometheus_client import (
     CONTENT_TYPE_LATEST,
@@ -43,6 +43,9 @@ from controlplane.base.process import KUBERNETES, Check, CheckOutcomes, version
 __all__ = ["Framing", "ObservabilityServer", "json_response", "name_caller", "set_up_runner"]
 
 log = logging.getLogger("quarterdeck.http")
+#: aiohttp logs a traceback for each malformed request, although that is no bug and the client gets the reason.
+_server_log = logging.getLogger("quarterdeck.http.server")
+_server_log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 _CHECK_TIMEOUT_S = 3.0
 #: Maximum time between the end of one request and the complete head of the next, on one connection. Protects against
@@ -346,6 +349,7 @@ async def set_up_runner(app: web.Application) -> web.AppRunner:
     # Cancel a handler when its client has disconnected. Otherwise an idle watch would never notice.
     runner = web.AppRunner(
         app,
+        logger=_server_log,
         access_log=None,
         shutdown_timeout=1.0,
         handler_cancellation=True,

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.errors import QuarterdeckError
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient
@@ -72,6 +73,7 @@ class CloudOfLeader:
         while True:
             try:
                 await run_until_first(self._controllers.run())  # its own task: a provider may lose a cancellation
-            except Exception:  # an error in a provider must not stop the replica
-                log.exception("event=cloud_controllers_ended")
+            except Exception as error:  # an error in a provider must not stop the replica
+                is_bug = not isinstance(error, QuarterdeckError)
+                log.error("event=cloud_controllers_ended reason=%s", error, exc_info=is_bug)
             await self._clock.sleep(_RETRY_S)

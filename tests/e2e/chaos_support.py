@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from pathlib import Path
 from typing import Any
 
 from tests.e2e.support import QD, Qd
@@ -29,3 +30,10 @@ def chaos_run(qd: Qd, *arguments: str, code: int = 0, **environment: str) -> dic
     assert not [word for word in ("Traceback", "RuntimeError", "never awaited", "Event loop") if word in said], said
     found: dict[str, Any] = json.loads(path.read_text())
     return found
+
+
+def leftovers(qd: Qd) -> list[str]:
+    """Return the processes, mounts and files that test machines have left."""
+    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if str(qd.folder) in line]
+    files = [str(path) for name in ("network", "hosts") if (path := qd.root / "machines" / name).exists()]
+    return [*qd.processes(), *mounts, *files]

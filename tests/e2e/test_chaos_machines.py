@@ -11,6 +11,7 @@ import pytest
 
 from chaos.experiment.file import names, read
 from chaos.run.actions import catalogue
+from tests.e2e.chaos_support import leftovers
 from tests.e2e.support import QD, Qd, wait_until
 
 pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
@@ -30,12 +31,6 @@ def qd(tmp_path: Path) -> Iterator[Qd]:
     if left:
         made.run("chaos", "heal")
     assert left == []
-
-
-def leftovers(qd: Qd) -> list[str]:
-    mounts = [line for line in Path("/proc/mounts").read_text().splitlines() if str(qd.folder) in line]
-    files = [str(path) for name in ("network", "hosts") if (path := qd.root / "machines" / name).exists()]
-    return [*qd.processes(), *mounts, *files]
 
 
 def plug_verdicts(done: subprocess.CompletedProcess[str]) -> list[str]:

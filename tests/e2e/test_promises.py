@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.chaos_support import leftovers
 from tests.e2e.stalls import measured_stalls
 from tests.e2e.support import REPOSITORY, WEB, Qd
-from tests.e2e.test_chaos_machines import leftovers
 
 pytestmark = [pytest.mark.promise, pytest.mark.timeout(900)]
 

@@ -464,6 +464,7 @@ def first_catch(build: Build) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("name", BUILDS)
+@pytest.mark.provokes("replica stops")
 def test_a_broken_build_is_caught(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     seeds, caught = first_catch(BUILDS[name])
     assert caught, f"the broken build {name!r} passed {BUILDS[name].seeds} runs"

@@ -68,6 +68,7 @@ def test_01_vote_is_durable_before_the_reply() -> None:
     vote_is_durable()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_01_fails_when_votes_are_not_waited_for() -> None:
     with pytest.raises(ViolationError, match="does not know"):
         vote_is_durable(Breakage(send_before_sync=True))
@@ -261,6 +262,7 @@ def test_09_commit_and_match_indexes_never_go_back() -> None:
     monotonic()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_09_fails_when_a_commit_index_goes_back() -> None:
     def forgetful(node: SimNode) -> None:
         core: Any = node.core
@@ -410,6 +412,7 @@ def test_14_a_leader_that_was_paused_revokes_no_lease() -> None:
     renewed_elsewhere()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_14_fails_when_any_leaders_word_counts() -> None:
     def obedient(node: SimNode) -> None:
         store: Any = node.machine.store
@@ -640,6 +643,7 @@ def test_20_state_and_applied_index_are_one() -> None:
     killed_while_applying()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_20_fails_when_a_snapshot_lacks_state() -> None:
     def late(node: SimNode) -> None:
         machine: Any = node.machine
@@ -677,6 +681,7 @@ def test_21_a_malformed_command_is_answered_and_stops_nobody() -> None:
     poison()
 
 
+@pytest.mark.provokes("ValueError: cannot apply")
 def test_21_fails_when_apply_raises() -> None:
     def fragile(node: SimNode) -> None:
         store: Any = node.machine.store
@@ -724,6 +729,7 @@ def test_22_retried_increments_count_once_each() -> None:
     counted()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_22_fails_when_retries_are_new() -> None:
     with pytest.raises(ViolationError):
         counted(_inside(every_request_is_new))

@@ -9,6 +9,7 @@ import pytest
 
 from tests.manual.pages import CODE, PAGES, name_of
 from tests.tidy.sources import ROOT
+from tools.ci import DEFAULT_STAGES, STAGES
 
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 #: This excludes files of users, such as `/etc/x/y.yaml` and `.quarterdeck/y.yaml`.
@@ -54,4 +55,4 @@ def test_the_index_links_to_every_page() -> None:
 
 def test_ci_runs_the_test_command_of_the_readme() -> None:
     (command,) = re.findall(r"^(make test\S*)", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert command in (ROOT / ".ci" / "run").read_text().splitlines()
+    assert command in [step.command for step in STAGES[DEFAULT_STAGES[0]].steps]

@@ -39,6 +39,7 @@ def test_links_are_not_followed(tmp_path: Path) -> None:
     assert (os.listdir(foreign), (foreign / "link").readlink()) == (["link"], Path("stays"))
 
 
+@pytest.mark.provokes("a file system is mounted there")
 def test_what_is_mounted_in_a_tree_is_not_removed_with_it(tmp_path: Path) -> None:
     """The test uses a mount namespace of its own, which ends with its process."""
     tree, foreign = tmp_path / "a tree", tmp_path / "foreign"

@@ -157,6 +157,7 @@ async def test_a_stalled_connection_does_not_keep_the_loop_busy(rig: Rig, is_clo
     assert len(await served.reader.readexactly(16 * MIB)) == 16 * MIB
 
 
+@pytest.mark.provokes("TypeError: unsupported operand")
 async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     broken, other = await rig.connect(), await rig.connect()
     broken.received = None
@@ -166,6 +167,7 @@ async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: py
     assert "event=connection_failed" in caplog.text
 
 
+@pytest.mark.provokes("RuntimeError: a bug")
 async def test_a_failure_to_create_one_protocol_does_not_stop_the_accepting(caplog: pytest.LogCaptureFixture) -> None:
     """The connection stayed open without a protocol, and those behind it waited until another client connected."""
     made: asyncio.Queue[Served] = asyncio.Queue()

@@ -134,6 +134,7 @@ async def test_the_longest_back_off_is_bounded(bench: Bench) -> None:
         assert bench.started == ["a"]
 
 
+@pytest.mark.provokes("ZeroDivisionError")
 async def test_an_exception_for_one_key_is_logged_and_does_not_stop_other_keys(
     bench: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -46,6 +46,7 @@ class Rig:
         return bool(self.world.node("node-1").spec.providerID)
 
 
+@pytest.mark.provokes("ConnectionError: no route")
 async def test_a_provider_that_cannot_be_made_is_made_later() -> None:
     """Regression: if the cloud was unavailable when a leader's term began, the leader did not try again during the
     whole term."""

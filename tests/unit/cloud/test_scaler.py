@@ -64,6 +64,10 @@ def test_a_group_follows_the_load_although_no_leader_lasts_as_long_as_a_timer():
         await site.until(lambda: site.ready() == 14, 10)
         assert len(site.machines) == 4
         assert len({time_s for _, time_s in site.added[1:]}) == 1
+        one_of_each_node = {pod.spec.nodeName: pod.metadata.name for pod in site.replica.caches.of(Pod).list()}
+        kept = {"metadata": {"annotations": {"controller.kubernetes.io/pod-deletion-cost": "1"}}}
+        for name in one_of_each_node.values():  # these stay, so their nodes must be drained
+            await site.client.patch(Pod, name, kept, namespace="default")
         await site.scale(3)
         await site.until(lambda: site.ready() == 3, 5)
         site.fewest_ready = 3
@@ -116,6 +120,7 @@ def test_a_machine_that_never_comes_is_replaced_but_an_old_one_without_a_node_is
 
 
 @pytest.mark.parametrize("error_class", [CloudError, OSError])
+@pytest.mark.provokes("OSError: quota exceeded")
 def test_a_cloud_that_refuses_to_grow_is_asked_less_and_less_often(error_class):
     class Refusing(Site):
         async def add_machine(self):
@@ -190,6 +195,7 @@ def test_a_failing_provider_gives_one_event_and_a_finding_until_it_works():
 
 
 @pytest.mark.parametrize("error_class", [CloudError, OSError])
+@pytest.mark.provokes("OSError: no route to the cloud")
 def test_a_node_is_given_back_if_the_provider_keeps_failing(error_class):
     async def story(site):
         await site.until(lambda: closed(site), 15)
@@ -210,6 +216,7 @@ def test_a_node_is_given_back_if_the_next_leader_cannot_create_the_provider():
     play(story, machines=2)
 
 
+@pytest.mark.provokes("KeyError: 'm2'")
 def test_a_node_is_given_back_if_its_removal_raises_an_unexpected_exception():
     class Broken(Site):
         async def remove_machine(self, name):

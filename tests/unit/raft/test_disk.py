@@ -125,6 +125,7 @@ def test_a_directory_is_locked_until_its_first_user_closes_it(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.provokes("is in use by another process")
 def test_the_lock_of_a_directory_also_excludes_other_processes(tmp_path: Path) -> None:
     holder = RealDisk(tmp_path)
     code = "import sys; from controlplane.raft.disk import RealDisk; RealDisk(sys.argv[1])"

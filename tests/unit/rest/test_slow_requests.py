@@ -98,6 +98,7 @@ async def test_a_slow_call_over_grpc_is_logged_alike(site: Site, caplog: pytest.
     assert "operation='get configmaps default/none' code=404" in missing
 
 
+@pytest.mark.provokes("KeyError: 'surprise'")
 async def test_an_unexpected_error_is_logged_with_the_id_that_the_client_gets(
     site: Site, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ import yaml
 
 from tests.golden.public_names import make_targets
 from tests.tidy.sources import ROOT
-from tools.ci import DEFAULT_STAGES, STAGES, Run, Stage, Step, report
+from tools.ci import DEFAULT_STAGES, STAGES, CiStep, Run, Stage, report
 
 
 def played(folder: Path, *stages: Stage, elapsed=time.monotonic) -> Run:
@@ -22,8 +22,8 @@ def played(folder: Path, *stages: Stage, elapsed=time.monotonic) -> Run:
 
 def test_the_report_names_the_command_that_repeats_each_failure_of_each_stage(tmp_path: Path) -> None:
     tests = "echo 'FAILED tests/unit/test_a.py::test_b[x - y]@group - assert 1'; echo 'ERROR tests/test_c.py'; exit 1"
-    first = Stage([Step("tests", tests), Step("fine", "echo 'REMARK: a trial is repeated'")])
-    second = Stage([Step("sim", "echo '  replay: make sim SEED=7' >&2; false")])
+    first = Stage([CiStep("tests", tests), CiStep("fine", "echo 'REMARK: a trial is repeated'")])
+    second = Stage([CiStep("sim", "echo '  replay: make sim SEED=7' >&2; false")])
     assert list(report(played(tmp_path, first, second, elapsed=lambda: 0).results)) == [
         "tests              FAILED     0 s",
         f"    repeat the step: CI=true PYTHONHASHSEED=0 {tests}",
@@ -39,8 +39,8 @@ def test_the_report_names_the_command_that_repeats_each_failure_of_each_stage(tm
 
 def test_builds_run_beside_the_first_steps_and_end_before_the_others(tmp_path: Path) -> None:
     (tmp_path / "Makefile").write_text("built:\n\tuntil [ -e begun ]; do sleep 0.01; done; touch built\n")
-    first = Stage([Step("beside", "test ! -e built && touch begun", beside_builds=True)])
-    run = played(tmp_path, first, Stage([Step("alone", "test -e built")], builds=["built"]))
+    first = Stage([CiStep("beside", "test ! -e built && touch begun", beside_builds=True)])
+    run = played(tmp_path, first, Stage([CiStep("alone", "test -e built")], builds=["built"]))
     assert [(result.name, result.exit_code) for result in run.results] == [("beside", 0), ("builds", 0), ("alone", 0)]
 
 
@@ -51,7 +51,7 @@ def test_a_failed_build_is_a_failure(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("minutes", "seconds"), [(0, 300), (40, 120), (50, 60)])
 def test_the_slice_gets_the_time_that_is_left(tmp_path: Path, minutes: int, seconds: int) -> None:
-    run = played(tmp_path, Stage([Step("slice", "echo {commit} {slice_s}")]), elapsed=lambda: 60 * minutes)
+    run = played(tmp_path, Stage([CiStep("slice", "echo {commit} {slice_s}")]), elapsed=lambda: 60 * minutes)
     assert run.results[0].output == f"c0ffee {seconds}\n"
 
 

@@ -49,6 +49,7 @@ def joined() -> tuple[End, End]:
     return one, two
 
 
+@pytest.mark.provokes("ZeroDivisionError: of ours")
 async def test_a_call_is_answered_and_its_errors_travel() -> None:
     one, two = joined()
 

@@ -145,6 +145,7 @@ async def test_failures_are_counted_under_their_code(rig: Rig) -> None:
     assert handled("Put", "unary", "OutOfRange") == before + 1
 
 
+@pytest.mark.provokes("RuntimeError: secret path")
 async def test_a_bug_becomes_internal_and_only_the_log_sees_its_text(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:

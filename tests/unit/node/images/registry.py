@@ -7,7 +7,7 @@ import base64
 import json
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -107,7 +107,8 @@ class FakeRegistry:
             start = self.hold_at
             self.held.set()
             await self.go_on.wait()
-        await response.write(data[start:end])
+        with suppress(ConnectionResetError):  # the agent may have stopped while the download was held
+            await response.write(data[start:end])
         if end < len(data) and request.transport is not None:
             await asyncio.sleep(0)
             request.transport.close()

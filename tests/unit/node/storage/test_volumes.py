@@ -240,6 +240,7 @@ asyncio.run(main(*map(Path, sys.argv[1:])))
 """
 
 
+@pytest.mark.provokes("a file system is mounted there")
 def test_an_old_version_of_a_volume_is_not_removed_with_what_is_mounted_in_it(tmp_path: Path) -> None:
     precious = tmp_path / "foreign" / "precious"
     precious.mkdir(parents=True)
