@@ -144,14 +144,6 @@ async def _found(choice: TargetChoice, local: LocalCluster | None) -> Target:
     return target
 
 
-def _refuse_namespace(context: click.Context) -> None:
-    """Refuse ``qd -n NAMESPACE`` for a command that would break ``default/web`` instead."""
-    if _choice(context, "", (), ()).names_application:
-        raise ConfigError(
-            f"`qd chaos {context.info_name}` tests only {NAMESPACE}/{WORKLOAD}; for your application, use: qd chaos run"
-        )
-
-
 def _if_started(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options for a cluster that is started if none runs here."""
     for option in (
@@ -202,7 +194,6 @@ async def demo(
     Says for each what was done, what the application's users noticed, and the figures. A check that did not pass is
     always shown. Takes up to four minutes. Starts a cluster if none is running here, and leaves it running.
     """
-    _refuse_namespace(context)
     began = time.monotonic()
     cluster = await _started(settings_of(context), **wanted)
     planned, left_out = demo_experiments(cluster)
@@ -258,7 +249,6 @@ async def run_all(
 
     Starts a cluster if none is running here, and leaves it running.
     """
-    _refuse_namespace(context)
     began = time.monotonic()
     chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
     cluster = await _started(settings_of(context), **wanted)
@@ -590,7 +580,6 @@ async def soak_command(
 
     Starts a cluster if none is running here. Stops at the first FAIL. Keeps only the newest runs.
     """
-    _refuse_namespace(context)
     cluster = await _started(settings_of(context), **wanted)
     chosen = experiments.read("everything-at-once", catalogue())
     verdict = await interruptible(

@@ -67,7 +67,8 @@ def _default_pki(settings: CliSettings) -> Path:
     return Path(FOLDER)
 
 
-def _pki(context: click.Context) -> Pki:
+def pki_of_command(context: click.Context) -> Pki:
+    """Return the certificates on which a sub-command of ``qd certs`` acts."""
     found: Pki = context.meta[__name__]
     return found
 
@@ -79,8 +80,8 @@ def _pki(context: click.Context) -> Pki:
 @coroutine
 async def init(context: click.Context, days: int, force: bool) -> None:
     """Make a certificate authority and the administrator's certificate."""
-    replaces = _pki(context).exists
-    made = Pki.create(_pki(context).folder, days=days, force=force)
+    replaces = pki_of_command(context).exists
+    made = Pki.create(pki_of_command(context).folder, days=days, force=force)
     _print(made.all())
     err.print(f"keep {made.folder / 'ca.key'} secret: with this key, anybody can make an administrator's certificate")
     if replaces:
@@ -107,7 +108,7 @@ def issue() -> None:
 
 
 def _authority(context: click.Context) -> Pki:
-    if not (pki := _pki(context)).exists:
+    if not (pki := pki_of_command(context)).exists:
         raise ConfigError(f"no certificate authority in {pki.folder}. {_WHERE}")
     return pki
 
@@ -166,7 +167,9 @@ async def user(
     who = identity.user(name, groups)
     issued = _authority(context).issue(who, days=days)
     if kubeconfig is not None:
-        text = kubeconfig_of(name, _pki(context).files(who), servers, current=next(iter(servers)), embed=embed_certs)
+        text = kubeconfig_of(
+            name, pki_of_command(context).files(who), servers, current=next(iter(servers)), embed=embed_certs
+        )
         try:
             save(kubeconfig, text)
         except OSError as error:
@@ -220,7 +223,7 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
 
     An authority that was made while the clock was ahead is made valid too.
     """
-    pki = _pki(context)
+    pki = pki_of_command(context)
     leaves = [issued for issued in pki.all() if not issued.certificate.is_authority]
     unknown = set(names) - {issued.path.stem for issued in leaves}
     if unknown:
@@ -241,7 +244,7 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
 @coroutine
 async def revoke(context: click.Context, name: str) -> None:
     """Revoke the certificate of NAME (alice, node-1), and remove it here. Replicas read revocations from ca.crt.crl."""
-    pki = _pki(context)
+    pki = pki_of_command(context)
     found = [issued.path for issued in pki.all() if issued.path.stem == name and not issued.certificate.is_authority]
     if len(found) != 1:
         raise click.UsageError(
@@ -257,7 +260,7 @@ async def revoke(context: click.Context, name: str) -> None:
 async def retire(context: click.Context) -> None:
     """Trust only the newest authority. This is the last step of its replacement (`init --force`). Refused while
     certificates of an older authority are in use here."""
-    pki = _pki(context)
+    pki = pki_of_command(context)
     if pki.retire():
         err.print(
             f"{pki.ca} now contains only the newest authority; copy it to the machines and clients that have a copy"
@@ -272,9 +275,9 @@ async def retire(context: click.Context) -> None:
 @coroutine
 async def show(context: click.Context, output: str) -> None:
     """List the certificates and their expiry. Exit code 1 if one is not valid now, or none exists."""
-    found = _pki(context).all()
+    found = pki_of_command(context).all()
     if not found:
-        err.print(f"no certificates in {_pki(context).folder}. {_WHERE}")
+        err.print(f"no certificates in {pki_of_command(context).folder}. {_WHERE}")
         context.exit(1)
     if output == "json":
         click.echo(json.dumps([_as_dict(issued) for issued in found], indent=2))

@@ -23,9 +23,11 @@ from controlplane.cli.common import (
     fail,
     settings_of,
 )
+from controlplane.cli.global_options import given_namespace
 from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, UnavailableError
+from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import Contents, Difference, contents_of, differences
 
 __all__ = ["diff", "live_contents", "show_difference"]
@@ -59,6 +61,7 @@ async def diff(
     """Show what was added (+), removed (-) and changed (~) since a snapshot, with the paths of the fields.
 
     SOURCE is a snapshot file, or a folder or URL with backups. It is compared with OTHER, or with the running cluster.
+    `qd -n NAME diff` compares only that namespace.
 
     Exit code 0: no difference; 1: differences; 2 and 3: the comparison failed.
     """
@@ -76,6 +79,11 @@ async def diff(
         # Use another exit code than other commands. In this command, exit code 1 means that there are differences.
         fail(str(error), EXIT_USAGE)
     found = list(differences(before, after, status=status, events=events))
+    if namespace := given_namespace(context):
+        chosen = {*in_namespace(before, namespace), *in_namespace(after, namespace)}
+        if not chosen:
+            raise ConfigError(f"neither state has the namespace {namespace!r}")
+        found = [difference for difference in found if difference.id in chosen]
     if output == "json":
         click.echo(json.dumps([difference.as_json() for difference in found], indent=2))
     else:

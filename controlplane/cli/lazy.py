@@ -60,7 +60,7 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Return the command, and its arguments in the form that click accepts."""
+        """Return the command with the check of the global options, and its arguments in the form that click accepts."""
         name, command, rest = super().resolve_command(ctx, args)
         if name in self._linux_only and not ctx.resilient_parsing:
             exit_unless_linux(f"{ctx.command_path} {name}")
@@ -68,6 +68,10 @@ class LazyGroup(click.Group):
             from controlplane.cli.candidates import add_completion
 
             add_completion(command)
+        elif command is not None:
+            from controlplane.cli.global_options import checked  # a slow import: grpc
+
+            command = checked(command)
         return name, command, rest if command is None else _plain_switches(command, rest)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

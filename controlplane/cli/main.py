@@ -140,7 +140,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     envvar="QD_NAMESPACE",
     show_envvar=True,
     shell_complete=offer_namespaces,
-    help="Namespace, if the command does not set one.",
+    help="Namespace. A command that cannot be limited to one refuses it.",
 )
 @click.pass_context
 def cli(context: click.Context, /, **said: Any) -> None:
@@ -148,6 +148,8 @@ def cli(context: click.Context, /, **said: Any) -> None:
 
     Use kubectl for pods and all other objects, with KUBECONFIG=.quarterdeck/kubeconfig. The most common kubectl
     commands are also here, for machines without it.
+
+    A command refuses an option below if it cannot honour it, and ignores that option's variable.
     """
     from controlplane.cli.common import CliSettings
 

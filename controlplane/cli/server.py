@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -17,10 +18,12 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
 from controlplane.base.rand import SystemRand
-from controlplane.cli.common import coroutine, err, fail
+from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.cli.global_options import is_typed
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
 from controlplane.doctor.checkup import warn_about_machine
+from controlplane.local.cluster import LocalCluster
 from controlplane.machine import life
 from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
@@ -95,11 +98,35 @@ def read_machine_settings(config: Path | None, options: dict[str, Any]) -> tuple
     ConfigError."""
     words = read_file(config, _KEYS) if config is not None else {}
     words |= {key: value for key, value in options.items() if value is not None and value != ()}
-    folder = Path(words.pop("data_dir", None) or default_folder()).absolute()
+    folder = _data_folder(words.pop("data_dir", None)).absolute()
     for flag in ("replica_arg", "node_arg"):
         if flag in words:
             words[f"{flag}s"] = words.pop(flag)
     return folder, words
+
+
+def _data_folder(data_dir: str | Path | None) -> Path:
+    """Return the folder that ``data-dir`` or ``qd --folder`` names, or the default folder.
+
+    ``QD_FOLDER`` does not count, because `qd local env` sets it to the folder of a local cluster.
+
+    Raises:
+        ConfigError: ``--folder`` disagrees with ``data-dir``, or may not mean a new machine.
+    """
+    context, usual = click.get_current_context(silent=True), Path(data_dir or default_folder())
+    folder = settings_of(context).folder if context is not None and is_typed(context, "folder") else None
+    if folder is None or folder.resolve() == usual.resolve():
+        return usual
+    if data_dir:
+        raise ConfigError(f"--folder names {folder}, but data-dir names {data_dir}. Leave out one of them")
+    if LocalCluster.exists(folder):
+        raise ConfigError(f"--folder names the local cluster in {folder}. To start it, use `qd local up`")
+    if os.path.exists(usual / "machine.json") and not os.path.exists(folder / "machine.json"):
+        raise ConfigError(
+            f"--folder names {folder}, but this machine's data is in {usual}. Leave out the option, or use --data-dir "
+            "to create a second machine"
+        )
+    return folder
 
 
 def log_what_matters() -> None:

@@ -10,6 +10,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.text import printable
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.common import EXIT_REFUSED, coroutine, settings_of
+from controlplane.cli.global_options import given_namespace
 from controlplane.cli.options import offer_namespaces, output_option
 from controlplane.cli.tables import table
 from controlplane.client.backup_objects import OBJECT_BACKUPS, list_backups, list_local_volumes, list_objects
@@ -26,6 +27,11 @@ def _consistency(backup: VolumeBackup) -> str:
     return ", ".join(filter(None, ("hooks" if backup.method == "hooks" else "", pause))) or "unchanged"
 
 
+def _is_in(namespace: str, claim: str) -> bool:
+    """Whether the claim ``namespace/name`` is in a namespace. An empty namespace means all of them."""
+    return namespace in ("", claim.partition("/")[0])
+
+
 @click.command("list")
 @click.option("--namespace", "-n", shell_complete=offer_namespaces, help="List only the volumes of this namespace.")
 @output_option
@@ -33,12 +39,11 @@ def _consistency(backup: VolumeBackup) -> str:
 @coroutine
 async def list_(context: click.Context, namespace: str | None, output: str) -> None:
     """List the backups of volumes, and the snapshots of the objects. `kubectl get backups` shows the same."""
+    namespace = given_namespace(context)
     async with settings_of(context).connected() as client:
         backups = await list_backups(client, (await current_status(client)).plan.place_id)
         snapshots = [fields_of(one).get("spec", {}) for one in await list_objects(client, OBJECT_BACKUPS)]
-    backups = sorted(
-        (one for one in backups if namespace in (None, one.claim.partition("/")[0])), key=lambda one: one.claim
-    )
+    backups = sorted((one for one in backups if _is_in(namespace, one.claim)), key=lambda one: one.claim)
     snapshots.sort(key=lambda one: str(one.get("time")))
     if output == "json":
         volumes = [{"name": one.name, "time": moment_text(one.time_ms), **one.to_json()} for one in backups]
@@ -46,12 +51,11 @@ async def list_(context: click.Context, namespace: str | None, output: str) -> N
         return
     rows = [
         (one.claim, moment_text(one.time_ms), size_text(one.size_bytes), size_text(one.added_bytes), _consistency(one),
-         one.node, one.snapshot[:8])
+         one.node, one.snapshot[:8], one.volume)
         for one in backups
     ]  # fmt: skip
-    click.echo(
-        table(("CLAIM", "TIME", "SIZE", "NEW", "CONSISTENCY", "NODE", "SNAPSHOT"), rows) if rows else "no volumes"
-    )
+    headings = ("CLAIM", "TIME", "SIZE", "NEW", "CONSISTENCY", "NODE", "SNAPSHOT", "VOLUME")
+    click.echo(table(headings, rows) if rows else "no volumes")
     if snapshots:
         first, last = snapshots[0], snapshots[-1]
         click.echo(
@@ -68,11 +72,15 @@ async def list_(context: click.Context, namespace: str | None, output: str) -> N
 @click.pass_context
 @coroutine
 async def status(context: click.Context, output: str, check: bool) -> None:
-    """Show what a disaster would lose now, the last trial, and problems (!)."""
+    """Show what a disaster would lose now, the last trial, and problems (!).
+
+    `qd -n NAME backup status` lists only the claims of that namespace, but still all problems.
+    """
     async with settings_of(context).connected() as client:
         state = await current_status(client)
         backups = await list_backups(client, state.plan.place_id)
         volumes = [one for one in await list_local_volumes(client) if claim_of(one)]
+    volumes = [one for one in volumes if _is_in(given_namespace(context), claim_of(one))]
     now_ms = SystemClock().wall_ms()
     problems = [f"{one.what}. {one.remedy}" for one in problems_of(state, now_ms)]
     current = [(volume, current_backup(volume, backups)) for volume in sorted(volumes, key=claim_of)]

@@ -11,8 +11,10 @@ import click
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import coroutine, err
+from controlplane.cli.global_options import given_namespace
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.kube.encoding.documents import dump_yaml
+from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import Contents, ObjectId, contents_of
 
 #: The folder for objects without a namespace.
@@ -25,8 +27,10 @@ CLUSTER_FOLDER = "_cluster"
 @click.option("--events", is_flag=True, help="Also export Events.")
 @source_options
 @encryption_option
+@click.pass_context
 @coroutine
 async def export(
+    context: click.Context,
     source: str,
     folder: Path,
     events: bool,
@@ -41,10 +45,16 @@ async def export(
     SOURCE is a snapshot file, or a folder or URL with backups. Objects include the fields that the server sets; import
     ignores these. Values are in plain text, also those of Secrets and passwords in ConfigMaps. Only your account can
     read the files; keep it that way. Keys of the etcd API that are no objects are not exported.
+
+    `qd -n NAME snapshot export` writes only that namespace.
     """
     async with snapshot_file(Source(source, to_revision, to_time, key_file, cluster)) as path:
         found = await asyncio.to_thread(contents_of, path, encryption_provider_config)
     chosen = [which for which in found.ordered() if events or which.kind != "Event"]
+    if namespace := given_namespace(context):
+        if not (inside := set(in_namespace(found, namespace))):
+            raise ConfigError(f"the snapshot has no namespace {namespace!r}")
+        chosen = [which for which in chosen if which in inside]
     if str(folder) == "-":
         click.echo(_stream(found, chosen), nl=False)
     else:

@@ -14,12 +14,14 @@ from controlplane.api.codec import to_dict
 from controlplane.api.rules.core.pod_defaults import unmerge_label_keys
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import Client, CommandError, coroutine, err, settings_of
+from controlplane.cli.global_options import given_namespace
 from controlplane.cli.kinds import label_of, row_of
 from controlplane.cli.manifests import read_manifests, refusal_text
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse, Unstructured
+from controlplane.recovery.objects.selection import in_namespace
 from controlplane.recovery.resources import (
     Contents,
     ObjectId,
@@ -57,8 +59,17 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
     that manifest, or restore the whole snapshot, which validates nothing.
 
     If a file is invalid, the others are still applied. A file may have 64 MiB, each document in it 4 MiB.
+
+    `qd -n NAME snapshot import` applies only the objects of that namespace.
     """
     contents = _read(folder)
+    chosen = contents.ordered()
+    if namespace := given_namespace(context):
+        if not (inside := set(in_namespace(contents, namespace))):
+            raise ConfigError(f"no manifest names the namespace {namespace!r}; to import all of them, leave out -n")
+        if skipped := len(chosen) - len(inside):
+            err.print(f"skipped {skipped} objects outside the namespace {namespace}")
+        chosen = [which for which in chosen if which in inside]
     refused = contents.refused
     has_definitions = any(which.kind == "CustomResourceDefinition" for which in contents.objects)
     #: Namespaces that a real run would have created by now. Used only in a dry run.
@@ -66,7 +77,7 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
     #: The kind information, by apiVersion and kind.
     infos: dict[tuple[str, str], KindInfo | None] = {}
     async with settings_of(context).connected() as client:
-        for which in contents.ordered():
+        for which in chosen:
             obj = contents.objects[which]
             if is_derived(obj):
                 continue

@@ -26,6 +26,7 @@ from controlplane.cli.common import (
     find_folder,
     settings_of,
 )
+from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import offer_namespaces
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
@@ -100,6 +101,11 @@ async def restore(
     With --namespace or --object, only these objects are restored: missing ones are created, changed ones are reset, and
     newer ones stay. `qd backup undo` takes that back.
     """
+    if namespace == "" or (is_typed(context, "namespace") and not given_namespace(context)):
+        raise ConfigError("--namespace is empty: give a name, or leave out the option to restore the whole cluster")
+    namespace = given_namespace(context) or (settings_of(context).namespace if objects else "")
+    if name is not None and (namespace or objects):
+        raise ConfigError("--name writes the whole state for a member: leave out --namespace and --object, or --name")
     if dry_run and not (namespace or objects):
         raise ConfigError(
             "--dry-run needs --namespace or --object; `qd diff SOURCE` shows the changes of a full restore"

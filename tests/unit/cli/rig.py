@@ -67,7 +67,7 @@ class Rig:
     ages."""
 
     def __init__(self) -> None:
-        store = Store()
+        self.store = store = Store()
         self.raft = FakeRaft(store)
         clock = SystemClock()
         self.rand = SeededRand(1)  # shared by all: two equal sequences would give two writes the same request ID
