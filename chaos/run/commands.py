@@ -81,27 +81,38 @@ async def run_command(words: Sequence[str], timeout_s: float, environment: Mappi
         FaultError: the command cannot be started.
         CommandTimeoutError: the command did not end in time.
     """
-    try:
-        transport, output = await asyncio.get_running_loop().subprocess_exec(
+    starting = asyncio.create_task(
+        asyncio.get_running_loop().subprocess_exec(
             _Output, *words, stdin=subprocess.DEVNULL, env={**os.environ, **environment}, start_new_session=True
         )
+    )
+    try:
+        transport, output = await asyncio.shield(starting)  # a cancelled start would kill only the first process
+    except asyncio.CancelledError:
+        with keep_cancellation():
+            await _kill_group(*await starting)
+        raise
     except (OSError, ValueError) as error:
         raise FaultError(f"cannot start {words[0]}: {error}") from error
     try:
         in_time = await _is_set_within(output.exited, timeout_s)
     finally:
-        with suppress(ProcessLookupError, PermissionError):  # the group has ended, or only `sudo` is left of it
-            os.killpg(transport.get_pid(), signal.SIGKILL)
         with keep_cancellation():
-            try:
-                await _is_set_within(output.closed, _ENDING_S)
-            finally:
-                transport.close()
+            await _kill_group(transport, output)
     stdout, stderr = (stream.decode(errors="replace") for stream in output.streams.values())
     result = CommandOutcome(transport.get_returncode() or 0, stdout, stderr)
     if not in_time:
         raise CommandTimeoutError(result.with_output(f"the command did not end within {timeout_s:g} s"))
     return result
+
+
+async def _kill_group(transport: asyncio.SubprocessTransport, output: _Output) -> None:
+    with suppress(ProcessLookupError, PermissionError):  # the group has ended, or only `sudo` is left of it
+        os.killpg(transport.get_pid(), signal.SIGKILL)
+    try:
+        await _is_set_within(output.closed, _ENDING_S)
+    finally:
+        transport.close()
 
 
 async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:

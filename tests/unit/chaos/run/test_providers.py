@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -222,15 +223,19 @@ def is_running(pid: int) -> bool:
         return False
 
 
-@pytest.mark.parametrize("end", ["exit", "cancel"])
+@pytest.mark.parametrize("end", ["exit", "cancel", "cancel during the start"])
 async def test_the_children_of_a_command_end_with_it(tmp_path: Path, end: str) -> None:
     path = tmp_path / "pid"
     script = 'sleep 60 & echo $! > "$FILE.new"; mv "$FILE.new" "$FILE"' + ("" if end == "exit" else "; wait")
+    others = set(psutil.Process().children())
     running = asyncio.create_task(run_command(("sh", "-c", script), 30, {"FILE": str(path)}))
     async with asyncio.timeout(20):
-        while not path.exists():  # noqa: ASYNC110 - another process writes it
-            await asyncio.sleep(0.01)
-        if end == "cancel":
+        while not path.exists():
+            if end == "cancel during the start" and set(psutil.Process().children()) - others:
+                time.sleep(0.01)  # noqa: ASYNC251 - the loop must not finish the start
+            else:
+                await asyncio.sleep(0)
+        if end != "exit":
             running.cancel()
         await asyncio.wait([running])
         while is_running(int(path.read_text())):  # noqa: ASYNC110
