@@ -10,7 +10,6 @@ import asyncio
 import base64
 import json
 import logging
-import os
 import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from controlplane.client.caches import EventSink
 from controlplane.client.interface import ApiError, NotFoundError
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from node.ingress.routes import IngressRoutes, TlsSecret
+from node.runtime.kernel import memfd_create
 
 __all__ = ["IngressCertificates", "ReadSecret"]
 
@@ -113,7 +113,7 @@ def _context_of(certificate: bytes, key: bytes) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols(["http/1.1"])
-    with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # OpenSSL reads keys only from files
+    with open(memfd_create("certificate"), "wb", buffering=0) as file:  # OpenSSL reads keys only from files
         file.write(certificate + b"\n" + key)
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=b"")  # None would ask at the terminal
     return context
