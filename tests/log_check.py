@@ -15,6 +15,12 @@ from tools.harness.logs import collected_logs
 
 _LOGS = pytest.StashKey[LogReader]()
 _SHOWN = 3
+#: grpcio logs these at random moments if a process runs one event loop after another, as only tests do. They have no
+#: frame of our code, and may appear in a later test than the one whose loop has ended.
+_GRPCIO_NOISE = (
+    r"^\S+ asyncio Exception in callback PollerCompletionQueue\._handle_events",
+    r"^\S+ grpc\._cython\.cygrpc Exception not handled .*\nTraceback .*\n.*_schedule_rpc_coro\n.*CancelledError$",
+)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -29,7 +35,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.when == "setup" and report.passed:  # the test still runs, and its report has the errors of its fixtures
         return report
     provoked = [pattern for marker in item.iter_markers("provokes") for pattern in marker.args]
-    if errors := unexpected_errors(item.session.stash[_LOGS].read(), provoked):
+    if errors := unexpected_errors(item.session.stash[_LOGS].read(), [*provoked, *_GRPCIO_NOISE]):
         text = "\n\n".join([
             f"unexpected error in a log ({len(errors)} in all): {summary(errors[0])}",
             *errors[:_SHOWN],

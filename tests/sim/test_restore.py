@@ -151,6 +151,7 @@ def test_who_is_caught_up_by_a_snapshot_in_the_middle_ends_equal() -> None:
     caught_up_in_the_middle()
 
 
+@pytest.mark.provokes("ViolationError")
 def test_it_fails_when_snapshots_lack_what_is_staged() -> None:
     def forgetful(node: SimNode) -> None:
         store: Any = node.machine.store

@@ -445,6 +445,7 @@ async def test_a_replica_that_stops_while_it_saves_a_snapshot_closes_the_file(
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("part", ["advance_reads", "receive_read_message"])
+@pytest.mark.provokes("KeyError: 'a defect'")
 async def test_a_defect_outside_a_step_stops_the_replica(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, part: str
 ) -> None:
@@ -463,6 +464,7 @@ async def test_a_defect_outside_a_step_stops_the_replica(
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("method", ["propose", "link_up", "link_down", "peer_died"])
+@pytest.mark.provokes("RuntimeError: a bug")
 async def test_an_exception_in_the_core_outside_a_step_stops_the_replica(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:

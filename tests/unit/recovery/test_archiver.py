@@ -359,6 +359,7 @@ async def test_what_was_missed_comes_in_one_go(rig: Rig, monkeypatch: pytest.Mon
         assert [name.last - name.first + 1 for name in rig.life.repository.segments()] == [20, 20, 5]
 
 
+@pytest.mark.provokes("ZeroDivisionError")
 async def test_a_defect_in_the_archive_does_not_end_it(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     async with rig.running() as task:
         monkeypatch.setattr(Repository, "save_segment", lambda *_: 1 / 0)

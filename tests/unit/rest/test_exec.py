@@ -75,7 +75,7 @@ async def test_a_client_is_missed_though_its_input_still_waits(site: Site, monke
         await socket.send_bytes(b"\x00more than is kept")
         await vanish(socket)
         await asyncio.wait_for(site.agents.gone.wait(), 60)
-        await asyncio.wait({sending})
+        await asyncio.gather(sending, return_exceptions=True)  # it fails if the connection has ended first
 
 
 async def test_attached_is_who_gives_no_command(site: Site) -> None:

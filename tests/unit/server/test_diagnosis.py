@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import pytest
 from prometheus_client import CollectorRegistry
 
 from controlplane.api.flow.report import CallerLoad
@@ -87,6 +88,7 @@ async def run_for(diagnosis: ReplicaDiagnosis, clock: VirtualClock, seconds: flo
     await asyncio.gather(running, return_exceptions=True)
 
 
+@pytest.mark.provokes("event=diagnosis_failed")
 async def test_a_defect_in_the_rules_is_logged_and_does_not_stop_the_replica(caplog) -> None:
     clock = VirtualClock()
     await run_for(leader_with(lambda: [None], clock), clock, 11)
