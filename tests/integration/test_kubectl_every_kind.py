@@ -33,8 +33,11 @@ UNBOUND_POD = {
     "metadata": {"name": "to-bind"},
     "spec": {"containers": [{"name": "app", "image": "app:1"}]},
 }
-#: kubectl 1.20 describes these kinds only in beta versions, which Kubernetes has removed.
-DESCRIBED_IN_BETA = {"CronJob", "EndpointSlice", "PodDisruptionBudget"}
+#: Up to this minor version, kubectl describes a kind only in a beta version, which is not served.
+DESCRIBED_IN_BETA = {
+    "CronJob": 20, "EndpointSlice": 20, "PodDisruptionBudget": 20, "IPAddress": 32, "ServiceCIDR": 32,
+    "VolumeAttributesClass": 33,
+}  # fmt: skip
 #: The server drops fields of these samples, or adds to their atomic lists. Those values then differ from the last
 #: applied ones, so a server-side apply cannot take them over without a conflict. A kube-apiserver does the same.
 CHANGED_BY_SERVER = {
@@ -209,8 +212,7 @@ def test_create_get_describe_and_delete_by_name(cluster):
     listed = json.loads(cluster.kubectl("get", kinds, "-A", "-l", f"{MARK}=created", "-o", "json")[0])["items"]
     assert set(map(kind_of, listed)) == set(map(kind_of, objects))
     version = json.loads(cluster.kubectl("version", "--client", "-o", "json")[0])["clientVersion"]
-    if int(version["minor"].rstrip("+")) <= 20:
-        objects = [one for one in objects if one["kind"] not in DESCRIBED_IN_BETA]
+    objects = [one for one in objects if int(version["minor"].rstrip("+")) > DESCRIBED_IN_BETA.get(one["kind"], 0)]
     described = re.findall(r"^Name:\s+(\S+)", cluster.by_name("describe", objects=objects), re.MULTILINE)
     assert sorted(described) == sorted(one["metadata"]["name"] for one in objects)
     cluster.by_name("delete", "--wait=false")
