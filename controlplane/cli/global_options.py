@@ -147,8 +147,6 @@ def _check(context: click.Context) -> None:
             fail(f"{command} cannot honour {_variable(option)}: {refusal.reason}. {refusal.advice}", EXIT_USAGE)
         if refusal.variable == "warn":
             err.print(f"warning: {command} ignores {_variable(option)}: {refusal.reason}")
-    if is_typed(context, "namespace"):
-        _refuse_second_namespace(context)
     if is_typed(context, "folder") and root.params["endpoints"] and not is_typed(context, "endpoints"):
         _prefer_folder(context)
 
@@ -157,14 +155,6 @@ def _variable(option: click.Parameter) -> str:
     """Return the name of the variable from which an option has its value."""
     names = [option.envvar] if isinstance(option.envvar, str) else option.envvar or []
     return next((name for name in names if environ.get(name)), option.opts[0])
-
-
-def _refuse_second_namespace(context: click.Context) -> None:
-    before, after = settings_of(context).namespace, context.params.get("namespace")
-    if before and context.get_parameter_source("namespace") is ParameterSource.COMMANDLINE and after != before:
-        fail(f"two namespaces are given, {before!r} and {after!r}. Leave out one of them", EXIT_USAGE)
-    if before and context.params.get("all_namespaces"):
-        fail(f"both --namespace {before} and --all-namespaces are given. Leave out one of them", EXIT_USAGE)
 
 
 def _prefer_folder(context: click.Context) -> None:

@@ -416,10 +416,6 @@ def test_a_command_without_rules_refuses_every_global_option(offline: Bench, opt
 @pytest.mark.parametrize(
     "line",
     [
-        "-n shop get pods -n other",
-        "-n shop delete pods --all -A",
-        "-n shop snapshot restore s.qdsnap -n other --yes",
-        "-n shop chaos run pod-kill -n other",
         "-n shop rebalance --auto on",
         "-n shop local restore s.qdsnap --yes",
         "-n shop backup disable",
@@ -442,6 +438,7 @@ def test_a_line_that_may_mean_something_else_is_refused(offline: Bench, line: st
     [
         "-n shop get pods -n shop",
         "-n shop member list",
+        "-n shop get pods -A",
         "-n default chaos demo",
         "--folder empty uninstall --data-dir ./empty",
         "--folder given certs --pki given/pki show",

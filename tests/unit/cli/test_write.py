@@ -248,7 +248,7 @@ def test_the_namespace_may_come_before_the_command(rig: Rig, monkeypatch: pytest
         rig.put(f"{{apiVersion: v1, kind: Namespace, metadata: {{name: {name}}}}}")
     rig.put(pod("a", namespace="blue"))
     assert rig.ok("-n", "blue", "get", "pods", "-o", "name") == "pod/a\n"
-    assert rig.run("-n", "green", "get", "pods", "-n", "blue").exit_code == 2
+    assert rig.ok("-n", "green", "get", "pods", "-n", "blue", "-o", "name") == "pod/a\n"
     monkeypatch.setenv("QD_NAMESPACE", "blue")
     assert rig.ok("get", "pods", "-o", "name") == "pod/a\n"
     assert rig.ok("-n", "green", "get", "pods", "-o", "name") == ""
