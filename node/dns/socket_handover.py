@@ -41,7 +41,10 @@ def leave_socket(sock: socket.socket, path: Path) -> None:
             (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
         ]
         argv = [sys.executable, "-ISc", _HOLDER, str(_HOLD_S)]
-        os.posix_spawn(sys.executable, argv, os.environ, file_actions=descriptors, setsid=True)
+        try:
+            os.posix_spawn(sys.executable, argv, os.environ, file_actions=descriptors, setsid=True)
+        except NotImplementedError:  # conda-forge's Python; a group of its own also spares it the agent's signals
+            os.posix_spawn(sys.executable, argv, os.environ, file_actions=descriptors, setpgroup=0)
 
 
 def take_socket(path: Path) -> socket.socket | None:
