@@ -150,10 +150,13 @@ async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None
         return
     if (recovery := VolumeRecovery.decode(path.read_text())) is None:
         raise ConfigError(f"{path} is damaged; remove it, and run `qd backup move` for each lost node")
+    pods: list[Pod] | None = None
     while True:
         try:
             async with GrpcClient([endpoint], credentials=Reloader(pki_of(folder).admin)) as client:
-                await _carry_out(recovery, client, clock)
+                if pods is None:  # list only once: after a failed attempt, pods that must be created again may be gone
+                    pods = [pod for pod in await list_objects(client, Pod) if pod.spec.nodeName in recovery.nodes]
+                await _carry_out(recovery, pods, client, clock)
             break
         except ApiError as error:
             if str(error) != said and not isinstance(error, ConflictError):
@@ -162,15 +165,14 @@ async def finish_recovery(folder: Path, endpoint: str, say: Callable[[str], None
     path.unlink()
 
 
-async def _carry_out(recovery: VolumeRecovery, client: ApiClient, clock: Clock) -> None:
+async def _carry_out(recovery: VolumeRecovery, pods: list[Pod], client: ApiClient, clock: Clock) -> None:
+    """``pods`` are the pods of the lost nodes. A controller deletes them as soon as their nodes are removed."""
     settings = await read_settings(client)
     if settings is not None and recovery.place:
         moved = replace(settings, place=recovery.place, environment=recovery.environment or settings.environment)
         moved = replace(moved, predecessor=recovery.predecessor)
         await write_settings(client, replace(moved, cluster_id="", since_ms=clock.wall_ms()))
-    # Remove the nodes first: they still look ready, so the scheduler would choose them. Their pods are removed by a
-    # controller, so list the pods before.
-    pods = [pod for pod in await list_objects(client, Pod) if pod.spec.nodeName in recovery.nodes]
+    # Remove the nodes first: they still look ready, so the scheduler would choose them.
     for name, uid in recovery.nodes.items():
         with contextlib.suppress(NotFoundError, ConflictError):  # a new machine may have that name already
             await client.delete(Node, name, uid=uid)
