@@ -352,7 +352,7 @@ class Access:
         if not caller.limited:
             return
         if old is None and request.operation.verb != "create":
-            attributes = attributes_of(kind, "create", new.metadata.namespace, "")
+            attributes = attributes_of(kind, "create", new.metadata.namespace, new.metadata.name)
             if not await self.why(caller.user, attributes):
                 raise forbidden(caller.user, attributes)
         grants_more = kind.group == GROUP and (old is None or _grants(old) != _grants(new))

@@ -197,3 +197,24 @@ async def test_nobody_has_definitions_read_who_may_not_ask_for_the_kind(site: Si
     ) as answer:
         assert answer.status == 404
     assert len(looks) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "content_type"), [("PATCH", "application/apply-patch+yaml"), ("PUT", "application/json")]
+)
+async def test_an_apply_or_update_creates_only_the_objects_that_the_caller_may_create(
+    site: Site, method: str, content_type: str
+) -> None:
+    """Regression: a permission to create with ``resourceNames`` was ignored, although the URL names the object."""
+
+    async def write(name: str) -> int:
+        body = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name}}
+        path = f"/apis/coordination.k8s.io/v1/namespaces/default/leases/{name}?fieldManager=alice"
+        return (await site.ask("alice", method, path, body, Content_Type=content_type))[0]
+
+    leases = {"apiGroups": ["coordination.k8s.io"], "resources": ["leases"]}
+    await site.gate.let({"verbs": ["patch", "update"], **leases}, "default")
+    assert await write("mine") == 403
+    await site.gate.let({"verbs": ["create"], "resourceNames": ["mine"], **leases}, "default", "creator")
+    assert (await write("mine"), await write("other")) == (201, 403)
+    assert await site.gate.cluster.names("leases", namespace="default") == ["mine"]
