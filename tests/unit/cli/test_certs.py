@@ -196,3 +196,14 @@ def test_the_certificates_of_a_machine_are_found_from_any_folder(
     (machine / "machine.json").touch()
     assert str(machine / "pki" / "ca.crt") in CliRunner().invoke(cli, ["certs", "show", "-o", "json"]).output
     assert CliRunner().invoke(cli, ["certs", "init"]).exit_code == 2
+
+
+def test_a_certificate_of_another_authority_is_neither_revoked_nor_removed(folder: Path, tmp_path: Path) -> None:
+    other = tmp_path / "other"
+    for each in (folder, other):
+        certs(each, "init")
+        certs(each, "issue", "user", "alice")
+    (folder / "users/alice.crt").write_bytes((other / "users/alice.crt").read_bytes())
+    before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    assert "not a certificate of this authority" in certs(folder, "revoke", "alice").output
+    assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before

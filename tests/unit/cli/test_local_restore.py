@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.replaced import keep_data
 from tests.unit.cli.commands import qd
 
 
@@ -14,3 +17,21 @@ def test_local_restore_asks_first(cluster: LocalCluster, snapshot_file: Path) ->
     assert result.exit_code == 1
     assert "Replace the data of 1 replicas" in result.stderr
     assert LocalCluster.open(cluster.root).spec.token == token
+
+
+@pytest.mark.parametrize("is_mount", [False, True])
+def test_each_restore_keeps_the_replaced_data_in_a_folder_of_its_own(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, is_mount: bool
+) -> None:
+    data = cluster.replica_dir(cluster.spec.replicas[0].name)
+    monkeypatch.setattr(Path, "is_mount", lambda path: is_mount and path == data)
+    for text in ("first", "second"):
+        (data / "wal").mkdir(parents=True)
+        (data / "wal" / "log").write_text(text)
+        (data / ".hidden").write_text(text)
+        keep_data(cluster)
+        assert data.exists() == is_mount
+        assert not list(data.glob("*"))
+    for name in ("wal/log", ".hidden"):
+        kept = [(cluster.root / f"before-restore-{number}" / data.name / name).read_text() for number in (1, 2)]
+        assert kept == ["first", "second"]

@@ -330,3 +330,17 @@ def test_no_needed_machine_is_removed_under_random_faults(seed):
         assert not site.violations
 
     play(story, machines=5, seed=seed, site_class=CheckedSite)
+
+
+@pytest.mark.parametrize("add", [add_volume, add_replica, add_bare_pod])
+def test_a_machine_that_never_registers_is_kept_if_an_object_needs_it(add):
+    async def story(site):
+        site.boot_s = None
+        await site.scale(5)
+        await site.until(lambda: len(site.added) == 2, 15)
+        await add(site, "m2")
+        await site.until(lambda: "ScaleUpTimedOut" in site.events.reasons(), 40)
+        await asyncio.sleep(10)
+        assert "m2" not in site.removed
+
+    play(story)

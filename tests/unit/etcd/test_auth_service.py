@@ -17,6 +17,7 @@ from controlplane.etcd.cluster import ClusterService
 from controlplane.etcd.kv import KVService
 from controlplane.etcd.lease import LeaseService
 from controlplane.etcd.locks import ElectionService, LockService
+from controlplane.etcd.maintenance import MaintenanceService
 from controlplane.pb.etcd import auth_pb2, v3election_pb2, v3lock_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
@@ -488,3 +489,24 @@ async def test_a_certificate_names_the_user_unless_a_token_does(desk: Desk, monk
     assert await refused(desk.put(b"a/1", showing("system:node:n1", "system:nodes"))) == DENIED
     showing("stranger")
     assert await desk.put(b"b", root_token) == 4
+
+
+async def test_only_root_may_defragment_or_hash_the_store(desk: Desk) -> None:
+    replica, alice, root = desk.replica, await desk.login("alice"), await desk.login("root")
+    service = MaintenanceService(replica.kv, replica.raft, replica.store, replica.authorizer, replica.clock)
+    await desk.put(b"a/1", alice)
+    for context, refusal in ((alice, DENIED), (NOBODY, EMPTY)):
+        assert await refused(service.Defragment(e.DefragmentRequest(), context)) == refusal
+        assert await refused(service.Hash(e.HashRequest(), context)) == refusal
+    before = await service.Hash(e.HashRequest(), root)
+    await service.Defragment(e.DefragmentRequest(), root)
+    assert (await service.Hash(e.HashRequest(), root)).hash == before.hash
+    assert await desk.get(b"a/1", alice) == 1
+
+
+async def test_only_root_may_delete_a_role_and_its_users_lose_its_permissions(desk: Desk) -> None:
+    alice, request = await desk.login("alice"), e.AuthRoleDeleteRequest(role="r")
+    assert await refused(desk.users.RoleDelete(request, alice)) == DENIED
+    await desk.put(b"a/1", alice)
+    await desk.users.RoleDelete(request, await desk.login("root"))
+    assert await refused(desk.put(b"a/1", await desk.login("alice"))) == DENIED

@@ -84,6 +84,9 @@ class Member(
     async def Put(self, request: Any, context: Context) -> Any:
         return await self._answer(request, context, e.PutResponse(header=_header()))
 
+    async def DeleteRange(self, request: Any, context: Context) -> Any:
+        return await self._answer(request, context, e.DeleteRangeResponse(header=_header()))
+
     async def Txn(self, request: Any, context: Context) -> Any:
         done = e.TxnResponse(header=_header(), succeeded=True)
         if request.success and request.success[0].HasField("request_txn"):
@@ -94,6 +97,9 @@ class Member(
 
     async def LeaseGrant(self, request: Any, context: Context) -> Any:
         return await self._answer(request, context, e.LeaseGrantResponse(header=_header(), ID=request.ID, TTL=5))
+
+    async def LeaseRevoke(self, request: Any, context: Context) -> Any:
+        return await self._answer(request, context, e.LeaseRevokeResponse(header=_header()))
 
     async def LeaseTimeToLive(self, request: Any, context: Context) -> Any:
         empty = e.LeaseTimeToLiveResponse(header=_header(), ID=request.ID, TTL=4, grantedTTL=5)

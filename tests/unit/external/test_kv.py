@@ -131,6 +131,32 @@ async def test_a_grant_that_turns_out_to_have_happened_is_answered() -> None:
     assert granted.ID == only.requests[0].ID == only.requests[1].ID
 
 
+async def test_a_deletion_with_an_unknown_outcome_is_repeated_only_with_an_id() -> None:
+    request = e.DeleteRangeRequest(key=b"k")
+    async with member(Failure(text=TIMED_OUT)) as only, connected(only.endpoint) as kv:
+        with pytest.raises(StatusError) as failed:
+            await kv.delete_range(request)
+        assert failed.value.unknown_outcome
+        assert only.requests == [request]
+        await kv.put(e.PutRequest(key=b"warm"), request_id=b"w" * 16)
+        only.requests.clear()
+        only.answers = [Failure(text=TIMED_OUT)]
+        assert (await kv.delete_range(request, request_id=ID)).header.revision == 7
+    first, second = only.requests
+    assert first == second
+    assert first.compare[0].key.endswith(ID.hex().encode())
+
+
+async def test_a_missing_lease_counts_as_revoked_only_after_an_attempt_with_an_unknown_outcome() -> None:
+    missing = Failure(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
+    async with member(Failure(text=TIMED_OUT), missing, missing) as only, connected(only.endpoint) as kv:
+        await kv.lease_revoke(e.LeaseRevokeRequest(ID=5), request_id=ID)
+        with pytest.raises(StatusError) as failed:
+            await kv.lease_revoke(e.LeaseRevokeRequest(ID=5), request_id=ID)
+    assert failed.value.code is Code.NOT_FOUND
+    assert len(only.requests) == 3
+
+
 # -- authentication ------------------------------------------------------------------------------------------------
 
 

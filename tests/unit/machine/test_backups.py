@@ -249,3 +249,14 @@ def test_an_authoritys_key_that_was_moved_away_leaves_the_backups_too(old: Path)
     (old / "pki" / "ca.key").unlink()
     backups.save_keys(OLD, old)
     assert "PRIVATE KEY" not in (backups_of(old) / backups.KEYS_FILE).read_text()
+
+
+@pytest.mark.usefixtures("state")
+async def test_a_restore_does_not_overwrite_another_authority(old: Path, tmp_path: Path) -> None:
+    new = tmp_path / "n1"
+    other = Pki.create(new / "pki").folder
+    before = {path: path.read_bytes() for path in other.rglob("*") if path.is_file()}
+    with pytest.raises(ConfigError, match="has another certificate authority"):
+        await restore_cluster(Source(str(backups_of(old))), None, NEW, new, new_authority=False)
+    assert {path: path.read_bytes() for path in before} == before
+    assert not (new / "replica").exists()

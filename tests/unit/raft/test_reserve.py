@@ -158,3 +158,15 @@ def test_a_stopped_replica_keeps_its_reserve_only_on_a_nearly_full_disk(
     assert disk_bytes(small) // (100 * KIB) == (0 if has_plenty else 10)
     log.restart()
     log.close()
+
+
+def test_a_spare_with_data_is_not_adopted(tmp_path: Path) -> None:
+    """A crash can undo the renaming of a spare. Its old records must not appear in the next segment."""
+    spare = tmp_path / "reserve"
+    spare.write_bytes(b"old records")
+    reserve = LogReserve(tmp_path, MIB)
+    reserve.open()
+    try:
+        assert not spare.exists() or spare.read_bytes() == b""
+    finally:
+        reserve.close()

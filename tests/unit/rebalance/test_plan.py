@@ -130,3 +130,12 @@ def test_the_record_limits_moves_and_pauses_longer_after_each_failure() -> None:
 @pytest.mark.parametrize("text", ["", "[]", '{"moves": "x"}', '{"moves": null}', '{"moves": 1e999}'])
 def test_a_damaged_record_is_empty(text: str) -> None:
     assert MoveRecord.of(ReplicaSet(metadata={"annotations": {RECORD: text}})) == MoveRecord()
+
+
+def test_pods_that_are_not_safe_to_evict_stay() -> None:
+    web = workload([3, 0, 0])
+    for pod in web.pods:
+        pod.metadata.annotations["cluster-autoscaler.kubernetes.io/safe-to-evict"] = "false"
+    counts, reason = outcome(web, nodes(3))
+    assert counts == [3, 0, 0]
+    assert "safe-to-evict=false" in reason

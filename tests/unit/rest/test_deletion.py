@@ -159,3 +159,10 @@ async def test_a_deletion_that_removes_the_last_finalizer_returns_the_stored_obj
     assert int(answer["metadata"].pop("resourceVersion")) > int(stored["metadata"].pop("resourceVersion"))
     assert (status, answer) == (200, stored)
     assert (await site.ask("GET", f"{accounts}/a"))[0] == 404
+
+
+async def test_an_eviction_may_not_ask_to_ignore_read_errors_of_the_store(site: Site) -> None:
+    made = await site.cluster.create(pod("p", node="n"))
+    status, refused = await evict(site, ignoreStoreReadErrorWithClusterBreakingPotential=True)
+    assert (status, refused["reason"]) == (422, "Invalid")
+    assert await site.cluster.get("pods", "p") == made

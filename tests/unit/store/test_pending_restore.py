@@ -357,3 +357,26 @@ def test_freeing_memory_continues_after_a_restore_has_replaced_the_state(
     wanted = kvs(driver.store)
     assert len(list(steps)) == 1
     assert kvs(driver.store) == wanted
+
+
+def key_record(**fields: int) -> bytes:
+    stored = KeyValue(key=b"k", create_revision=2, mod_revision=2, **fields)
+    return record(b"K", bytes(SUB_BYTES) + stored.SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("records", "reason"),
+    [
+        pytest.param(key_record(version=0), "a key that was deleted", id="deleted key"),
+        pytest.param(key_record(version=1, lease=9), "lease 9, which does not exist", id="missing lease"),
+        pytest.param(key_record(version=1) + record(b"L", b""), "has no place here", id="lease after key"),
+        pytest.param(record(b"L", b"\xff"), "does not decode", id="invalid record"),
+    ],
+)
+def test_an_invalid_record_ends_the_restore_and_keeps_the_state(records: bytes, reason: str) -> None:
+    driver = filled()
+    before, restore = kvs(driver.store), Restore(driver.store)
+    ok(driver.apply(restore.commands()[0]))
+    assert reason in refusal(driver.apply(Command(restore_chunk=RestoreChunk(id=ID, number=0, records=records))))
+    refusal(driver.apply(restore.commit()))
+    assert (kvs(driver.store), driver.store.restoring) == (before, None)

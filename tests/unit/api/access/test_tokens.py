@@ -15,6 +15,7 @@ from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.service import add_services
+from controlplane.base.errors import Code
 from controlplane.base.identity import member
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -215,3 +216,13 @@ async def test_an_invalid_token_request_is_refused_with_the_reason(gate: Gate, t
     ):
         assert why in await refused(tokens.issue("default", "robot", spec))
     assert "not found" in await refused(tokens.issue("default", "nobody", {}))
+
+
+async def test_a_token_with_padding_or_a_header_that_is_no_object_is_refused(tokens: ServiceAccountTokens) -> None:
+    token, _ = await tokens.issue("default", "robot", {})
+    await tokens.user_of(token)
+    empty_list = base64.urlsafe_b64encode(b"[ ]").decode()
+    for changed in (f"{token}=", f"{empty_list}.{token.partition('.')[2]}"):
+        with pytest.raises(ApiError) as caught:
+            await tokens.user_of(changed)
+        assert caught.value.code is Code.UNAUTHENTICATED

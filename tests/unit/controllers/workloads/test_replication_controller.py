@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
-from controlplane.client.interface import InvalidError
+from controlplane.base.errors import Code
+from controlplane.client.fenced import FencedClient
+from controlplane.client.interface import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ReplicationController
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
@@ -91,3 +93,24 @@ async def test_one_that_would_not_find_its_own_pods_is_refused() -> None:
     async with fleet(0) as f:
         with pytest.raises(InvalidError, match="does not match template"):
             await f.apply(CONTROLLER, selector={"app": "other"})
+
+
+async def test_a_refused_deletion_is_reported_and_retried_without_deleting_more_pods(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def refuse(*_args: Any, **_options: Any) -> None:
+        raise ApiError(Code.PERMISSION_DENIED, "denied by a webhook")
+
+    async with fleet() as f:
+        await f.apply(CONTROLLER)
+        await f.live(1)
+        before = set(await f.pods())
+        with monkeypatch.context() as patched:
+            patched.setattr(FencedClient, "delete", refuse)
+            await f.apply(CONTROLLER, replicas=2)
+            await f.live(1)
+            (condition,) = (await f.status(ReplicationController, "web"))["conditions"]
+            assert (condition["type"], condition["reason"]) == ("ReplicaFailure", "FailedDelete")
+        await f.pass_time(5)
+        assert len(before & set(await f.pods())) == len(await f.pods()) == 2
+        assert "conditions" not in await f.status(ReplicationController, "web")

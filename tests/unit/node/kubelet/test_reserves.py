@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -128,3 +129,16 @@ async def test_a_pod_is_not_charged_for_the_old_files_of_its_volume(node: SmallD
     await node.machine.assigned(with_volume("db", old.parent))
     await node.write(node.top / "films", 55)
     assert node.evicted() == []
+
+
+async def test_only_the_containers_of_the_evicted_pod_lose_their_writable_layers(
+    node: SmallDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout, runtime = node.machine.layout, node.machine.runtime
+    listed = runtime.list_containers
+    monkeypatch.setattr(runtime, "list_containers", lambda: [replace(one, log_is_cri=True) for one in listed()])
+    await node.machine.assigned(with_volume("web"), with_volume("hog"))
+    assert len(listed()) == 2
+    await node.write(layout.volume("uid-hog", "data") / "file", 95)
+    await node.until(lambda: len(listed()) < 2)
+    assert (node.evicted(), [one.pod_uid for one in listed()]) == (["hog"], ["uid-web"])

@@ -358,3 +358,16 @@ async def test_an_unknown_stop_signal_is_replaced_by_sigterm(process_runtime: Pr
     info = await run(process_runtime, "sleep", "300", stop_signal="SIGNONE")
     await process_runtime.stop_container(info.id, 60)
     assert process_runtime.status(info.id).signal == signal.SIGTERM
+
+
+async def test_removing_a_container_removes_only_its_own_files_and_only_after_it_has_ended(
+    process_runtime: ProcessRuntime, layout: Layout
+) -> None:
+    ended = await process_runtime.wait((await run(process_runtime, "echo", "first")).id)
+    running = await run(process_runtime, "sleep", "300", attempt=1)
+    with pytest.raises(ContainerRuntimeError, match="still runs"):
+        await process_runtime.remove_container(running.id)
+    await process_runtime.remove_container(ended.id)
+    assert [one.id for one in process_runtime.list_containers()] == [running.id]
+    for info, is_kept in ((ended, False), (running, True)):
+        assert (info.log_path.exists(), layout.record(UID, info.id).exists()) == (is_kept, is_kept)

@@ -1,0 +1,44 @@
+"""Which pods of a DaemonSet are deleted, and which stay."""
+
+from __future__ import annotations
+
+from controlplane.base.clock import ManualClock
+from controlplane.base.cooperative import run_cooperatively
+from controlplane.controllers.workloads.daemonset_decide import decide, new_pod
+from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+
+NOW_S = 1_000
+SET = DaemonSet(metadata={"name": "log", "namespace": "default", "uid": "set"})
+
+
+def pod(suffix: str, node: str, *, age_s: int = 100, revision: str = "new", phase: str = "Running") -> Pod:
+    made = new_pod(SET, node, revision, suffix)
+    made.spec.nodeName, made.status.phase, made.metadata.creationTimestamp.seconds = node, phase, NOW_S - age_s
+    made.status.conditions.add(type="Ready", status=str(phase == "Running"))
+    return made
+
+
+async def deleted(*pods: Pod) -> list[str]:
+    """The pods that the next step deletes in a cluster with the nodes a and b."""
+    nodes = [Node(metadata={"name": name}) for name in "ab"]
+    parts = decide(SET, "new", nodes, pods, node_is_up=lambda _: True, ready_for_s=lambda _: 100, now_s=NOW_S)
+    return [one.metadata.name for one in (await run_cooperatively(parts, ManualClock())).delete]
+
+
+async def test_the_oldest_of_several_pods_on_a_node_stays() -> None:
+    assert await deleted(pod("1", "a", age_s=5), pod("2", "a"), pod("3", "b", age_s=1)) == ["log-1"]
+
+
+async def test_without_surge_an_old_pod_beside_a_new_one_is_deleted_once() -> None:
+    assert await deleted(pod("1", "a", revision="old"), pod("2", "a", age_s=5), pod("3", "b")) == ["log-1"]
+
+
+async def test_a_failed_pod_is_deleted_only_after_a_delay() -> None:
+    assert await deleted(pod("1", "a", age_s=9, phase="Failed"), pod("2", "b", age_s=10, phase="Failed")) == ["log-2"]
+
+
+async def test_a_pod_of_a_removed_node_is_deleted_unless_it_is_terminating() -> None:
+    terminating = pod("3", "gone")
+    terminating.metadata.deletionTimestamp.seconds = NOW_S
+    assert await deleted(pod("1", "a"), pod("2", "gone"), terminating) == ["log-2"]
