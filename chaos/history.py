@@ -204,7 +204,7 @@ class Mark:
     - ``rate``, ``size``: see ``chaos.judge.autoscaling``.
     - ``impossible``: reason.
     - ``deviated``: what, text.
-    - ``logged-errors``: errors. These are the tracebacks and internal errors in logs that the trial did not declare.
+    - ``logged-errors``: errors. These are the tracebacks and internal errors in logs that no trial declared.
     - ``proved``: what, seen. If ``seen`` is empty, no evidence was found.
 
     The report also reads ``seen`` (leader, term, roles).

@@ -371,7 +371,7 @@ class ExperimentSettings:
         app: the fault and the subject of a trial of ``qd chaos app``, for its ``begin`` mark. Files cannot set it.
         cores_min: the cores that the experiment needs to meet its budgets. With fewer, it runs after a warning.
         provokes: regular expressions for the tracebacks and internal errors that the faults are meant to cause. Any
-            other one in the log of a process fails the trial.
+            other one in the log of a process fails the run.
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)

@@ -114,7 +114,8 @@ def judge_history(history: History) -> Report:
     with uncollected():
         objects = Objects(history.objects)
         trials = [trial.report(objects) for trial in found]
-        return Report(history.header.run, trials, [*check_all(history), *_idle(history), _whole(history)])
+        findings = [*check_all(history), *_idle(history), *_logged_errors(history), _whole(history)]
+        return Report(history.header.run, trials, findings)
 
 
 def _idle(history: History) -> list[Finding]:
@@ -128,6 +129,14 @@ def _idle(history: History) -> list[Finding]:
     if not idle:
         return []
     return [Finding("every part of the load was at work", Verdict.INCONCLUSIVE, 0, note=f"idle: {', '.join(idle)}")]
+
+
+def _logged_errors(history: History) -> list[Finding]:
+    """Report the bugs of Quarterdeck that logs have shown. Return nothing if there were none."""
+    marks = (mark for mark in history.marks if mark.name == "logged-errors")
+    errors = [str(error) for mark in marks for error in mark.detail.get("errors") or ()]
+    rule = "no process of Quarterdeck logged a traceback or an internal error"
+    return [judge(rule, len(errors), errors)] if errors else []
 
 
 def _whole(history: History) -> Finding:
@@ -213,7 +222,6 @@ class _Trial:
         findings += self._evictions()
         findings += replacement_findings(objects, self._marks)
         findings += self._claimed()
-        findings += self._logged_errors()
         if "api" in self._workload and self._faults:
             observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}
         if DEMAND in self._workload and "impossible" not in self._first:
@@ -335,13 +343,6 @@ class _Trial:
         if not self._faults:
             return []
         return claim_findings(claims, self._marks, self._timeline, self._workload, self.window.end_ns)
-
-    def _logged_errors(self) -> list[Finding]:
-        """Report the bugs that processes survived. Return nothing if there were none."""
-        if "logged-errors" not in self._last:
-            return []
-        errors = [str(error) for error in self._last["logged-errors"].detail.get("errors") or ()]
-        return [judge("no process logged a traceback or an internal error", len(errors), errors)]
 
     def _steady(self, when: str, window: Window) -> Finding:
         """Check that there was enough load. Without load, a fault could not disturb anything."""

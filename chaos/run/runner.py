@@ -261,6 +261,7 @@ class _Runner:
         self._folder = local.root / "chaos" / f"{started.strftime('%Y%m%dT%H%M%S.%fZ')}-{name}"
         self._trials: list[tuple[Experiment, TrialLog]] = []
         self._current: tuple[str, int] = ("run", 1)
+        self._logs = LogWatch(lambda: log_paths(local))
 
     async def run(self) -> RunResult:
         self._folder.mkdir(parents=True, mode=0o700)
@@ -334,6 +335,7 @@ class _Runner:
                         await load_.finish()
                     except StatusError as error:
                         cut_short = cut_short or f"the final read-back: {error.message}"
+                    await self._check_logs(recorder)
             finally:
                 with keep_cancellation():
                     not_healed = await self._put_back(cluster, steady_state, header)
@@ -367,13 +369,21 @@ class _Runner:
     def _seen(self, recorder: Recorder, leader: str | None, term: int, roles: Mapping[str, str]) -> None:
         recorder.mark(*self._current, "seen", leader=leader, term=term, roles=dict(roles))
 
+    async def _check_logs(self, recorder: Recorder) -> None:
+        """Record the unexpected errors that processes have logged since the latest trial began."""
+        latest = self._trials[-1][0] if self._trials else None
+        if errors := await asyncio.to_thread(self._logs.errors, latest.settings.provokes if latest else ()):
+            when = f"during {latest.name}" if latest else "before the first trial"
+            found = [f"{os.path.relpath(path, self._local.root)}, {when}: {summary(error)}" for path, error in errors]
+            recorder.mark("run", 1, "logged-errors", errors=found[:_ERRORS_MAX])
+
     async def _play(
         self, cluster: TestCluster, steady_state: SteadyState, lookout: ReplicaObserver, load_: Load, recorder: Recorder
     ) -> str:
         """Play all trials. Return the reason why they ended early, or an empty string."""
-        logs = await asyncio.to_thread(LogWatch, lambda: log_paths(self._local))
 
         async def play(experiment: Experiment, n: int = 1) -> TrialLog:
+            await self._check_logs(recorder)
             self._current = (experiment.name, n)
             trial = Trial(
                 cluster=cluster, lookout=lookout, experiment=experiment.name, n=n, wanted=cluster.seen.wanted,
@@ -385,9 +395,6 @@ class _Runner:
             finally:
                 self._current = ("run", 1)
             self._trials.append((experiment, log))
-            if errors := await asyncio.to_thread(logs.errors, experiment.settings.provokes):
-                found = [f"{os.path.relpath(path, self._local.root)}: {summary(error)}" for path, error in errors]
-                trial.mark("logged-errors", errors=found[:_ERRORS_MAX])
             return log
 
         if self.conductor is not None:

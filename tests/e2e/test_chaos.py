@@ -142,21 +142,21 @@ def test_our_journal_is_one_of_chaos_toolkit_with_more(qd: Qd) -> None:
         assert (folder / name).exists()
 
 
-def test_a_traceback_in_a_log_fails_the_trial_unless_the_experiment_declares_it(qd: Qd, tmp_path: Path) -> None:
+def test_a_traceback_in_a_log_fails_the_run_unless_the_experiment_declares_it(qd: Qd, tmp_path: Path) -> None:
     raw = yaml.safe_load((FOLDER / "pod-kill.yaml").read_text())
-    script = (
-        'for name in KeyError OSError; do printf "Traceback (most recent call last):\\n$name: x\\n"; done >> "$0"'
-    )
+    script = 'for name in KeyError OSError; do printf "Traceback (most recent call last):\\n$name: x\\n"; done >> "$0"'
     arguments = ["-c", script, str(qd.root / "logs" / "node-1.log")]
     provider = {"type": "process", "path": "sh", "arguments": arguments}
     raw["method"].append({"type": "action", "name": "log two tracebacks", "provider": provider})
     raw["extensions"][0]["provokes"] = ["OSError: x"]
-    file = tmp_path / "logging.yaml"
+    file = tmp_path / "pod-kill.yaml"
     file.write_text(yaml.safe_dump(raw))
     done = qd.run("chaos", "run", str(file), *SLACK, "-o", "json")
     assert done.returncode == 1, done.stderr
-    (failed,) = (one for one in json.loads(done.stdout)["acts"][0]["findings"] if one["verdict"] == "FAIL")
-    assert failed["violations"] == ["logs/node-1.log: Traceback (most recent call last): … KeyError: x"]
+    (failed,) = (one for one in json.loads(done.stdout)["findings"] if one["verdict"] == "FAIL")
+    assert failed["violations"] == [
+        "logs/node-1.log, during pod-kill: Traceback (most recent call last): … KeyError: x"
+    ]
 
 
 def test_a_dry_run_names_victims_and_what_undoes_them_and_does_nothing(qd: Qd) -> None:

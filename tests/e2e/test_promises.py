@@ -24,8 +24,9 @@ IN_README = re.findall(r"^\|.*qd chaos run ([a-z-]+)` \|$", (REPOSITORY / "READM
 #: A stall of this length can cause an election, or use up a good part of a limit of one second.
 STALL_S = 0.25
 TRIALS_MAX = 3
-#: No stall excuses these rules of a trial, or any rule about the whole history, such as that against lost writes.
-NEVER_EXCUSED = re.compile("traceback|state hashes")
+#: No stall excuses this rule of a trial, or any rule about the whole run, such as those against lost writes and
+#: tracebacks.
+NEVER_EXCUSED = "state hashes agree"
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +43,7 @@ def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
 def may_repeat(report: dict[str, Any], stall_s: float) -> bool:
     """Whether a stall of the machine can explain why a run did not pass."""
     in_trials = [finding for trial in report["acts"] for finding in trial["findings"]]
-    strict = [*report["findings"], *(finding for finding in in_trials if NEVER_EXCUSED.search(finding["rule"]))]
+    strict = [*report["findings"], *(finding for finding in in_trials if NEVER_EXCUSED in finding["rule"])]
     return stall_s >= STALL_S and all(finding["verdict"] != "FAIL" for finding in strict)
 
 
@@ -79,7 +80,7 @@ def test_only_a_stall_excuses_a_failure_and_never_a_lost_write() -> None:
     assert may_repeat(report("PASS", "writes acknowledged again within 2 s"), STALL_S)
     assert not may_repeat(report("PASS", "writes acknowledged again within 2 s"), STALL_S / 2)
     assert not may_repeat(report("FAIL", "writes acknowledged again within 2 s"), 10)
-    assert not may_repeat(report("PASS", "no process logged a traceback or an internal error"), 10)
+    assert not may_repeat(report("PASS", "state hashes agree at an equal revision on all members"), 10)
 
 
 @pytest.mark.hosts

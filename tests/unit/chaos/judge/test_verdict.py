@@ -308,11 +308,13 @@ def test_a_fault_that_left_no_trace_proves_nothing() -> None:
     assert judged(tried(proof={"packets_dropped": 9, "bit": True}).history())[0].verdict is Verdict.PASS
 
 
-def test_a_logged_traceback_fails_a_trial_that_no_client_noticed() -> None:
+def test_a_logged_traceback_fails_the_run_even_if_no_client_noticed() -> None:
     made = tried()
-    assert failed(made.history()) == []
-    made.mark("logged-errors", "isolate", errors=["logs/r1.log: event=rpc_failed … KeyError: 'x'"])
-    assert failed(made.history()) == ["no process logged a traceback or an internal error"]
+    assert judged(made.history())[0].verdict is Verdict.PASS
+    made.mark("logged-errors", "run", errors=["logs/r1.log: KeyError: 'x'"])
+    report, _ = judged(made.history())
+    assert report.verdict is Verdict.FAIL
+    assert [one.violations for one in report.findings if one.violations] == [("logs/r1.log: KeyError: 'x'",)]
 
 
 def test_a_fault_that_cannot_be_made_here_proves_nothing() -> None:
