@@ -164,4 +164,4 @@ def _prefer_folder(context: click.Context) -> None:
     settings = settings_of(context)
     if decision_for(context, "endpoints") is HONOURED and names_other_cluster(settings):
         err.print(f"warning: QD_ENDPOINTS is ignored, because --folder names the cluster in {settings.folder}")
-        context.obj = replace(settings, endpoints=())
+        context.obj = replace(settings, endpoints=(), tls=settings.tls if is_typed(context, "cert") else None)

@@ -467,8 +467,11 @@ def test_a_variable_of_another_cluster_is_reported(offline: Bench) -> None:
 
 def test_folder_on_the_command_line_overrides_the_endpoints_of_a_variable(offline: Bench) -> None:
     """Regression: the command went to the cluster of the variable."""
-    seen = offline.run(["--folder", "given", "delete", "pod", "a"], env={"QD_ENDPOINTS": ENDPOINT})[1]
+    tls = offline.tls
+    other = {"QD_ENDPOINTS": ENDPOINT, "QD_CACERT": str(tls.ca), "QD_CERT": str(tls.cert), "QD_KEY": str(tls.key)}
+    seen = offline.run(["--folder", "given", "delete", "pod", "a"], env=other)[1]
     assert f"connects to ['{GIVEN_ENDPOINT}']" in seen
+    assert str(tls.cert) not in seen
 
 
 def test_a_namespace_after_the_command_overrides_the_variable(offline: Bench) -> None:
