@@ -41,6 +41,7 @@ class _Slice:
         self._commit, self._seconds = commit, seconds
         self._is_over = threading.Event()
         self._has_ended = threading.Event()
+        self._tears_down = False
         self._interrupted = ""
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # the order of other plugins must not be the last one
@@ -62,6 +63,7 @@ class _Slice:
         timer.start()
         try:
             for item, next_item in zip(session.items, [*session.items[1:], None], strict=False):
+                self._tears_down = False
                 if self._is_over.is_set():
                     break
                 item.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
@@ -75,16 +77,23 @@ class _Slice:
             return
         session.shouldstop = "the slice's time is over"  # the running test then tears down all fixtures
         self._is_over.set()
+        if self._tears_down:
+            return
         for child in psutil.Process().children():
             with suppress(psutil.NoSuchProcess):
                 child.send_signal(signal.SIGINT)
-        if not self._has_ended.wait(_GRACE_S) and callable(signal.getsignal(signal.SIGALRM)):
+        if not (self._has_ended.wait(_GRACE_S) or self._tears_down) and callable(signal.getsignal(signal.SIGALRM)):
             signal.pthread_kill(threading.main_thread().ident, signal.SIGALRM)  # pytest-timeout ends the test
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_teardown(self) -> None:
+        self._tears_down = True  # a cleanup is never interrupted
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # it sees the verdict of all other plugins
     def pytest_runtest_makereport(self, item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
         report = yield
-        if self._is_over.is_set() and report.failed:
+        was_interrupted = self._interrupted if report.when == "teardown" else self._is_over.is_set()
+        if report.failed and was_interrupted:
             self._interrupted = item.nodeid
             report.outcome, report.longrepr = "interrupted", None
         return report

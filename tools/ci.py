@@ -129,9 +129,14 @@ class Run:
         command = step.command.format(commit=self._commit, slice_s=slice_s)
         print(f"\n== {command}", flush=True)
         log = self._logs / f"{step.name}.log"
-        shell = ("bash", "-o", "pipefail", "-c", f'({command}) 2>&1 | tee "$0"', str(log))
-        code = subprocess.call(shell, cwd=self._root)
-        self._add(step.name, command, code, began_s, log)
+        shell = ("bash", "-o", "pipefail", "-c", f'({command}) 2>&1 | tee -i "$0"', str(log))
+        log.touch()
+        process = subprocess.Popen(shell, cwd=self._root, stdin=subprocess.DEVNULL, process_group=0)
+        try:
+            process.wait()
+        finally:
+            _interrupt(process)
+            self._add(step.name, command, process.returncode, began_s, log)
 
     @contextmanager
     def _building(self, targets: str) -> Iterator[Callable[[], None]]:
@@ -156,14 +161,19 @@ class Run:
         try:
             yield wait
         finally:
-            if builds.returncode is None:
-                with suppress(ProcessLookupError):
-                    os.killpg(builds.pid, signal.SIGTERM)
-                builds.wait()
+            _interrupt(builds)
 
     def _add(self, name: str, command: str, exit_code: int, began_s: float, log: Path) -> None:
         output = log.read_text(errors="replace")
         self.results.append(StepResult(name, command, exit_code, self._elapsed_s() - began_s, output))
+
+
+def _interrupt(process: subprocess.Popen[bytes]) -> None:
+    """Send Ctrl-C to the group of a process that still runs, and wait until it has cleaned up."""
+    if process.poll() is None:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGINT)
+        process.wait()
 
 
 def report(results: Sequence[StepResult]) -> Iterator[str]:
@@ -189,7 +199,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"there is no stage {unknown[0]!r}; the stages are {', '.join(STAGES)}")
     began_s = time.monotonic() - options.elapsed
     run = Run(_ROOT, _commit(), lambda: time.monotonic() - began_s)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in (signal.SIGINT, signal.SIGTERM):  # a background job would inherit that Ctrl-C is ignored
+        signal.signal(number, signal.default_int_handler)
     try:
         run.play([STAGES[name] for name in options.stages or DEFAULT_STAGES])
     except KeyboardInterrupt:
