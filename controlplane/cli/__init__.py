@@ -12,7 +12,8 @@ the settings and the error handling that all of them share.
 The other modules support the commands:
 
 - Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``.
-- The options before the sub-command: ``global_options`` checks them, and ``global_rules`` has each command's rules.
+- The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules,
+  and ``global_check`` applies these.
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
 - Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),

@@ -69,7 +69,7 @@ class LazyGroup(click.Group):
 
             add_completion(command)
         elif command is not None:
-            from controlplane.cli.global_options import checked  # a slow import: grpc
+            from controlplane.cli.global_check import checked  # a slow import: grpc
 
             command = checked(command)
         return name, command, rest if command is None else _plain_switches(command, rest)

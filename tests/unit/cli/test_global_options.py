@@ -21,9 +21,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from controlplane.cli import global_options
+from controlplane.cli import global_check
 from controlplane.cli.common import CliSettings
-from controlplane.cli.global_options import HONOURED, IRRELEVANT, Refusal, Use, decision_for
+from controlplane.cli.global_check import decision_for
+from controlplane.cli.global_options import HONOURED, IRRELEVANT, Refusal, Use
 from controlplane.cli.global_rules import RULES
 from controlplane.cli.main import cli
 from controlplane.client.endpoints import EndpointPool
@@ -170,7 +171,7 @@ class Bench:
 
     def check(self, words: Sequence[str], option: str, **more: Any) -> tuple[Use | Refusal, int | None, str]:
         """Run only the check of the global options. Return its decision, and the result of :meth:`run`."""
-        decisions, real = [], global_options._check
+        decisions, real = [], global_check._check
 
         def check(context: click.Context) -> None:
             decisions.append(decision_for(context, option))
@@ -178,7 +179,7 @@ class Bench:
             raise Stopped
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(global_options, "_check", check)
+            patch.setattr(global_check, "_check", check)
             code, seen = self.run(words, **more)
         assert len(decisions) == 1, f"the check did not run; add the command to ARGUMENTS: {seen}"
         return decisions[0], code, seen
