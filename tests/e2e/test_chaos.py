@@ -151,7 +151,7 @@ def test_a_traceback_in_a_log_fails_the_run_unless_the_experiment_declares_it(qd
     raw["extensions"][0]["provokes"] = ["OSError: x"]
     file = tmp_path / "pod-kill.yaml"
     file.write_text(yaml.safe_dump(raw))
-    done = qd.run("chaos", "run", str(file), *SLACK, "-o", "json")
+    done = qd.run("chaos", "run", str(file), "--allow-commands", *SLACK, "-o", "json")
     assert done.returncode == 1, done.stderr
     (failed,) = (one for one in json.loads(done.stdout)["findings"] if one["verdict"] == "FAIL")
     assert failed["violations"] == [
