@@ -54,7 +54,7 @@ $(VENV)/.runtime: requirements/runtime.txt pyproject.toml | $(BIN)/python
 
 $(VENV)/.dev: requirements/dev.txt $(VENV)/.runtime
 	@echo "set-up: installing the locked development tools"
-	@$(PIP) install --no-deps --require-hashes -r requirements/dev.txt
+	@$(PIP) install --no-deps --no-compile --require-hashes -r requirements/dev.txt
 	@touch $@
 
 ifeq ($(NATIVE),on)

@@ -93,6 +93,7 @@ def provocation(name: str) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.timeout(280)
+@pytest.mark.provokes("CorruptStateError: .*condemned by the test")
 async def test_a_kill_at_every_failpoint_loses_nothing_acknowledged(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     first = cluster.members[0]

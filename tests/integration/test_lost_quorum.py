@@ -78,6 +78,7 @@ async def recovering(*directories: Path, failpoint: str = "") -> int:
 
 @pytest.mark.slow
 @pytest.mark.timeout(280)
+@pytest.mark.provokes("CorruptStateError: .*a recovery was cut short")
 async def test_a_kill_at_every_step_of_a_recovery_loses_nothing_and_lets_nobody_start_half_of_it(
     tmp_path: Path,
 ) -> None:
