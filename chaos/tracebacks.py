@@ -17,6 +17,10 @@ _TRACEBACK: Final = re.compile(
 _CHAIN: Final = ("During handling of the above exception", "The above exception was the direct cause")
 #: Kubernetes' API also calls the failure of a user's webhook an internal error.
 _INTERNAL_ERROR: Final = re.compile(r"internal error(?! occurred: failed calling webhook)", re.IGNORECASE)
+#: Some releases of Python log a traceback if the handler of a stream server's connection is cancelled.
+_PYTHON_BUG: Final = (
+    r"\A.*Exception in callback StreamReaderProtocol\.connection_made\.<locals>\.callback\(<Task cancel"
+)
 _SUMMARY_CHARS_MAX: Final = 200
 
 
@@ -70,7 +74,7 @@ class LogWatch:
 def unexpected_errors(log: str, provoked: Iterable[str] = ()) -> list[str]:
     """Return the records that have a traceback or an internal error, and match no regular expression in
     ``provoked``."""
-    patterns = [re.compile(pattern) for pattern in provoked]
+    patterns = [re.compile(pattern) for pattern in (*provoked, _PYTHON_BUG)]
     errors = filter(_has_error, _records(log)) if _has_error(log) else ()
     return [error for error in errors if not any(pattern.search(error) for pattern in patterns)]
 

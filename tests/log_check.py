@@ -6,21 +6,22 @@ searched in the whole record, with its traceback.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 
+import controlplane
 from chaos.tracebacks import LogReader, summary, unexpected_errors
 from tools.harness.logs import collected_logs
 
 _LOGS = pytest.StashKey[LogReader]()
 _SHOWN = 3
-#: grpcio logs these at random moments if a process runs one event loop after another, as only tests do. They have no
-#: frame of our code, and may appear in a later test than the one whose loop has ended.
-_GRPCIO_NOISE = (
-    r"^\S+ asyncio Exception in callback PollerCompletionQueue\._handle_events",
-    r"^\S+ grpc\._cython\.cygrpc Exception not handled .*\nTraceback .*\n.*_schedule_rpc_coro\n.*CancelledError$",
-)
+_SOURCES = re.escape(str(Path(controlplane.__file__).parents[1])) + "/(controlplane|node|chaos|quarterdeck)/"
+#: A library's record in the test's own process, without any frame of the product. Fake servers cause these when a
+#: client leaves, and grpcio does when one event loop follows another. They come at random, even in a later test.
+_OF_THE_TESTS_OWN_CODE = rf"(?s)\A\S+ (asyncio|aiohttp\.server|grpc\.\S+) (?!.*{_SOURCES})"
 
 
 @pytest.hookimpl(wrapper=True)
@@ -35,7 +36,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     if report.when == "setup" and report.passed:  # the test still runs, and its report has the errors of its fixtures
         return report
     provoked = [pattern for marker in item.iter_markers("provokes") for pattern in marker.args]
-    if errors := unexpected_errors(item.session.stash[_LOGS].read(), [*provoked, *_GRPCIO_NOISE]):
+    if errors := unexpected_errors(item.session.stash[_LOGS].read(), [*provoked, _OF_THE_TESTS_OWN_CODE]):
         text = "\n\n".join([
             f"unexpected error in a log ({len(errors)} in all): {summary(errors[0])}",
             *errors[:_SHOWN],

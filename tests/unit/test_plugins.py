@@ -33,6 +33,11 @@ def crash(): subprocess.run([sys.executable, "-c", "import controlplane; 1 / 0"]
 def test_child(): crash()
 def test_clean(): logging.getLogger("quarterdeck").error("the disk is full")
 def test_own(): logging.getLogger("quarterdeck").warning("internal error")
+def logged_by_asyncio(work):
+    try: work()
+    except Exception: logging.getLogger("asyncio").exception("Task exception was never retrieved")
+def test_of_a_fake(): logged_by_asyncio(lambda: 1 / 0)
+def test_of_the_product(): logged_by_asyncio(lambda: sys.modules["chaos.tracebacks"].summary(None))
 @pytest.mark.provokes("ZeroDivisionError")
 def test_declared(): crash()
 @pytest.mark.provokes("KeyError")
@@ -40,6 +45,7 @@ def test_other(): crash()
 """)
     assert dict(outcomes(pytest_in(tmp_path, "tests.log_check"))) == {
         "child": "FAILED", "clean": "PASSED", "own": "FAILED", "declared": "PASSED", "other": "FAILED",
+        "of_a_fake": "PASSED", "of_the_product": "FAILED",
     }  # fmt: skip
 
 

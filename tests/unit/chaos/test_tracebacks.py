@@ -9,6 +9,7 @@ import pytest
 from chaos.tracebacks import LogWatch, summary, unexpected_errors
 
 INFO = "2026-01-01T00:00:00.000Z INFO event=started\n"
+CANCELLED_HANDLER = "Exception in callback StreamReaderProtocol.connection_made.<locals>.callback(<Task cancell...>)"
 
 
 def crash(error: str) -> str:
@@ -24,6 +25,7 @@ def record(error: str) -> str:
     [
         (INFO, []),
         (INFO + record("KeyError: 1") + INFO, ["2026-01-01T00:00:01.000Z ERROR event=failed … KeyError: 1"]),
+        (record("CancelledError").replace("event=failed", CANCELLED_HANDLER), []),
         ("Fatal Python error: Segmentation fault\n", ["Fatal Python error: Segmentation fault"]),
         ("reason=Internal Error from Core\n", ["reason=Internal Error from Core"]),
         ("reason=Internal error occurred: failed calling webhook\n", []),
