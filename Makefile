@@ -201,7 +201,7 @@ test-all: ## Run the next four targets; about 30 minutes
 
 # Each command runs even if an earlier one has failed.
 test-unit: setup-dev ## Run the slow unit tests, and more simulations
-	@failed=0; export PYTHONHASHSEED=0; \
+	@trap 'exit 130' INT; failed=0; export PYTHONHASHSEED=0; \
 	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) $(UNIT_FOLDERS) || failed=1; \
 	  $(BIN)/python -m tests.sim --first 21 --seeds $(if $(call said,SEEDS,yes),$(SEEDS),60) || failed=1; \
 	  $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100) || failed=1; \

@@ -47,7 +47,7 @@ async def test_completions_run_in_parallel_and_each_counts_once() -> None:
 async def test_pods_that_are_still_to_be_counted_are_not_made_again(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: of a thousand pods that ended at once, half ran again."""
     for module in ("job", "job_count_decide"):
-        monkeypatch.setattr(f"controlplane.controllers.{module}.COUNTED_PER_STEP", 2)
+        monkeypatch.setattr(f"controlplane.controllers.workloads.{module}.COUNTED_PER_STEP", 2)
     async with fleet() as f:
         made = set[str]()
         f.caches.of(Pod).on_change(lambda _old, new: made.add(new.metadata.name) if new is not None else None)
