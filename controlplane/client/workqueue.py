@@ -193,11 +193,12 @@ class WorkQueue(Generic[KeyT]):
             tasks += [group.create_task(self._worker(fn, stopped), name=f"{self._name}-worker-{i}") for i in range(n)]
             self.worker_count = n
             try:
-                ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 self.worker_count = 0
                 stopped.set()
-            raise RuntimeError(f"the task {ended.pop().get_name()} was cancelled while its queue was running")
+            ended = next(task for task in tasks if task.done())
+            raise RuntimeError(f"the task {ended.get_name()} was cancelled while its queue was running")
 
     async def _worker(self, fn: WorkFn[KeyT], stopped: asyncio.Event) -> None:
         worker = asyncio.current_task()
