@@ -110,3 +110,19 @@ def test_a_container_whose_first_process_nobody_has_waited_for_yet_still_has_its
 
 def test_a_node_without_pods_has_none(tmp_path: Path) -> None:
     assert kill_all(tmp_path / "never") == 0
+
+
+def test_a_pod_that_is_removed_during_the_search_is_left_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a chaos run crashed while it waited for the steady state."""
+    folder = tmp_path / "pods" / "uid" / ".agent" / "containers"
+    folder.mkdir(parents=True)
+    scandir = os.scandir
+
+    def remove_first(path):
+        if str(path).endswith("containers"):
+            folder.rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", remove_first)
+    assert running(tmp_path) == {}
+    assert not folder.exists()
