@@ -204,6 +204,9 @@ class _Side(asyncio.Protocol):
         self._other: _Side | None = None
         self._transport: asyncio.Transport | None = None
         self._ended = False
+        #: The data that has arrived before :meth:`glue`, and None afterwards. Before Python 3.11.4, as on Debian 12,
+        #: asyncio ignores a pause that begins in ``connection_made``.
+        self._early: bytes | None = b""
 
     def glue(self, other: _Side) -> None:
         """Link this side with the other side, so that data is forwarded in both directions."""
@@ -215,6 +218,10 @@ class _Side(asyncio.Protocol):
                 return
         self.resume_reading()
         other.resume_reading()
+        for side in (self, other):
+            early, side._early = side._early, None
+            if early:
+                side.data_received(early)
 
     def abort(self) -> None:
         """Close this side immediately."""
@@ -248,10 +255,16 @@ class _Side(asyncio.Protocol):
         self._sides.add(self)
 
     def data_received(self, data: bytes) -> None:
-        if self._other is not None and self._other._transport is not None:
+        if self._early is not None:
+            self._early += data
+            self.resume_reading()  # asyncio would ignore a second pause
+            self.pause_reading()
+        elif self._other is not None and self._other._transport is not None:
             self._other._transport.write(data)
 
     def eof_received(self) -> bool:
+        if self._early is not None:
+            return True  # the transport reports the end again when it resumes reading
         self._ended = True
         other = self._other
         if other is None or other._transport is None or other._ended:

@@ -17,6 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from chaos.releases import unpack_trusted
+
 __all__ = ["SUITES", "Suite", "prepare", "run"]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
@@ -97,7 +99,7 @@ def prepare(work: Path) -> Path:
     subprocess.run([*pip, "download", *sources], check=True)
     for suite in SUITES:
         with tarfile.open(_archive(work, suite)) as archive:
-            archive.extractall(work / "sources", filter="data")
+            unpack_trusted(archive, work / "sources")
     done.write_bytes(LOCK.read_bytes())
     return python
 
