@@ -141,7 +141,8 @@ chaos: setup ## Run the standard chaos experiments; about 10 minutes
 
 soak: setup ## Inject random faults until a check fails; takes SEED too
 ## HOURS=1                 the longest duration
-	@$(BIN)/qd chaos soak $(CHAOS_UP) --hours $(or $(HOURS),1) $(if $(SEED),--seed $(SEED))
+## MACHINES=1              break links, disks and processes of test machines (root)
+	@$(BIN)/qd chaos soak $(if $(filter-out 0 off no,$(MACHINES)),--machines $(LOCAL_UP),$(CHAOS_UP)) --hours $(or $(HOURS),1) $(if $(SEED),--seed $(SEED))
 
 bench: setup-dev ## Compare speed with etcd and Kubernetes; about 45 minutes (needs Go)
 ## BENCH=--help            options, such as --quick
@@ -199,10 +200,10 @@ test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real 
 test-all: ## Run the next four targets; about 30 minutes
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-native test-promises test-clusters
 
-# Each command runs even if an earlier one has failed.
+# Each command runs even if an earlier one has failed. Many of these tests wait, so a third worker fills two cores.
 test-unit: setup-dev ## Run the slow unit tests, and more simulations
 	@trap 'exit 130' INT; failed=0; export PYTHONHASHSEED=0; \
-	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) $(UNIT_FOLDERS) || failed=1; \
+	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) -n 3 $(UNIT_FOLDERS) || failed=1; \
 	  $(BIN)/python -m tests.sim --first 21 --seeds $(if $(call said,SEEDS,yes),$(SEEDS),60) || failed=1; \
 	  $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100) || failed=1; \
 	  exit $$failed

@@ -22,10 +22,11 @@ def test_the_invariants_hold(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("invariant", "found"), [(1, "after a planned stop"), (2, "db-0 started with volumes of different times")]
+    ("invariant", "first", "found"),
+    [(1, 18, "after a planned stop"), (2, 4, "db-0 started with volumes of different times")],
 )
-def test_the_simulator_finds_the_lost_data_of_release_0_5(invariant, found):
-    options = ["--release=0.5.0", f"--invariant={invariant}", "--seeds=30", "--jobs=1", "--keep-going"]
+def test_the_simulator_finds_the_lost_data_of_release_0_5(invariant, first, found):
+    options = ["--release=0.5.0", f"--invariant={invariant}", f"--first={first}", "--seeds=30", "--jobs=1"]
     ended = subprocess.run([sys.executable, "-m", __package__, *options], capture_output=True, text=True, check=False)
     assert found in ended.stdout, ended.stderr
 
@@ -40,24 +41,26 @@ async def _returns_at_once(*_arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("invariant", "target", "bug"),
+    ("invariant", "first", "target", "bug"),
     [
-        (1, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
-        (1, f"{_BACKUPS}.restores.VolumeRestores._why_cancelled", lambda *_: ""),
-        (2, "node.backup.fence.FENCE_S", 1_000),
-        (3, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
-        (4, f"{_BACKUPS}.saves.VolumeSaves.is_slow", lambda *_: False),
-        (5, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
-        (6, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
-        (6, "controlplane.cli.backup.orders.follow_orders", _returns_at_once),
-        (6, "controlplane.cli.backup.choice.earlier_volumes", lambda *_: []),
-        (6, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
-        ("pauses", f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
+        (1, 48, f"{_BACKUPS}.failover._is_in_maintenance", lambda _: False),
+        (1, 14, f"{_BACKUPS}.restores.VolumeRestores._why_cancelled", lambda *_: ""),
+        (2, 4, "node.backup.fence.FENCE_S", 1_000),
+        (3, 4, "controlplane.kube.volume_history.ReplacedFiles.losses", lambda _: iter(())),
+        (4, 35, f"{_BACKUPS}.saves.VolumeSaves.is_slow", lambda *_: False),
+        (5, 2, "tests.sim.volumes.place.Place.clusters", _finds_nothing),
+        (6, 5, f"{_BACKUPS}.restores.VolumeRestores._repair_rewound", _finds_nothing),
+        (6, 1, "controlplane.cli.backup.orders.follow_orders", _returns_at_once),
+        (6, 4, "controlplane.cli.backup.choice.earlier_volumes", lambda *_: []),
+        (6, 4, f"{_BACKUPS}.catalog.source_volume", lambda *_: ""),
+        ("pauses", 2, f"{_BACKUPS}.saves.workloads_of", lambda _: set()),
     ],
 )
-def test_the_simulator_finds_a_planted_bug(invariant, target, bug, monkeypatch):
+def test_the_simulator_finds_a_planted_bug(invariant, first, target, bug, monkeypatch):
+    """The search begins at the seed that has found the bug before. After a change of the simulator, it goes on."""
+
     def run_seeds():
-        for seed in range(1, 200):
+        for seed in range(first, first + 200):
             World(seed, invariant).run()
 
     monkeypatch.setattr(target, bug)

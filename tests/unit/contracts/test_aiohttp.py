@@ -98,7 +98,7 @@ async def test_an_error_or_a_limit_of_the_parser_is_answered_with_400(head: byte
     assert (await answer_to(handler_with_our_parser, head + b"\r\nHost: a\r\n\r\n")).split()[1] == b"400"
 
 
-async def test_a_server_is_told_of_each_connection_and_closes_idle_ones_before_a_shutdown() -> None:
+async def test_a_server_tracks_each_connection_and_closes_idle_ones_before_a_shutdown() -> None:
     made, lost = asyncio.Event(), asyncio.Event()
 
     class Server(web.Server):

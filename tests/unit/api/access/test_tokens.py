@@ -218,7 +218,7 @@ async def test_an_invalid_token_request_is_refused_with_the_reason(gate: Gate, t
     assert "not found" in await refused(tokens.issue("default", "nobody", {}))
 
 
-async def test_a_token_with_padding_or_a_header_that_is_no_object_is_refused(tokens: ServiceAccountTokens) -> None:
+async def test_a_token_with_padding_or_a_list_as_its_header_is_refused(tokens: ServiceAccountTokens) -> None:
     token, _ = await tokens.issue("default", "robot", {})
     await tokens.user_of(token)
     empty_list = base64.urlsafe_b64encode(b"[ ]").decode()

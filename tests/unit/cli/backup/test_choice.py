@@ -150,7 +150,7 @@ def test_the_source_of_the_files_follows_their_directory():
     assert source("new", empty, empty, later) == ""  # after an undo
 
 
-def test_the_backups_of_a_new_volume_do_not_displace_those_of_the_earlier_one():
+def test_retention_counts_the_backups_of_each_volume_separately():
     new = [one for day in range(1, 30) for one in saved(day * DAY_MS, "data-2")]
     gone = expired(
         [*THREE[:2], *new], BackupPlan(keep_last=2, keep_hourly=0, keep_daily=0), ["data-2"], [], 29 * DAY_MS
