@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from chaos import releases
 from chaos.agent.cli import agent
@@ -46,6 +47,7 @@ from chaos.run.machines import temporary_machines
 from chaos.run.retarget import retargeted
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
+from chaos.run.search import FaultSearch
 from chaos.run.soak import soak
 from chaos.verify import EXIT_CODES, ended_by_ctrl_c, judging, reading, verify
 from chaos.workload.load import Rates
@@ -360,7 +362,8 @@ async def run(
         def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
             if local is not None and not each.settings.machines:
                 return nullcontext(local)
-            return temporary_machines(_machines_root(settings), each.settings.machines, release=release or "", say=say)
+            root, is_fleet = _machines_root(settings), "fleet" in each.settings.workload
+            return temporary_machines(root, each.settings.machines, release=release or "", say=say, is_fleet=is_fleet)
 
         rates = _rates(rate, slack)
         verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target))
@@ -571,15 +574,42 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
 @click.option(
     "--minutes", default=5.0, show_default=True, type=click.FloatRange(0.25, 60), help="Time between verdicts."
 )
+@click.option("--machines", is_flag=True, help="Break links, disks and processes of three test machines. Needs root.")
+@click.option("--keep-going", is_flag=True, help="With --machines: count failures instead of shrinking the first one.")
+@click.option(
+    "--release", type=click.Choice(list(releases.RELEASES)), help="With --machines: test this earlier release."
+)
 @click.pass_context
 @coroutine
 async def soak_command(
-    context: click.Context, /, rate: float, seed: int | None, hours: float, minutes: float, **wanted: Any
+    context: click.Context,
+    /,
+    rate: float,
+    seed: int | None,
+    hours: float,
+    minutes: float,
+    machines: bool = False,
+    keep_going: bool = False,
+    release: str | None = None,
+    **wanted: Any,
 ) -> None:
     """Inject random faults under load for hours, with a verdict every few minutes.
 
     Starts a cluster if none is running here. Stops at the first FAIL. Keeps only the newest runs.
+
+    With --machines, it creates its own cluster and load, and saves each failure as an experiment file.
     """
+    if machines:
+        if given := [
+            name for name in ("rate", *wanted) if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        ]:
+            raise click.UsageError(f"--machines has its own cluster and load: leave out --{given[0].replace('_', '-')}")
+        machine_cluster.check_possible("--machines")
+        search = FaultSearch(_machines_root(settings_of(context)), release or "", catalogue())
+        searching = search.run(_chosen(seed), hours=hours, minutes=minutes, keep_going=keep_going)
+        context.exit(EXIT_CODES[await interruptible(searching)])
+    if keep_going or release:
+        raise click.UsageError("--keep-going and --release need --machines")
     cluster = await _started(settings_of(context), **wanted)
     chosen = experiments.read("everything-at-once", catalogue())
     verdict = await interruptible(

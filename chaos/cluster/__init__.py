@@ -8,5 +8,5 @@ is injected. ``links`` and ``shaper`` break links, and ``cuts`` has the links th
 ``observe`` reads the leader, the pods and the processes, and ``managers`` finds the manager processes. ``remote``
 reaches a cluster on other machines through chaos agents. ``kubelet_machine`` is a test host for Kubernetes' kubelet.
 ``machines`` are test hosts that run ``qd server``, and can lose their link or their power. ``machine_cluster`` is
-a temporary cluster on them.
+a temporary cluster on them, and ``machine_disks`` are disks that can fail.
 """

@@ -10,6 +10,7 @@ have the machine's name. The cluster has one free address, as ``qd api-address``
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos import releases
+from chaos.cluster.machine_disks import MachineDisk
 from chaos.cluster.machines import Machines
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
@@ -35,6 +37,7 @@ from node.runtime.helper.linux import setns
 __all__ = [
     "CLIENT",
     "FOLDER",
+    "GUEST",
     "MACHINES_MAX",
     "MachineCluster",
     "check_possible",
@@ -46,6 +49,8 @@ __all__ = [
 #: The name of the cluster's folder, inside that of the local cluster.
 FOLDER: Final = "machines"
 MACHINES_MAX: Final = 9
+#: The machine of a fleet that joins only for a while.
+GUEST: Final = "guest"
 #: The name of the container in whose network the clients of the Service connect. Each machine has one.
 CLIENT: Final = "chaos-client"
 #: The size of each machine's disk. It is in memory, and takes only as much as it holds.
@@ -90,16 +95,19 @@ class MachineCluster(LocalCluster):
 
     Args:
         release: the earlier release that the machines run. Empty: they run this program.
+        is_fleet: the disks can fail, and the further machine :data:`GUEST` can join.
 
     Raises:
         ConfigError: all networks are in use.
     """
 
-    def __init__(self, root: Path, count: int, release: str = "") -> None:
+    def __init__(self, root: Path, count: int, release: str = "", *, is_fleet: bool = False) -> None:
         root = root.resolve()
         names = [f"m{number}" for number in range(1, count + 1)]
         self._network = _free_network(root)
-        self.machines = Machines(root / "hosts", Hosts(names, network=self._network, owner=str(root)))
+        self.is_fleet = is_fleet
+        hosts = Hosts([*names, GUEST] if is_fleet else names, network=self._network, owner=str(root))
+        self.machines = Machines(root / "hosts", hosts)
         settings = [MachineSettings(name, self.machines.hosts.address(name)) for name in names]
         replicas = tuple(ReplicaSpec(one.name, one.client, one.http, one.peer) for one in settings)
         nodes = tuple(NodeSpec(one.name, one.agent, "") for one in settings)
@@ -110,6 +118,16 @@ class MachineCluster(LocalCluster):
         self.address = self.machines.hosts.free_address()
         #: The machines that a fault has taken away, and that have not been in the steady state since.
         self.away: set[str] = set()
+        #: The tasks of the faults that come and go. End them before :meth:`remove`.
+        self.tasks: dict[str, asyncio.Task[None]] = {}
+
+    async def end_task(self, key: str) -> None:
+        """End one of :attr:`tasks` if it exists, and raise its error."""
+        if (task := self.tasks.pop(key, None)) is not None:
+            task.cancel()
+            await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
 
     def build(self, *, disks_in_memory: bool = True) -> None:
         """Create the machines. Nothing runs on them yet. Without ``disks_in_memory``, they share the host's disk.
@@ -120,18 +138,21 @@ class MachineCluster(LocalCluster):
         """
         machines = self.machines
         machines.folder.mkdir(mode=0o711)
-        (self.root / "network").write_text(json.dumps([self._network, self.names]))
+        (self.root / "network").write_text(json.dumps([self._network, machines.hosts.names]))
         machines.hosts.ensure()
-        for name in self.names:
+        for name in machines.hosts.names:
             machines.stop_forwarding(name)
-            if disks_in_memory:
+            if self.is_fleet and name != GUEST:
+                MachineDisk(machines, name).create(_DISK_MIB)
+            elif disks_in_memory and not self.is_fleet:
                 machines.add_disk(name, _DISK_MIB)
             if self.installed:
                 machines.install(name, releases.source_of(self.installed, machines.folder / "release"))
 
     def remove(self) -> None:
         """Remove the machines. Safe to repeat."""
-        for name in self.running():
+        for name in filter(self.machines.is_running, self.machines.hosts.names):
+            MachineDisk(self.machines, name).thaw()
             self.machines.die(name)
         remove_machines(self.root)
 
@@ -169,7 +190,7 @@ class MachineCluster(LocalCluster):
 
     @property
     def names(self) -> list[str]:
-        return list(self.machines.hosts.names)
+        return [name for name in self.machines.hosts.names if name != GUEST]
 
     @property
     def pki(self) -> Pki:
@@ -214,6 +235,7 @@ def remove_machines(root: Path) -> bool:
         hosts = Hosts(names, network=network, owner=str(root))
         if hosts.mine():
             for name in names:
+                MachineDisk(Machines(folder, hosts), name).thaw()
                 Machines(folder, hosts).die(name)
             hosts.remove()
     if folder.exists():

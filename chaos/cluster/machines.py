@@ -138,6 +138,10 @@ class Machines:
         """Whether the machine's command runs."""
         return name in self._running and self._running[name].poll() is None
 
+    def command_pid(self, name: str) -> int | None:
+        """Return the process of the machine's command, if it runs."""
+        return self._running[name].pid if self.is_running(name) else None
+
     def join_commands(self, name: str) -> tuple[list[str], list[str]]:
         """Wait for the commands that a new cluster prints. Return their arguments: for a replica, and for a node."""
         replica, node = (line.split()[1:] for line in self.wait_said(name, " --node").splitlines() if "--token" in line)

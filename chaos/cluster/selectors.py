@@ -14,6 +14,7 @@ Selectors:
 - ``container`` (any container of the workload), ``container/POD/NAME``.
 - ``address-holder``, ``other-machine`` (any without the address), ``majority-with-holder``: test machines, by the
   address of ``qd api-address``. The replica and the node of a machine have its name, such as ``m1``.
+- ``victim``: a node that an active fault has hit, if possible one whose replica is down.
 - ``cluster``: no process in particular.
 
 A local cluster has as many zones as replicas. Zone i contains replica i, and the nodes are distributed over the zones
@@ -74,6 +75,7 @@ SELECTORS: Final[Mapping[str, str]] = {
     "address-holder": "one",
     "other-machine": "one",
     "majority-with-holder": "all",
+    "victim": "one",
     "cluster": "all",
 }
 
@@ -111,6 +113,8 @@ class ObservedCluster:
     holders: tuple[str, ...] = ()
     #: ``wanted`` for each workload of the target.
     wanted_of: Mapping[str, int] = field(default_factory=dict)
+    #: The victims of the active faults: first those whose replicas are down, then the newest.
+    victims: tuple[str, ...] = ()
 
 
 def majority_of(size: int) -> int:
@@ -201,6 +205,8 @@ def _candidates(seen: ObservedCluster, selector: str, rand: Rand) -> tuple[str, 
         return tuple(filter(None, [seen.manager or seen.leader]))
     if selector == "follower":
         return tuple(name for name in up if name != seen.leader)
+    if selector == "victim":
+        return tuple(name for name in seen.victims if name in seen.nodes)[:1]
     if selector == "majority":
         return tuple(sorted(sample(seen.replicas, majority_of(size), rand)))
     if selector == "minority":

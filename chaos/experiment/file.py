@@ -348,6 +348,7 @@ BUDGETS: Final = (
     "steady_gap_s", "downtime", "api_failed", "api_p99_s", "load_recovered_s", "sessions_lost", "memory_mib",
     "address_gap_s", "service_failed", "ingress_failed", "paths_failed", "failing_s", "reset_s", "address_settled_s",
     "kept_pods_ended", "urls_failed", "urls_failing_s", "urls_downtime_s", "demand_latency_s", "demand_recovered_s",
+    "served_s", "served_hung_s", "diagnosed_s",
 )  # fmt: skip
 _SETTINGS: Final = (
     "name", "budgets", "workload", "proves", "allow-quorum-loss", "repeatable", "steady_s", "store", "replicas_min",
@@ -432,7 +433,7 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     for part in workload:
         if machines and part not in MACHINE_PARTS:
             reader.refuse(f"{where}.workload", f"{part!r}: test machines have only {', '.join(MACHINE_PARTS)}")
-        if not machines and part in PATH_PARTS:
+        if not machines and part in {*PATH_PARTS, "fleet"}:
             reader.refuse(f"{where}.workload", f"{part!r}: needs test machines; add `machines: 3`")
     return ExperimentSettings(
         budgets=budgets,

@@ -3,7 +3,7 @@
 Start with ``fault``, which has their base class.
 
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
-- Test machines: ``machines``, ``machine_pods``.
+- Test machines: ``machines``, ``machine_pods``, ``half_dead``, ``owner``.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
 
@@ -24,6 +24,7 @@ from chaos.faults import (
     clocks,
     disks,
     floods,
+    half_dead,
     kubelets,
     machine_pods,
     machines,
@@ -33,6 +34,7 @@ from chaos.faults import (
     namespaces,
     network,
     objects,
+    owner,
     poison,
     process,
     resources,
@@ -61,6 +63,8 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         floods,
         machines,
         machine_pods,
+        half_dead,
+        owner,
         namespaces,
         autoscaling,
     )

@@ -16,7 +16,7 @@ from chaos.cluster.undo import JSON, DeviationError, ImpossibleError, Injection,
 from chaos.faults.fault import Fault, known, nodes_only, word
 from controlplane.base.rand import Rand
 
-__all__ = ["FAULTS", "OnMachines", "machines_of"]
+__all__ = ["FAULTS", "OnFleet", "OnMachines", "healthy_machine", "machines_of"]
 
 _NEEDS_MACHINES: Final = "it needs an experiment with the setting `machines` (root)"
 
@@ -35,6 +35,23 @@ class OnMachines(Fault):
 
     def missing(self, cluster: TestCluster) -> str | None:
         return None if isinstance(cluster.local, MachineCluster) else _NEEDS_MACHINES
+
+
+class OnFleet(OnMachines):
+    """A fault that needs the equipment and the clients of the workload ``fleet``."""
+
+    def missing(self, cluster: TestCluster) -> str | None:
+        return super().missing(cluster) or (None if machines_of(cluster).is_fleet else "it needs the workload `fleet`")
+
+
+def healthy_machine(cluster: TestCluster) -> str:
+    """Return the machine at which the owner types commands: the one that the fewest active faults have hit."""
+    faults = [entry.injection for entry in cluster.undo.entries]
+
+    def harm(name: str) -> tuple[bool, int]:
+        return any(name in one.args.get("down", ()) for one in faults), sum(name in one.victims for one in faults)
+
+    return min(cluster.local.names, key=harm)
 
 
 class _MachineAway(OnMachines):

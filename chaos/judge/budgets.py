@@ -44,6 +44,9 @@ class TrialBudgets:
             and expects no downtime gets ``urls_downtime_s`` 0.
         demand_latency_s, demand_recovered_s: the latency that counts as recovered for the load ``demand`` (1 s if it is
             None), and the time from the rise of the requests until then.
+        served_s, served_hung_s: from the beginning or the end of a fault until the clients of the load ``fleet`` are
+            served again. The second budget is for hung disks and processes.
+        diagnosed_s: from the fault until ``qd status`` has named the machine and the cause.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -81,6 +84,9 @@ class TrialBudgets:
     urls_downtime_s: float | None = None
     demand_latency_s: float | None = None
     demand_recovered_s: float | None = None
+    served_s: float | None = None
+    served_hung_s: float | None = None
+    diagnosed_s: float | None = None
 
     @classmethod
     def of(cls, given: Mapping[str, Any], workload: Collection[str] = ()) -> Self:

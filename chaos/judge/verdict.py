@@ -21,6 +21,7 @@ from chaos.judge.checks import check_all
 from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
 from chaos.judge.findings import Finding, Verdict, judge, worst
+from chaos.judge.fleet import FLEET, fleet_findings
 from chaos.judge.limits import check_history, check_trials
 from chaos.judge.objects import Objects
 from chaos.judge.observed import observed_findings
@@ -212,6 +213,8 @@ class _Trial:
         incident = incident_of(self._marks, self.window)
         findings += bystander_findings(ops, self._workload, incident, self._budgets, stalls)
         findings += path_findings(ops, self._marks, self.window.end_ns, self._budgets, stalls)
+        if FLEET in self._workload:
+            findings += fleet_findings(ops, self._marks, self.window.end_ns, self._budgets, stalls)
         starts_ns = [mark.at_ns for mark in (*self._faults, *self._healed)]
         try:
             findings += observed_findings(observed, self._budgets, partial(longest_stall_s, stalls, starts_ns))

@@ -14,6 +14,7 @@ from chaos.cluster.undo import DeviationError, ImpossibleError, only_one
 from chaos.faults.machines import machines_of
 from chaos.run.trial import Trial
 from chaos.workload.application import application
+from chaos.workload.fleet import fleet_objects
 from chaos.workload.paths import PathClients
 from controlplane.base.cancellation import keep_cancellation
 
@@ -26,7 +27,7 @@ _POLL_S: Final = 0.05
 
 @asynccontextmanager
 async def temporary_machines(
-    root: Path, count: int, *, release: str, say: Callable[[str], None]
+    root: Path, count: int, *, release: str, say: Callable[[str], None], is_fleet: bool = False
 ) -> AsyncIterator[MachineCluster]:
     """Create a cluster of machines with the application. Remove it at the end, also after an error or Ctrl-C.
 
@@ -37,18 +38,21 @@ async def temporary_machines(
     with only_one(root):
         if await run_in_thread(remove_machines, root):
             say("removed the machines that a killed run had left")
-        cluster = MachineCluster(root, count, release)
+        cluster = MachineCluster(root, count, release, is_fleet=is_fleet)
         try:
             say(f"setting up {count} machines{f' with release {release}' if release else ''}")
             await run_in_thread(cluster.build)
             await start_machines(cluster, say)
             say("starting the application")
-            await run_in_thread(cluster.apply, application(count))
+            await run_in_thread(cluster.apply, [*application(count), *(fleet_objects() if is_fleet else ())])
             yield cluster
         finally:
             say("removing the machines")
             with keep_cancellation():
-                await run_in_thread(cluster.remove)
+                try:
+                    await asyncio.gather(*map(cluster.end_task, list(cluster.tasks)))
+                finally:
+                    await run_in_thread(cluster.remove)
 
 
 async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *options: str) -> None:

@@ -25,6 +25,8 @@ from controlplane.pb.quarterdeck.v1 import operator_pb2
 __all__ = ["UNREACHABLE", "NodeObserver", "RecordedNode", "ReplicaObserver", "ReplicaView", "given_up"]
 
 _POLL_S: Final = 0.03
+#: The interval for runs that time no election, and need the processors for their machines.
+_ROUGH_POLL_S: Final = 0.4
 _FRESH_S: Final = 0.8
 
 
@@ -45,8 +47,14 @@ class ReplicaObserver:
     of these has changed."""
 
     def __init__(
-        self, replicas: ReplicaConnections, clock: Clock, changed: Callable[[str | None, int, dict[str, str]], None]
+        self,
+        replicas: ReplicaConnections,
+        clock: Clock,
+        changed: Callable[[str | None, int, dict[str, str]], None],
+        *,
+        is_precise: bool = True,
     ) -> None:
+        self._poll_s = _POLL_S if is_precise else _ROUGH_POLL_S
         self._replicas = replicas
         self._clock = clock
         self._changed = changed
@@ -101,7 +109,7 @@ class ReplicaObserver:
             if answer is not None:
                 self._answers[name] = (self._clock.monotonic(), answer)
             self._notice()
-            await self._clock.sleep(_POLL_S)
+            await self._clock.sleep(self._poll_s)
 
     def _notice(self) -> None:
         roles = {view.name: view.role for view in self.views()}

@@ -22,6 +22,7 @@ from chaos.faults import kubelets
 from chaos.judge.claims import BINDS_IN_FLIGHT
 from chaos.run.app_probes import check_passes, urls_answer
 from chaos.run.autoscaling import first_size_again, latency_recovers, pods_wait_for_nodes
+from chaos.run.fleet_probes import fleet_whole, status_problems
 from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
@@ -452,6 +453,8 @@ PROBES: Final[Mapping[str, Probe]] = {
     "one_address_holder": Probe(
         "wait until exactly one machine has the address; measures address_settled_s", one_address_holder, _WITHIN
     ),
+    "status_problems": Probe("the problems in `qd status` on a test machine; for diagnosed_s", status_problems, {}),
+    "fleet_whole": Probe("undo all faults, wait until `qd status` is clean, and count the rows", fleet_whole, _WITHIN),
     "pods_replaced": Probe(
         "wait until the replacements of the victims' pods are Ready or fit on no node", pods_replaced,
         {**_WITHIN, "at_least_s": "shortest time from the fault until the probe returns"},

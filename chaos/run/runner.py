@@ -314,6 +314,7 @@ class _Runner:
                             cluster.replicas,
                             self._clock,
                             lambda leader, term, roles: self._seen(recorder, leader, term, roles),
+                            is_precise=not (isinstance(self._local, MachineCluster) and self._local.is_fleet),
                         )
                     )
                     await stack.enter_async_context(NodeObserver(cluster, recorder))

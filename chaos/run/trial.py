@@ -205,6 +205,8 @@ class Trial:
             self.changes = self.pod_changes()  # compared before some of the pods are deleted
         if self.census is not None and fault.pods_leave == "victims":
             self.census.leave(active.entry.injection.victims)
+        if self.load is not None and self.load.fleet is not None:
+            self.mark("healing", id=active.entry.id)
         await undo_entry(self.cluster, active.entry)
         self.last_heal_s = self.now_s()
         if active in self.active:

@@ -16,11 +16,20 @@ from chaos.cluster.machine_cluster import CLIENT
 from controlplane.client import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["NODE_PORT", "WAIT_PATH", "application", "container", "manifest", "move_crowded_pod", "replicated"]
+__all__ = [
+    "NODE_PORT",
+    "SERVICE_PORT",
+    "WAIT_PATH",
+    "application",
+    "container",
+    "manifest",
+    "move_crowded_pod",
+    "replicated",
+]
 
 NODE_PORT: Final = 30080
 WAIT_PATH: Final = "/wait"
-_SERVICE_PORT, _POD_PORT = 8000, 8080
+SERVICE_PORT, _POD_PORT = 8000, 8080
 _SERVER: Final = f"""
 import asyncio, os
 
@@ -44,7 +53,7 @@ loop.run_forever()
 """
 _VERSIONS: Final = {
     **dict.fromkeys(("DaemonSet", "Deployment", "StatefulSet"), "apps/v1"),
-    "Ingress": "networking.k8s.io/v1",
+    **dict.fromkeys(("Ingress", "NetworkPolicy"), "networking.k8s.io/v1"),
 }
 
 
@@ -75,8 +84,8 @@ def application(pods: int) -> list[dict[str, Any]]:
         env=[{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()],
         readinessProbe={"httpGet": {"port": _POD_PORT}, "periodSeconds": 2},
     )  # fmt: skip
-    port = {"port": _SERVICE_PORT, "targetPort": _POD_PORT, "nodePort": NODE_PORT}
-    backend = {"service": {"name": WORKLOAD, "port": {"number": _SERVICE_PORT}}}
+    port = {"port": SERVICE_PORT, "targetPort": _POD_PORT, "nodePort": NODE_PORT}
+    backend = {"service": {"name": WORKLOAD, "port": {"number": SERVICE_PORT}}}
     rule = {"host": WORKLOAD, "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}}
     client = replicated(CLIENT, pods, {"containers": [container("sleep", "infinity", name=CLIENT)]})
     del client["replicas"]

@@ -16,6 +16,7 @@ from chaos.workload import AcknowledgedKeys, KeyWatcher, Reader, ServiceClient, 
 from chaos.workload.bystanders import BYSTANDER_PARTS, Bystanders
 from chaos.workload.demand import Demand
 from chaos.workload.deploy import Rollouts
+from chaos.workload.fleet import FleetClients
 from chaos.workload.fresh import RETRY_AFTER_S, read_prefix
 from chaos.workload.leases import LeaseHolder, LockUser
 from chaos.workload.objects import ObjectRecorder
@@ -38,11 +39,11 @@ __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetecto
 #: All parts that a load can have, and the default parts.
 PARTS: Final = (
     "kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept", "urls",
-    "objects", "demand",
+    "objects", "demand", "fleet",
 )  # fmt: skip
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 #: The parts that work on test machines.
-MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept", "urls", "objects")
+MACHINE_PARTS: Final = ("kv", "watch", "txn", "lease", "lock", "paths", "kept", "urls", "objects", "fleet")
 
 _CATCH_UP_TIMEOUT_S = 5.0
 
@@ -165,6 +166,11 @@ class Load:
             if not isinstance(cluster, MachineCluster):
                 raise ConfigError("the workloads paths and kept need test machines")
             self.paths = PathClients(self._parts, cluster, recorder, clock, rates.path_timeout_s)
+        self.fleet: FleetClients | None = None
+        if "fleet" in self._parts:
+            if not isinstance(cluster, MachineCluster):
+                raise ConfigError("the workload fleet needs test machines")
+            self.fleet = FleetClients(cluster, recorder, clock, rates.path_timeout_s)
         self.urls = UrlClients(urls, cluster, recorder, clock, rates.path_timeout_s) if "urls" in self._parts else None
         self._objects: ObjectRecorder | None = None
         if "objects" in self._parts:
@@ -208,6 +214,8 @@ class Load:
             self._tasks += map(asyncio.create_task, await self.bystanders.start(self._stopping))
         if self.paths is not None:
             self._tasks += map(asyncio.create_task, await self.paths.start(self._stopping))
+        if self.fleet is not None:
+            self._tasks += map(asyncio.create_task, self.fleet.clients(self._stopping))
         if self.urls is not None:
             self._tasks += map(asyncio.create_task, await self.urls.start(self._stopping))
 

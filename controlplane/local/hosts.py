@@ -258,6 +258,11 @@ class Hosts:
         rules = sever_text(fault, [self.port(name) for name in some], [self.port(name) for name in others])
         _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
 
+    def drop(self, fault: str, links: Iterable[Link], match: str = "") -> None:
+        """Drop the Ethernet frames on these links that the nftables expression ``match`` selects, or all frames."""
+        rules = _drop_text(fault, [(self.port(source), self.port(target)) for source, target in links], match)
+        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+
     def set_carrier(self, name: str, *, up: bool) -> None:
         """Switch a host's port on or off. Unlike with a severed link, the host's kernel notices it."""
         self._in_switch("link", "set", self.port(name), "up" if up else "down")
@@ -362,12 +367,12 @@ def divert_text(fault: str, links: Iterable[tuple[str, str]], ends_only: bool = 
 
 def sever_text(fault: str, some: Sequence[str], others: Sequence[str]) -> str:
     """Return nftables rules that drop and count all frames between two groups of the switch's ports."""
-    return "".join(
-        f'add rule bridge {_TABLE} links iifname {source} oifname {target} counter drop comment "{fault}"\n'
-        for one in some
-        for other in others
-        for source, target in ((one, other), (other, one))
-    )
+    return _drop_text(fault, [link for one in some for other in others for link in ((one, other), (other, one))])
+
+
+def _drop_text(fault: str, ports: Iterable[tuple[str, str]], match: str = "") -> str:
+    verdict = f'{match} counter drop comment "{fault}"'.lstrip()
+    return "".join(f"add rule bridge {_TABLE} links iifname {one} oifname {other} {verdict}\n" for one, other in ports)
 
 
 def _counted(rules: Iterable[dict[str, Any]]) -> int:

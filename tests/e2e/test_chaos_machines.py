@@ -79,3 +79,18 @@ def test_heal_removes_the_machines_of_a_killed_run(qd: Qd) -> None:
         run.wait()
     assert "removed the machines" in qd.ok("chaos", "heal").stdout
     assert "nothing to undo" in qd.ok("chaos", "heal").stdout
+
+
+@pytest.mark.long
+def test_the_search_finds_the_deaf_holder_of_release_0_6_and_saves_an_experiment_that_passes_now(qd: Qd) -> None:
+    search = ("chaos", "soak", "--machines", "--hours", "0.0001", "--seed", "77", "--release", "0.6.0")
+    done = qd.run(*search, timeout_s=600)
+    assert (done.returncode, "x FAIL  outside clients were served" in done.stdout) == (1, True), done.stdout
+    qd.ok("chaos", "run", str(qd.root / "machines" / "seed-77.yaml"), "--slack", "2", "--rate", "25", timeout_s=600)
+
+
+@pytest.mark.long
+def test_ctrl_c_removes_a_machine_whose_disk_hangs(qd: Qd) -> None:
+    search = ("chaos", "soak", "--machines", "--hours", "1", "--seed", "36")
+    code, said = qd.interrupted(*search, when=lambda text: "qd status:" in text, timeout_s=300)
+    assert (code, "is hung" in said, "Traceback" in said) == (130, True, False), said

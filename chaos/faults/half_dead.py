@@ -1,0 +1,236 @@
+"""Faults that leave a test machine half dead: a bad link, disk or process, and network settings that get lost."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import psutil
+
+from chaos.cluster.cluster import TestCluster, run_in_thread
+from chaos.cluster.machine_disks import MachineDisk
+from chaos.cluster.machines import Machines
+from chaos.cluster.selectors import quorum_lost
+from chaos.cluster.undo import JSON, Injection, Undo
+from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
+from chaos.faults.machines import OnFleet, machines_of
+from controlplane.base.errors import ConfigError
+from controlplane.base.rand import Rand
+from controlplane.local.hosts import OUTSIDE
+
+__all__ = ["FAULTS"]
+
+#: The nftables expression for each kind of frames.
+_FRAMES: Final = {
+    "all": "",
+    "large": "meta length > 1400",
+    "tcp": "ip protocol tcp",
+    "udp": "ip protocol udp",
+    "icmp": "ip protocol icmp",
+    "arp": "ether type arp",
+    "election": "ether type 0x88b5",
+}
+#: The Python module of each process that a machine's command runs, directly or not.
+_MODULES: Final = {
+    "replica": "controlplane",
+    "manager": "controlplane.manager",
+    "agent": "node",
+    "ingress": "node.ingress",
+}
+#: For how long a disk that crawls blocks its writes, and then accepts them.
+_CRAWL_S: Final = (0.8, 0.05)
+_REMOVALS: Final = {
+    "rules": "nft flush ruleset",
+    "routes": "ip route flush table all proto 113; ip route flush table all proto boot",
+    "address": "ip address flush dev eth0 dynamic",
+}
+
+
+class _HalfDead(OnFleet):
+    """A fault of one machine. Its arguments for :meth:`inject` and :meth:`undo` are the same."""
+
+    target = "address-holder"
+
+    def _machine(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON]) -> str:
+        known(self.name, params, self.params)
+        nodes_only(self.name, targets, cluster.seen.nodes)
+        if len(targets) != 1:
+            raise ConfigError(f"{self.name}: the target must be one machine, but it has {len(targets)}")
+        return targets[0]
+
+    def _planned(
+        self, cluster: TestCluster, victims: tuple[str, ...], says: str, *, stops_replica: bool, **args: JSON
+    ) -> Injection:
+        down = victims[:1] if stops_replica else ()
+        args |= {"machine": victims[0], "down": down, "id": f"fault-{zlib.crc32(says.encode()):x}"}
+        undo, lost = (Undo(self.name, args),), bool(down) and quorum_lost(cluster.seen, down)
+        return Injection(self.name, victims, args, undo, quorum_lost=lost, says=says, excused=victims)
+
+
+def _alternate(cluster: TestCluster, key: str, *phases: tuple[Callable[[], None], float]) -> None:
+    """Call each function in turn, and wait for its seconds, until ``MachineCluster.end_task``."""
+
+    async def repeat() -> None:
+        while True:
+            for act, seconds in phases:
+                await run_in_thread(act)
+                await cluster.clock.sleep(seconds)
+
+    machines_of(cluster).tasks[key] = asyncio.create_task(repeat())
+
+
+class BadLink(_HalfDead):
+    """The switch drops some of a machine's frames."""
+
+    name = "bad-link"
+    doc = "drop frames of a machine: in one direction, towards one machine, of one kind, at random, or now and then"
+    params: Mapping[str, str] = {
+        "peer": "all (the default, with the clients), machines, or the next or the previous machine",
+        "direction": "both (the default), in or out",
+        "frames": f"{', '.join(_FRAMES)}; all by default",
+        "percent": "share of these frames, 100 by default",
+        "flap_s": "the link is bad and good in turn, each for this time",
+    }
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        name, nodes = self._machine(cluster, targets, params), cluster.seen.nodes
+        others = [one for one in machines_of(cluster).machines.hosts.names if one != name]
+        place = nodes.index(name)
+        neighbours = {"next": [nodes[(place + 1) % len(nodes)]], "previous": [nodes[place - 1]]}
+        groups = {"all": [*others, OUTSIDE], "machines": others, **neighbours}
+        peer = word(self.name, params, "peer", "all", groups)
+        direction = word(self.name, params, "direction", "both", ("both", "in", "out"))
+        frames = word(self.name, params, "frames", "all", _FRAMES)
+        percent = integer(self.name, params, "percent", 100, 1, 100)
+        flap_s = number(self.name, params, "flap_s", 0, 0, 60)
+        links = [(one, name) for one in groups[peer] if direction != "out"]
+        links += [(name, one) for one in groups[peer] if direction != "in"]
+        way = {"both": "to and from", "in": "from", "out": "to"}[direction]
+        whom = {"all": "all hosts", "machines": "the other machines"}.get(peer) or groups[peer][0]
+        share, rhythm = f"{percent} % of " * (percent < 100), f", for {flap_s:g} s at a time" * bool(flap_s)
+        return self._planned(
+            cluster, (name, *neighbours.get(peer, ())), f"{name} loses {share}{frames} frames {way} {whom}{rhythm}",
+            stops_replica=True, links=links, flap_s=flap_s,
+            match=_FRAMES[frames] + f" numgen random mod 100 < {percent}" * (percent < 100),
+        )  # fmt: skip
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        hosts, args = machines_of(cluster).machines.hosts, injection.args
+        drop = partial(hosts.drop, args["id"], args["links"], args["match"])
+        if flap_s := args["flap_s"]:
+            _alternate(cluster, args["id"], (drop, flap_s), (partial(hosts.heal, args["id"]), flap_s))
+        else:
+            await run_in_thread(drop)
+        return {}
+
+    async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        """A healthy cluster may send no frames of a kind, so none need have been dropped."""
+        return {"frames_dropped": await run_in_thread(machines_of(cluster).machines.hosts.lost, injection.args["id"])}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        await machines_of(cluster).end_task(undo.args["id"])
+        await run_in_thread(machines_of(cluster).machines.hosts.heal, undo.args["id"])
+
+
+class BadDisk(_HalfDead):
+    """The disk with a machine's data folder fails."""
+
+    name = "bad-disk"
+    doc = "a machine's disk hangs, crawls, fills or turns read-only; healing a read-only disk reboots the machine"
+    params: Mapping[str, str] = {"state": "hung (the default), slow, full or read-only"}
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        name = self._machine(cluster, targets, params)
+        state = word(self.name, params, "state", "hung", ("hung", "slow", "full", "read-only"))
+        return self._planned(cluster, (name,), f"the disk of {name} is {state}", stops_replica=True, state=state)
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        args = injection.args
+        disk = MachineDisk(machines_of(cluster).machines, args["machine"])
+        if args["state"] == "slow":
+            _alternate(cluster, args["id"], *zip((disk.freeze, disk.thaw), _CRAWL_S, strict=True))
+        else:
+            await run_in_thread({"hung": disk.freeze, "full": disk.fill}.get(args["state"], disk.turn_read_only))
+        return {}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        machines, name = machines_of(cluster).machines, undo.args["machine"]
+        disk = MachineDisk(machines, name)
+        await machines_of(cluster).end_task(undo.args["id"])
+        reboot: list[Callable[[], None]] = [
+            partial(machines.pull_plug, name), disk.replace, partial(machines.plug_in, name),
+        ]  # fmt: skip
+        for step in reboot if undo.args["state"] == "read-only" else [disk.thaw, disk.empty]:
+            await run_in_thread(step)
+
+
+class BadProcess(_HalfDead):
+    """One of a machine's processes is frozen or killed, while its kernel answers."""
+
+    name = "bad-process"
+    doc = "freeze or kill a process of a machine; healing thaws it, and restarts `qd server` as systemd would"
+    params: Mapping[str, str] = {
+        "process": f"command, {', '.join(_MODULES)}, or all (the default), which includes the pods",
+        "state": "frozen (the default) or killed",
+    }
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        name = self._machine(cluster, targets, params)
+        process = word(self.name, params, "process", "all", ("all", "command", *_MODULES))
+        state = word(self.name, params, "state", "frozen", ("frozen", "killed"))
+        says = f"{'every' if process == 'all' else f'the {process}'} process of {name} is {state}"
+        stops = process in ("all", "command", "replica")
+        return self._planned(cluster, (name,), says, stops_replica=stops, process=process, state=state)
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        signum = signal.SIGSTOP if injection.args["state"] == "frozen" else signal.SIGKILL
+        return {"processes_hit": await run_in_thread(_signal, machines_of(cluster).machines, injection.args, signum)}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        machines = machines_of(cluster).machines
+        await run_in_thread(_signal, machines, undo.args, signal.SIGCONT)
+        if undo.args["state"] == "killed" and undo.args["process"] in ("all", "command"):
+            await run_in_thread(machines.plug_in, undo.args["machine"])
+
+
+def _signal(machines: Machines, args: Mapping[str, JSON], signum: signal.Signals) -> int:
+    """Send a signal to the chosen processes of a machine, and return their number."""
+    name, chosen, count = args["machine"], args["process"], 0
+    for pid in map(int, machines.pids(name)):
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(pid)
+            is_command = chosen == "command" and pid == machines.command_pid(name)
+            if chosen == "all" or is_command or process.cmdline()[1:3] == ["-m", _MODULES.get(chosen)]:
+                process.send_signal(signum)
+                count += 1
+    return count
+
+
+class LoseSettings(_HalfDead):
+    """Another program removes network settings, as a firewall or a network manager does when it reloads."""
+
+    name = "lose-settings"
+    doc = "remove all nftables rules, our routes, or the movable address from a machine; healing does nothing"
+    params: Mapping[str, str] = {"settings": "rules (the default), routes or address"}
+
+    def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
+        name = self._machine(cluster, targets, params)
+        settings = word(self.name, params, "settings", "rules", _REMOVALS)
+        says = f"another program removes the {settings} of {name}"
+        return self._planned(cluster, (name,), says, stops_replica=False, settings=settings)
+
+    async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
+        args = injection.args
+        await run_in_thread(machines_of(cluster).machines.run, args["machine"], "sh", "-c", _REMOVALS[args["settings"]])
+        return {}
+
+    async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        """The machine must repair its settings by itself."""
+
+
+FAULTS: Final[tuple[Fault, ...]] = (BadLink(), BadDisk(), BadProcess(), LoseSettings())
