@@ -12,7 +12,7 @@
 
 ``config`` has the agent's settings, ``layout`` its files, and ``metrics`` its metrics. ``exposition`` formats metrics
 with many series. ``runtime_start`` waits for the container runtime. ``edge``, ``kubelet_network`` and ``cleanup`` are
-small programs of their own.
+small programs of their own. ``disk_check`` tests the disk, and ``alone`` starts the node without a majority.
 """
 
 import controlplane  # noqa: F401 - makes the old names of moved modules importable

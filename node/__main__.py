@@ -141,6 +141,12 @@ async def _serve(config: AgentConfig) -> None:
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
 @click.option(
+    "--start-alone/--no-start-alone",
+    default=True,
+    show_default=True,
+    help="After a reboot, start the stateless pods even if no majority of the replicas answers.",
+)
+@click.option(
     "--shutdown-grace",
     "shutdown_grace_s",
     default=10.0,
@@ -238,6 +244,7 @@ def main(
     pod_logs: Path,
     dns_address: str,
     discover: bool,
+    start_alone: bool,
     shutdown_grace_s: float,
     shutdown_grace_by_priority: str,
     reserve: str,
@@ -288,6 +295,7 @@ def main(
             pod_logs=pod_logs,
             dns_address=dns_address,
             discover=discover,
+            start_alone=start_alone,
             shutdown_grace_s=shutdown_grace_s,
             shutdown_periods=parse_periods(shutdown_grace_by_priority),
             eviction=(

@@ -28,20 +28,24 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import node
+from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
+from controlplane.kube.objects import AGENT_HTTP_PORT, SLOW_DISK
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello, PodStatusReport, Welcome
 from controlplane.transport.tls import Reloader
 from node import metrics
 from node.agent_network import AgentNetwork
+from node.alone import LoneStart
 from node.backup.jobs import VolumeJobs
 from node.backup.pause import PatientProber, PausedContainers
 from node.config import AgentConfig
+from node.disk_check import DiskCheck
 from node.dns.pod_names import PodNames
 from node.images.peers import PeersOfCluster
 from node.images.store import ImageStore
@@ -113,7 +117,16 @@ class Agent:
         self._images = config.runtime == "cri"
         self._events = EventRecorder(self._client, "kubelet", host=config.name, clock=clock, rand=rand)
         self._ips = (RuntimeIPs if self._images else PodIPs)(self._layout.root / "podips.json")
-        self._network = AgentNetwork(config, self._client, self._ips, self._events, clock=clock, rand=rand)
+        self._disk = DiskCheck(self._layout.root)
+        self._network = AgentNetwork(
+            config,
+            self._client,
+            self._ips,
+            self._events,
+            clock=clock,
+            rand=rand,
+            has_bad_disk=lambda: bool(self._disk.trouble),
+        )
         if runtime is None and self._images:
             runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.pod_logs)
         images = self._image_store(rand) if runtime is None else None
@@ -173,6 +186,7 @@ class Agent:
             allocatable=lambda: resources_of(config),
             read_node=lambda: self._client.get(Node, config.name),
         )
+        self._lone_start = LoneStart(config.name, self._layout, self._client, self._network, self.pods, clock, rand)
         self._host_ports = HostPorts(
             config.host_ip,
             clock=clock,
@@ -237,7 +251,7 @@ class Agent:
     def _http_server(self, listen: str, *routes: web.RouteDef) -> ObservabilityServer:
         return ObservabilityServer(
             listen,
-            {"session": self._session_check},
+            {"session": self._session_check, "disk": lambda: self._disk.trouble or None},
             more_metrics=self._more_metrics,
             routes=[*self._usage_paths.metrics_routes(), *routes],
         )
@@ -270,7 +284,7 @@ class Agent:
 
     def hello(self) -> Hello:
         node = node_object(self._config, self.runtime, agent_port=self._server.port, pressures=self.pressures())
-        node.metadata.annotations["quarterdeck.dev/http-port"] = str(self._node_http.port)
+        node.metadata.annotations[AGENT_HTTP_PORT] = str(self._node_http.port)
         node.metadata.annotations[PROXY_ANNOTATION] = "true" if self._config.proxy else "false"
         node.metadata.annotations.update(self._network.annotations)
         return Hello(
@@ -286,6 +300,7 @@ class Agent:
 
     def welcomed(self, welcome: Welcome) -> None:
         self._node_uid = welcome.node_uid
+        self._lone_start.welcomed(welcome)
         self._volumes.cluster_id = welcome.cluster_id
         if self._config.discover:
             self._client.pool.add(welcome.endpoints)
@@ -300,10 +315,11 @@ class Agent:
             self.pods.assigned(assignments)
 
     def pressures(self) -> Sequence[str]:
-        return self._evictions.pressures
+        return [*self._evictions.pressures, SLOW_DISK] if self._disk.is_slow else self._evictions.pressures
 
     def not_ready(self) -> str:
-        return why_not_ready(self.runtime.trouble, shutting_down=self._stop.is_set() and not self._leave_pods)
+        trouble = self._disk.trouble or self.runtime.trouble
+        return why_not_ready(trouble, shutting_down=self._stop.is_set() and not self._leave_pods)
 
     def network_problem(self) -> str:
         return self._network.problem
@@ -342,7 +358,9 @@ class Agent:
             self._lock()
             await self._network.prepare()
             await self._server.start(self._config.listen)
-            await self._http.start()
+            listener = bind_http(*split_address(self._config.metrics_listen))
+            await self._http.start(listener)
+            self._disk.start(listener)
             if self._node_http is not self._http:
                 await self._node_http.start()
             async with standing_by(self.runtime, self.session, self._stop, self._clock) as has_started:
@@ -386,6 +404,8 @@ class Agent:
                 self._keep_certificate(),
                 self._network.run(),
                 self._stop_asked(),
+                # A container runtime gives pods new addresses, which the stored endpoints and policies would not know.
+                *([self._lone_start.run()] if self._config.start_alone and not self._images else []),
             )
             await self._end_pods(session)
         finally:
@@ -450,6 +470,7 @@ class Agent:
         await self._stop.wait()
 
     async def _close(self) -> None:
+        self._disk.stop()
         closers: list[Coroutine[Any, Any, None]] = [
             self._server.stop(),
             self._http.stop(),
@@ -491,6 +512,7 @@ class Agent:
     async def _traffic_check(self, _request: web.Request) -> web.Response:
         """Answer the health check of a load balancer. Unlike ``/readyz``, it does not depend on the control plane."""
         why = "the agent is stopping" if self._stop.is_set() and not self._replaced else self._network.why_no_traffic()
+        why = why or self._disk.trouble
         return web.Response(status=503 if why else 200, text=f"{why or 'ok'}\n")
 
     def _pod_changed(self, report: PodStatusReport) -> None:

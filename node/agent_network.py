@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -20,6 +20,7 @@ from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
+from controlplane.network.drift import RULES, on_kernel_changes
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
@@ -51,8 +52,17 @@ class AgentNetwork:
     """The network of one agent. The constructor raises ConfigError if the machine does not support the settings."""
 
     def __init__(
-        self, config: AgentConfig, client: ApiClient, ips: PodIPs, events: EventRecorder, *, clock: Clock, rand: Rand
+        self,
+        config: AgentConfig,
+        client: ApiClient,
+        ips: PodIPs,
+        events: EventRecorder,
+        *,
+        clock: Clock,
+        rand: Rand,
+        has_bad_disk: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._clock = clock
         self._config = config
         self._layout = Layout(config.state_dir)
         self._ips = ips
@@ -93,6 +103,7 @@ class AgentNetwork:
                 config.name,
                 clock=clock,
                 rand=rand,
+                has_bad_disk=has_bad_disk,
             )
         if proxy.works_alone:
             self._policies = PolicyEnforcer(
@@ -144,8 +155,8 @@ class AgentNetwork:
 
     @property
     def problem(self) -> str:
-        """Why pods cannot reach each other, and what to do. Empty if they can."""
-        return self._machines.problem if self._machines is not None else ""
+        """Why pods cannot reach each other or addresses cannot move, and what to do. Empty if they can."""
+        return "; ".join(part.problem for part in (self._machines, self._addresses) if part and part.problem)
 
     def why_no_traffic(self) -> str:
         """Return why a load balancer should avoid this node. Empty if it need not."""
@@ -208,10 +219,24 @@ class AgentNetwork:
             self._proxy.look_again()
         self._warn_of_unreachable_pods()
 
+    def set_alone(self, *, is_alone: bool) -> None:
+        """Serve without a majority, or stop that. The stored endpoints then include those of machines that are off."""
+        self._ingress.lists_stale = is_alone
+        if self._machines is not None:
+            self._machines.expect_answers(always=is_alone)
+
+    async def wait_policies(self) -> None:
+        """Wait until the kernel has the rules of the NetworkPolicies, if this node enforces them."""
+        if self._policies is not None:
+            await self._policies.enforced.wait()
+
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
         parts = (self._machines, self._policies, self._addresses, self._ingress if self._config.proxy else None)
-        await run_until_first(self._take_over(), *(part.run() for part in parts if part is not None))
+        guards = [self._machines.guard()] if self._machines is not None else []
+        if self._proxy is not None and self._policies is not None:
+            guards.append(on_kernel_changes(RULES, [self._proxy.check_table, self._policies.check_table], self._clock))
+        await run_until_first(self._take_over(), *guards, *(part.run() for part in parts if part is not None))
 
     async def ingress_metrics(self) -> bytes:
         """Return the metrics of this node's Ingresses in Prometheus' text format."""

@@ -73,6 +73,7 @@ class AgentConfig:
             this agent may not write there.
         dns_address: the address of this node's DNS server for pods with their own network; empty: ``host_ip``.
         discover: also use replicas that other replicas announce, not only ``endpoints``.
+        start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
         shutdown_periods: grace periods by the lowest priority that they apply to. With them, pods end in the order of
             their priority; see ``node.rules.shutdown``.
@@ -129,6 +130,7 @@ class AgentConfig:
     reserved: tuple[str, ...] = RESERVED
     own_signals: frozenset[str] = frozenset()
     provider_id: str = ""
+    start_alone: bool = True
 
     @property
     def host_ip(self) -> str:

@@ -13,6 +13,7 @@ also uses replicas that have joined later, and the server in the kubelet's kubec
 from __future__ import annotations
 
 from controlplane.base.system import exit_unless_linux
+from controlplane.network.drift import RULES, on_kernel_changes
 
 if __name__ == "__main__":
     exit_unless_linux("python -m node.kubelet_network")
@@ -139,7 +140,8 @@ class KubeletNetwork:
         self._node.on_change(self._node_changed)
         await self._proxy.start()
         parts = self._node, self._network, self._policies, self._events
-        await run_until_first(*(part.run() for part in parts), self._serve_dns())
+        tables = on_kernel_changes(RULES, [self._proxy.check_table, self._policies.check_table], self._clock)
+        await run_until_first(*(part.run() for part in parts), self._network.guard(), tables, self._serve_dns())
 
     async def stop(self, *, replaced: bool) -> None:
         """Close the ports. If another process replaces this one at once, it answers the DNS queries that wait."""

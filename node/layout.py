@@ -6,6 +6,9 @@
       format.json                       format version of the state directory; release 0.1 wrote no such file
       lock                              held by the running agent
       podips.json                       the pod range and the last allocated address
+      ranges.json                       the ranges of pods and Services, for a start without a majority
+      disk-check                        the file with which the agent tests its disk
+      serving.json, serving.sock        its report about the movable addresses, and the socket that renews it
       pods/UID/                         one pod
         NAME/                           working directory of container NAME; with an image, the files that it writes
         .agent/pod.pb                   the pod as last assigned (k8s.io.api.core.v1.Pod)
@@ -57,8 +60,8 @@ _PRIVATE: Final = 0o700
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
-        "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lock", "network", "podips.json", "pods",
-        "pulled", "reserve", "seccomp", "volumes",
+        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lock", "network",
+        "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp", "serving.sock", "volumes",
     }
 )  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")

@@ -15,14 +15,13 @@ from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
+from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["Destination", "Destinations", "NodeDestinations", "ready_endpoints", "unavailable"]
 
-#: The annotation of a Node with the port of its agent's ``/metrics`` and health checks.
-_AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 #: Maximum number of endpoints that are considered for one request.
 _CANDIDATES_MAX: Final = 16
@@ -108,7 +107,7 @@ class Destinations:
         if port not in ("", str(kubelet_port)):
             return NodeDestinations(node, Destination(scheme, _allowed(host), _number(port)))
         secure = Destination("https", _allowed(host), kubelet_port) if kubelet_port else None
-        if agent_port := node.metadata.annotations.get(_AGENT_HTTP_PORT):
+        if agent_port := node.metadata.annotations.get(AGENT_HTTP_PORT):
             return NodeDestinations(
                 node, Destination("http", _allowed(host), _number(agent_port)), secure, is_agent=True
             )

@@ -1,6 +1,7 @@
 """The lowest layer: parts that several packages need, and that know neither Raft nor Kubernetes' objects.
 
-Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every module uses.
+Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every module uses. ``failure_timings`` has
+the times of all failure detectors.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
   ``failpoints``, ``stderr_copy``; other systems than Linux: ``system``.

@@ -16,6 +16,7 @@ import stat
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path, PurePath
 
 from controlplane.base import subordinate_ids
@@ -28,6 +29,7 @@ __all__ = [
     "mounted_devices",
     "put_link",
     "remove_tree",
+    "socket_address",
     "unmount_below",
 ]
 
@@ -188,6 +190,16 @@ def unmount_below(directory: Path) -> None:
         number = ctypes.get_errno() if libc.umount2(place, _DETACH) != 0 else 0
         if number not in (0, errno.EINVAL, errno.ENOENT):  # the mount may have disappeared
             raise OSError(number, os.strerror(number), os.fsdecode(place))
+
+
+@contextmanager
+def socket_address(path: Path) -> Iterator[str]:
+    """Yield another name of a path, because the address of a Unix socket has at most 107 bytes."""
+    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{folder}/{path.name}"
+    finally:
+        os.close(folder)
 
 
 def is_mounted(directory: Path) -> bool:

@@ -15,10 +15,11 @@ from typing import Any, Final, Self
 
 import aiohttp
 
+from controlplane.base import failure_timings
+
 __all__ = ["DEAD_S", "SENDS_MAX", "PeerLostError", "PeerWatch"]
 
-#: A machine that has acknowledged nothing for this long is dead.
-DEAD_S = 7.0
+DEAD_S = failure_timings.PEER_DEAD_S
 #: How often a request that is safe to repeat may be sent.
 SENDS_MAX: Final = 3
 #: The intervals of the checks before the answer has begun, and after that. A quick request is never checked.

@@ -27,6 +27,7 @@ from controlplane.diagnosis.cluster import LocalFacts, diagnose
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.diagnosis.ingresses import read_ingress_findings
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers, is_noisy
+from controlplane.diagnosis.symptoms import agent_endpoints, symptom_of
 from controlplane.kube.objects import node_is_silent, pod_is_finished, pod_is_ready, queue_key
 from controlplane.local import etcdctl
 from controlplane.local.cluster import LocalCluster
@@ -138,6 +139,8 @@ class _Workload:
     findings: list[ClusterFinding] = field(default_factory=list)
     backups: dict[str, str] | None = None
     risks: list[str] = field(default_factory=list)
+    #: The HTTP endpoints of the silent agents, by the names of their nodes.
+    silent: dict[str, str] = field(default_factory=dict)
 
 
 async def gather(settings: CliSettings) -> ClusterStatus:
@@ -166,9 +169,16 @@ async def gather(settings: CliSettings) -> ClusterStatus:
     objects = await _workload(reachable, local, credentials, leader is not None) if reachable else _Workload()
     named = [replace(heard_of[r.client_endpoint], name=r.name) for r in replicas]
     silent = [r.metrics_endpoint if found.status is None else "" for r, found in zip(replicas, named, strict=True)]
-    said = await asyncio.gather(*map(disk_problem, silent))
-    named = [replace(found, closed=text) for found, text in zip(named, said, strict=True)]
-    findings = diagnose(named, leader, objects.findings, facts_of(local) if local else LocalFacts())
+    # The folder of a local cluster shows the states of its processes.
+    asked = [] if local else [*filter(None, silent), *objects.silent.values()]
+    said = await asyncio.gather(*map(disk_problem, silent), *map(symptom_of, asked))
+    symptoms = defaultdict(str, zip(asked, said[len(silent) :], strict=True))
+    named = [
+        replace(one, closed=text, symptom=symptoms[at]) for one, at, text in zip(named, silent, said, strict=False)
+    ]
+    of_nodes = {f"Node {name}": symptoms[at] for name, at in objects.silent.items()}
+    explained = [one.with_symptom(of_nodes.get(one.about, "")) for one in objects.findings]
+    findings = diagnose(named, leader, explained, facts_of(local) if local else LocalFacts())
     lag_s = next((a.archive_lag_seconds for a in heard if a.HasField("archive_lag_seconds")), None)
     callers = [CallerRow(c.caller, c.operation, c.started, c.refused, c.load) for c in busiest_callers(heard)]
     return ClusterStatus(
@@ -279,7 +289,14 @@ def _summary(nodes: Sequence[Node], pods: Sequence[Pod], local: LocalCluster | N
         f"all {count} ready pods of Deployment {key} run on {node}, and would fail together. Run `qd rebalance`"
         for key, node, count in concentrated(nodes, known)
     ]
-    return _Workload(rows, dict(sorted(states.items())), sum(map(pod_is_ready, known)), findings, risks=risks)
+    return _Workload(
+        rows,
+        dict(sorted(states.items())),
+        sum(map(pod_is_ready, known)),
+        findings,
+        risks=risks,
+        silent=agent_endpoints(nodes),
+    )
 
 
 def _condition(node: Node, kind: str) -> str:

@@ -74,6 +74,11 @@ class GrpcClient(TypedClient):
         )
         super().__init__(self._remote, rand=rand, field_manager=field_manager)
 
+    def allow_stale_lists(self, allowed: bool) -> None:
+        """Choose whether all lists are serializable, also those that are being retried. They then need no quorum, and
+        may be outdated. Returns nothing, and raises no ApiError."""
+        self._remote.lists_stale = allowed
+
     async def kinds(self) -> Sequence[api_pb2.Kind]:
         """Return the kinds that the replica serves, including custom kinds. Raises UnavailableError if no replica
         answers."""
@@ -146,6 +151,7 @@ class _RemoteCalls:
         self._stubs: dict[str, tuple[grpc.aio.Channel, Any]] = {}
         #: The log index that a replica returned for an earlier write, or 0 if there is none yet.
         self._heard_index = 0
+        self.lists_stale = False
 
     async def get(self, request: api_pb2.GetRequest) -> api_pb2.Object:
         return await self._call("Get", lambda stub: stub.Get, request)
@@ -229,6 +235,8 @@ class _RemoteCalls:
             nonlocal request, first_attempt_index
             if number and write:
                 request = _retried(request, first_attempt_index or heard_index)
+            if self.lists_stale and isinstance(request, api_pb2.ListRequest):
+                request.serializable = True
             endpoint = self._pool.current
             timeout_s = min(remaining_s, self._attempt_timeout.seconds(number // len(self._pool.endpoints)))
             code = "OK"

@@ -12,10 +12,11 @@ module          content
 ``readings``    problems that a replica finds in its own metrics
 ``workload``    problems of nodes and pods
 ``ingresses``   Ingresses whose access rules nobody enforces
+``symptoms``    why a replica or an agent is silent
 ``cloud``       a cloud provider that fails
 ``published``   problems that other programs store in the cluster, such as a missing API address
 ``backups``     the state of the backups, which is shown beside the problems
 ==============  ===============================================================================================
 
-All modules except ``ingresses``, ``cloud``, ``published`` and ``backups`` are pure.
+All modules except ``ingresses``, ``symptoms``, ``cloud``, ``published`` and ``backups`` are pure.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 from controlplane.pb.quarterdeck.v1 import operator_pb2
@@ -49,6 +49,10 @@ class ClusterFinding:
     def severity(self) -> str:
         """The severity as alert rules name it."""
         return "critical" if self.critical else "warning"
+
+    def with_symptom(self, symptom: str) -> Self:
+        """Return the finding with a further observation, unless that is empty."""
+        return replace(self, what=f"{self.what}; {symptom}") if symptom else self
 
     def to_message(self) -> operator_pb2.Finding:
         """Convert the finding for the wire or the store. Pods are left out, because only roles may reveal them."""

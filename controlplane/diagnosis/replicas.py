@@ -38,6 +38,7 @@ class ReplicaAnswer:
         error: why the replica did not answer.
         closed: the problem that its HTTP port reports instead, such as a full disk. Empty: there is none.
         heard_ms: when a silent replica last answered, by the wall clock. None: unknown.
+        symptom: the result of ``symptoms.symptom_of``.
     """
 
     name: str
@@ -46,6 +47,7 @@ class ReplicaAnswer:
     error: str = ""
     closed: str = ""
     heard_ms: int | None = None
+    symptom: str = ""
 
 
 def of_replicas(
@@ -107,7 +109,7 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: _Heard) -> Iterator[Cl
         yield ClusterFinding(
             "no_majority",
             f"no majority: {len(voters) - len(absent)} of {len(voters)} members answer, but writes need {needed}; "
-            "running pods continue, but a machine that restarts runs no pods until the majority is back",
+            "running pods continue, but a machine that restarts runs only stateless pods until the majority is back",
             f"Start {listed(absent)} again, with their data directories. If they run at new addresses, see "
             "`qd join --help`. Only if a majority is lost for good: stop the other replicas; `qd recover --data-dir "
             "DIR` then shows what can be recovered",
@@ -124,7 +126,8 @@ def _silent(
     linked = set.intersection(*reached) if reached else set()
     for replica in replicas:
         if replica.status is None:
-            yield replace(_why_silent(replica, replica.name in linked, known, effect), since_ms=replica.heard_ms)
+            found = _why_silent(replica, replica.name in linked, known, effect)
+            yield replace(found, since_ms=replica.heard_ms).with_symptom("" if replica.closed else replica.symptom)
 
 
 def _why_silent(
@@ -138,7 +141,8 @@ def _why_silent(
     if replica.closed:
         remedy = "Free space on that disk, or repair it; the replica then opens by itself"
         return ClusterFinding("disk_refuses", f"{name} is {replica.closed}", remedy, critical=True)
-    if any(word in replica.error.lower() for word in _CERTIFICATES):
+    # A handshake times out if the network drops large packets.
+    if any(word in replica.error.lower() for word in _CERTIFICATES) and "timed out" not in replica.error:
         return ClusterFinding(
             "replica_down",
             f"{name} refuses our certificate, or we refuse its certificate: {replica.error}",

@@ -5,13 +5,17 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 from typing import Final
 
 from controlplane.api.columns import node_status, pod_status
-from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.finding import ClusterFinding, listed
+from controlplane.kube.network_condition import accused_in
 from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import (
     OUT_OF_SERVICE,
+    SLOW_DISK,
+    node_has_bad_disk,
     node_is_out_of_service,
     node_serves,
     pod_is_finished,
@@ -43,6 +47,7 @@ _CONDITIONS: Final = {
     "NetworkUnavailable": ("pod_network", f"{_DOCTOR}, and check its CNI network"),
     "MemoryPressure": ("node_pressure", "Free memory on that machine; until then it evicts pods"),
     "DiskPressure": ("node_pressure", "Free disk space on that machine; until then it evicts pods"),
+    SLOW_DISK: ("node_pressure", "Stop the program that keeps the disk busy, or replace the disk"),
     "PIDPressure": ("node_pressure", "End processes on that machine; until then it evicts pods"),
 }
 
@@ -53,7 +58,23 @@ def natural(name: str) -> tuple[str, str]:
 
 
 def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
-    """Yield the problems of nodes. A cordoned node is none."""
+    """Yield the problems of nodes. A cordoned node is none. If several nodes miss only the same other node, that one
+    gets the blame."""
+    findings = list(_of_each_node(nodes))
+    witnesses: defaultdict[str, list[ClusterFinding]] = defaultdict(list)
+    for finding in findings:
+        if accused := accused_in(finding.what):
+            witnesses[accused].append(finding)
+    blamed = {name: some for name, some in witnesses.items() if len(some) > 1}
+    explained = {finding for some in blamed.values() for finding in some}
+    yield from (finding for finding in findings if finding not in explained)
+    for name, some in blamed.items():
+        names = listed([one.about.removeprefix("Node ") for one in some])
+        what = f"{names} report that {some[0].what}"
+        yield replace(some[0], about=f"Node {name}", what=what)
+
+
+def _of_each_node(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
     for node in sorted(nodes, key=lambda node: natural(node.metadata.name)):
         conditions = {condition.type: condition for condition in node.status.conditions}
         if not node_serves(node):
@@ -71,7 +92,9 @@ def of_nodes(nodes: Iterable[Node]) -> Iterator[ClusterFinding]:
 def _not_serving(node: Node, conditions: Mapping[str, NodeCondition]) -> ClusterFinding:
     suspect, ready = conditions.get("Suspect"), conditions.get("Ready", NodeCondition())
     program = "kubelet" if has_kubelet(node) else "agent"
-    if ready.status == "False":
+    if node_has_bad_disk(node):
+        remedy = "Read the kernel's log on that machine (dmesg), and repair or replace the disk"
+    elif ready.status == "False":
         remedy = f"{_DOCTOR}, and read the log of its {program}"
     else:
         remedy = (

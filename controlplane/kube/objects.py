@@ -21,12 +21,15 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = [
     "AGENT_CONDITIONS",
+    "AGENT_HTTP_PORT",
     "BACKUP_HOOK",
+    "BAD_DISK",
     "ENDED_BY_NODE",
     "MIRROR_ANNOTATION",
     "OUT_OF_SERVICE",
     "REMOVAL_TAINT",
     "SHUTTING_DOWN",
+    "SLOW_DISK",
     "STOPPED_ANNOTATION",
     "SUSPECT_CONDITION",
     "SUSPECT_TAINT",
@@ -35,6 +38,7 @@ __all__ = [
     "ObjT",
     "TaintKey",
     "containers_of",
+    "node_has_bad_disk",
     "node_is_out_of_service",
     "node_is_ready",
     "node_is_silent",
@@ -64,6 +68,12 @@ REMOVAL_TAINT: Final = "ToBeDeletedByClusterAutoscaler"
 OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service"
 #: Message of the Ready condition (False) of a node that is shutting down. Such a node stops its pods in several groups.
 SHUTTING_DOWN: Final = "node is shutting down"
+#: The beginning of that message if the agent's disk hangs or refuses writes.
+BAD_DISK: Final = "the disk has failed"
+#: The condition of a node whose disk answers slowly. It has no taint, and exists only while it is true.
+SLOW_DISK: Final = "DiskSlow"
+#: The annotation of a Node with the port of its agent's metrics and health checks.
+AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
 #: A Node has this annotation from the goodbye of its agent until an agent registers again.
 STOPPED_ANNOTATION: Final = "quarterdeck.dev/stopped"
 
@@ -124,6 +134,13 @@ def state_taint(node: Node) -> TaintKey | None:
     if node_is_ready(node):
         return (SUSPECT_TAINT[0], "", SUSPECT_TAINT[1]) if node_is_suspect(node) else None
     return f"node.kubernetes.io/{'unreachable' if node_is_silent(node) else 'not-ready'}", "", "NoSchedule"
+
+
+def node_has_bad_disk(node: Node) -> bool:
+    """Whether the node is not ready because its agent reports a failed disk."""
+    return any(
+        c.type == "Ready" and c.status == "False" and c.message.startswith(BAD_DISK) for c in node.status.conditions
+    )
 
 
 def node_relays(node: Node) -> bool:

@@ -55,6 +55,7 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
         running.forget_ended_agent()
         await addresses.start()
         running.around_upgrade = addresses.keeper.left_to_next_command
+        addresses.keeper.is_blocked_on_purpose = lambda: running.is_replacing
         running.start(machine, moved=load_moved(running.folder).values())
         await run_until_first(
             running.watch(),

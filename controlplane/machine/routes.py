@@ -133,7 +133,7 @@ async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[s
         routes = PodNetwork(
             client, network, machine.address, machine.cluster_cidr, clock=clock, rand=rand, is_node=False
         )
-        await run_until_first(routes.run(), admin.run(), _print_problems(network, say, clock))
+        await run_until_first(routes.run(), routes.guard(), admin.run(), _print_problems(network, say, clock))
 
 
 async def _print_problems(network: MachineNetwork, say: Callable[[str], None], clock: Clock) -> None:

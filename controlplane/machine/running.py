@@ -19,8 +19,8 @@ import re
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self
 
@@ -161,6 +161,7 @@ class MachineProcesses:
         #: The command line and the last start time of each started process, by name.
         self._commands: dict[str, list[str]] = {}
         self._started_s: dict[str, float] = {}
+        self._pids: dict[str, int] = {}
         #: The size of each process's log at its last start.
         self._log_starts: dict[str, int] = {}
         #: Names of processes that have served, or that ran for some time after a start.
@@ -171,6 +172,8 @@ class MachineProcesses:
         self.replica_answers = False
         #: Returns the context in which :meth:`upgrade` replaces this program.
         self.around_upgrade: Callable[[], AbstractContextManager[None]] = nullcontext
+        #: Whether the caller is blocked until a process has made room for its successor.
+        self.is_replacing = False
 
     def __enter__(self) -> Self:
         try:
@@ -234,8 +237,17 @@ class MachineProcesses:
 
     def _stop_replica(self) -> None:
         left = self.processes.pid(REPLICA)
-        self.processes.stop([REPLICA])
+        with self._replacing():
+            self.processes.stop([REPLICA])
         _reap(left)
+
+    @contextmanager
+    def _replacing(self) -> Iterator[None]:
+        self.is_replacing = True
+        try:
+            yield
+        finally:
+            self.is_replacing = False
 
     def has_agent(self) -> bool:
         """Whether an agent of this command or of an earlier one is running."""
@@ -273,7 +285,8 @@ class MachineProcesses:
         """
         if AGENT in self._commands:
             return
-        self._part_with_agent(machine)
+        with self._replacing():
+            self._part_with_agent(machine)
         if machine.node:
             check_ports(machine, replica=False)
             tls = certificate(self.folder, machine, identity.node(machine.name))
@@ -300,7 +313,7 @@ class MachineProcesses:
         self._commands[name] = argv
         self._started_s[name] = self._clock.monotonic()
         self._log_starts[name] = self._log_bytes(name)
-        self.processes.start(name, argv, env=environment(), cwd=self.folder)
+        self._pids[name] = self.processes.start(name, argv, env=environment(), cwd=self.folder)
 
     async def watch(self) -> None:
         """Restart processes that end, until cancelled.
@@ -312,7 +325,7 @@ class MachineProcesses:
         while True:
             for name, argv in self._commands.items():
                 self._keep_log_short(name)
-                if self.processes.pid(name) is None:
+                if not _child_runs(self._pids.get(name)) and self.processes.pid(name) is None:
                     if name == AGENT:
                         self._orphan_report()
                     self._check_lived(name)
@@ -396,6 +409,14 @@ class MachineProcesses:
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
                 self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")
+
+
+def _child_runs(pid: int | None) -> bool:
+    """Whether a child of this program runs. This is much cheaper than reading its record."""
+    try:
+        return pid is not None and os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
+    except ChildProcessError:
+        return False
 
 
 def _reap(pid: int | None) -> None:

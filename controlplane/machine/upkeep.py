@@ -58,8 +58,10 @@ class ReplicaUpkeep:
         self._folder = running.folder
         self._machine = machine
         self._cluster = cluster
-        self._kubeconfig = ""
+        #: The servers and the certificates in the saved kubeconfig.
+        self._kubeconfig: object = None
         self._api_address = ""
+        self._has_read_address = asyncio.Event()
         self._requested_address = ""
         self._addresses = addresses
         #: The movable addresses that this machine has published, and when it checks that again.
@@ -71,7 +73,7 @@ class ReplicaUpkeep:
         watch = self._cluster.address_watch(self._machine.name, self._unheld_addresses)
         await run_until_first(
             _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
-            _repeat(partial(self.follow_addresses, clock), _MEMBERS_S, "addresses_unknown", clock),
+            _repeat(partial(self.follow_addresses, clock), 0.0, "addresses_unknown", clock),
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
             _repeat(watch.check, _ADDRESS_S, "api_address_unknown", clock),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
@@ -83,6 +85,8 @@ class ReplicaUpkeep:
 
     async def follow_members(self) -> None:
         """Save the addresses of the current replicas, for ``qd``, for kubectl and for the next start."""
+        self._api_address = await self._cluster.api_address()
+        self._has_read_address.set()
         machine = self._machine
         replicas = await self._cluster.replicas()
         others = [one for one in replicas if one.client and one.name != machine.name]
@@ -90,13 +94,15 @@ class ReplicaUpkeep:
             changed = replace(machine, endpoints=endpoints)
             changed.save(self._folder)
             self._machine = changed
-        self._api_address = await self._cluster.api_address()
         self.write_kubeconfig(others, self._api_address)
         await self._cluster.release_names({one.name for one in replicas})
 
     async def follow_addresses(self, clock: Clock) -> None:
-        """Pass the movable addresses on to this machine's elections, to the manager and to the agents."""
-        addresses = await self._cluster.movable_addresses(await self._cluster.api_address())
+        """Pass the movable addresses on to this machine's elections, to the manager and to the agents. This waits
+        until :meth:`follow_members` has read the address of the API."""
+        await self._has_read_address.wait()
+        self._has_read_address.clear()
+        addresses = await self._cluster.movable_addresses(self._api_address)
         if self._addresses is not None:
             self._addresses.follow(addresses)
         is_due = addresses != self._published or clock.monotonic() >= self._publish_s
@@ -110,10 +116,14 @@ class ReplicaUpkeep:
         """Write the administrator's kubeconfig if it has changed. Its current context is this machine's replica."""
         machine = self._machine
         servers = contexts_of([JoinedReplica(machine.name, machine.peer, machine.client), *others], api_address)
-        text = kubeconfig_of(ADMIN.name, pki_of(self._folder).admin, servers, current=machine.name, embed=True)
-        if text != self._kubeconfig:
-            save(self._folder / "kubeconfig", text)
-            self._kubeconfig = text
+        admin = pki_of(self._folder).admin
+        if (
+            parts := (servers, admin.ca.read_bytes(), admin.cert.read_bytes(), admin.key.read_bytes())
+        ) != self._kubeconfig:
+            save(
+                self._folder / "kubeconfig", kubeconfig_of(ADMIN.name, admin, servers, current=machine.name, embed=True)
+            )
+            self._kubeconfig = parts
 
     async def certify_api_address(self) -> None:
         """Add the cluster's address to the replica's certificate, for kubelets. Without the authority's key, ask the

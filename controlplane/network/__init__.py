@@ -2,9 +2,10 @@
 
 Start with ``plan``, which decides what a machine needs. ``kernel`` applies and removes it, and ``follower`` keeps it up
 to date. ``firewall`` lets the packets of pods pass the rules of other programs, and ``commands`` runs ``ip`` and
-``nft``. ``stand_in`` serves Services while an agent is replaced.
+``nft``; frequent requests use ``netlink``. ``drift`` notices changes by other programs.
+``stand_in`` serves Services while an agent is replaced.
 
 ``pulse`` finds silent machines. ``conntrack`` reads and changes the kernel's connections, and ``tickle`` makes clients
-notice that theirs are lost. ``serving`` is the file in which an agent reports on the movable addresses, and
+notice that theirs are lost. ``serving`` is an agent's report on the movable addresses, which ``serving_link`` renews.
 ``interfaces`` lists the networks in which a machine can hold them.
 """

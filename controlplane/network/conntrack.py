@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from controlplane.network import netlink
+from controlplane.network.netlink import attribute
+
 __all__ = ["Address", "TrackedConnection", "connections", "forget", "mark_closed", "open_netlink"]
 
 Address = tuple[str, int]
 
-_NETLINK_NETFILTER: Final = 12
 _NEW, _GET, _DELETE = 0x100, 0x101, 0x102
-_ERROR, _DONE = 2, 3
-_REQUEST, _DUMP = 0x1, 0x300
 _TUPLE_ORIGINAL, _TUPLE_REPLY, _STATUS, _PROTOCOL_INFO, _MARK, _MARK_MASK, _FILTER = 1, 2, 3, 4, 8, 21, 25
 _IP, _PROTOCOL = 1, 2
 _SOURCE, _DESTINATION = 1, 2
@@ -32,12 +32,6 @@ _SEEN_REPLY: Final = 0x2
 #: ESTABLISHED, FIN_WAIT and CLOSE_WAIT. In the last two, one side may still wait for data.
 _OPEN_STATES: Final = frozenset({3, 4, 5})
 _NESTED: Final = 0x8000
-_HEADER: Final = struct.Struct("=IHHII")
-#: The address family, the version and the resource ID.
-_FAMILY: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
-_BUFFER: Final = 1 << 16
-#: The kernel answers immediately or never.
-_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +56,7 @@ class TrackedConnection:
 
 def open_netlink() -> socket.socket:
     """Open a socket to the connection tracking of this network namespace. Raises OSError."""
-    return socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER)
+    return netlink.open_socket(netlink.NETFILTER)
 
 
 def connections(
@@ -70,12 +64,13 @@ def connections(
 ) -> list[TrackedConnection]:
     """Return the connections of an IP protocol, or only those to one address. With ``count_max``, the socket cannot be
     used again. Raises OSError."""
-    wanted = _nested(_PROTOCOL, _attribute(_NUMBER, bytes([protocol])))
+    wanted = _nested(_PROTOCOL, attribute(_NUMBER, bytes([protocol])))
     if target_ip:
-        wanted += _nested(_IP, _attribute(_DESTINATION, socket.inet_aton(target_ip)))
+        wanted += _nested(_IP, attribute(_DESTINATION, socket.inet_aton(target_ip)))
     flags = struct.pack("=I", _BY_NUMBER | (_BY_DESTINATION if target_ip else 0))
-    sock.settimeout(_TIMEOUT_S)
-    _send(sock, _GET, _nested(_TUPLE_ORIGINAL, wanted) + _nested(_FILTER, _attribute(_ORIGINAL_FLAGS, flags)), _DUMP)
+    _send(
+        sock, _GET, _nested(_TUPLE_ORIGINAL, wanted) + _nested(_FILTER, attribute(_ORIGINAL_FLAGS, flags)), netlink.DUMP
+    )
     found = []
     for entry in islice(_entries(sock), count_max):
         original = entry.get(_TUPLE_ORIGINAL, b"")
@@ -100,38 +95,22 @@ def mark_closed(sock: socket.socket, connection: TrackedConnection, bits: int) -
     new connection from the same port would inherit the mark. Raises OSError."""
     value = bits.to_bytes(4)
     flag_and_mask = bytes([_HAS_CLOSED, _HAS_CLOSED])
-    closed = _attribute(_TCP_STATE, bytes([_CLOSED])) + _attribute(_TCP_CLIENT_FLAGS, flag_and_mask)
-    changes = _attribute(_MARK, value) + _attribute(_MARK_MASK, value)
+    closed = attribute(_TCP_STATE, bytes([_CLOSED])) + attribute(_TCP_CLIENT_FLAGS, flag_and_mask)
+    changes = attribute(_MARK, value) + attribute(_MARK_MASK, value)
     changes += _nested(_PROTOCOL_INFO, _nested(_TCP_INFO, closed))
     _send(sock, _NEW, _nested(_TUPLE_ORIGINAL, connection.key) + changes)
 
 
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
-
-
 def _nested(kind: int, attributes: bytes) -> bytes:
-    return _attribute(kind | _NESTED, attributes)
+    return attribute(kind | _NESTED, attributes)
 
 
 def _send(sock: socket.socket, kind: int, attributes: bytes, flags: int = 0) -> None:
-    body = _FAMILY + attributes
-    sock.sendall(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 1, 0) + body)
+    netlink.send(sock, kind, netlink.IPV4 + attributes, flags)
 
 
 def _entries(sock: socket.socket) -> Iterator[dict[int, bytes]]:
-    while True:
-        data = sock.recv(_BUFFER)
-        while data:
-            size, kind, _, _, _ = _HEADER.unpack_from(data)
-            if kind == _DONE:
-                return
-            if kind == _ERROR:
-                (code,) = struct.unpack_from("=i", data, _HEADER.size)
-                raise OSError(-code, "cannot read the connections from the kernel")
-            if kind == _NEW:
-                yield _attributes(data[_HEADER.size + len(_FAMILY) : size])
-            data = data[(size + 3) & ~3 :]
+    return (_attributes(body[len(netlink.IPV4) :]) for body in netlink.answers(sock))
 
 
 def _attributes(data: bytes) -> dict[int, bytes]:

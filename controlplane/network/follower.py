@@ -1,7 +1,7 @@
 """Keeps the network of this machine up to date with the cluster's Nodes, and checks that the other nodes are reachable.
 
 Nothing changes before the Nodes are known. So the settings of an earlier process stay in use while the control plane is
-unavailable. Settings that another program has removed are restored within half a minute.
+unavailable. Settings that another program has removed are restored at once, if :meth:`PodNetwork.guard` runs.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.kube import api_service
+from controlplane.kube.network_condition import UNREACHABLE_PODS
 from controlplane.kube.objects import node_serves
+from controlplane.network.drift import ROUTES, RULES, on_kernel_changes
 from controlplane.network.kernel import MachineNetwork, NetworkError
 from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPeer, NetworkPlan, Uplink, peers_of
-from controlplane.network.pulse import Pulse, TcpProbe
+from controlplane.network.pulse import LinkDefect, PingProbe, Pulse, TcpProbe
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -51,6 +53,12 @@ _BLOCKED_TUNNEL: Final = (
 _BLOCKED_ROUTE: Final = (
     "the network or a firewall drops packets with addresses of pods. Allow them, or give the agents --always-tunnel"
 )
+_DEFECTS: Final = {
+    LinkDefect.UNSTABLE: "the link loses packets, or fails repeatedly. Check the cables and the switch",
+    LinkDefect.NARROW: "the network drops large packets. Give the machines and the switches the same MTU",
+}
+#: Larger frames are optional, and TCP avoids them unless both machines have them.
+_LARGE_BYTES, _SMALL_BYTES = 1500, 64
 _NO_TUNNEL: Final = (
     "a node in another subnet needs a tunnel. Upgrade its agent, or give it --pod-network. After `qd join --kubelet`, "
     f"annotate its Node with {ADDRESS_ANNOTATION}=ADDRESS/PREFIX-LENGTH"
@@ -110,7 +118,12 @@ class PodNetwork:
         self._always_tunnel = always_tunnel
         self._probe = probe
         self._on_silence = on_silence
-        self._pulse = Pulse(self._send_pulse, self._silence_changed, clock=clock, rand=rand)
+        self._pulse = Pulse(self._send_pulse, self._silence_changed, clock=clock, rand=rand, ping=self._ping)
+        self._dead: set[IPv4Address] = set()
+        #: Is called when :attr:`is_isolated` or :attr:`unreached` may have changed.
+        self.on_reach: Callable[[], None] = lambda: None
+        #: The kernel is not compared with a plan while that is being applied.
+        self._applying = asyncio.Lock()
         #: The nodes of other machines, by their addresses in the pod network.
         self._pulsed: dict[IPv4Address, NetworkPeer] = {}
         self._nodes = Informer(client, Node, clock=clock, rand=rand)
@@ -154,6 +167,15 @@ class PodNetwork:
         """Whether there are other nodes, and none of them answers."""
         return self._pulse.is_isolated
 
+    @property
+    def unreached(self) -> int:
+        """The number of nodes that do not answer well, or -1 if that is unknown."""
+        return self._pulse.unreached
+
+    def expect_answers(self, *, always: bool) -> None:
+        """Choose whether a node that has never answered counts as silent. Normally a firewall may be the cause."""
+        self._pulse.expects_answers = always
+
     def node(self, name: str) -> Node | None:
         """Return the Node with this name, or None if it is not known."""
         return self._nodes.get(name)
@@ -191,6 +213,29 @@ class PodNetwork:
         parts = [self._nodes.run(), self._replicas.run(), self._keep_settings(), self._keep_probing()]
         await run_until_first(*parts, *([self._pulse.run()] if self._on_silence is not None else []))
 
+    async def guard(self) -> None:
+        """Beside :meth:`run`, restore the settings whenever another program changes them. Runs until cancelled."""
+        rules, routes = asyncio.Event(), asyncio.Event()
+        await run_until_first(
+            on_kernel_changes(RULES, [rules.set], self._clock),
+            on_kernel_changes(ROUTES, [routes.set], self._clock),
+            self._compare(rules, self._machine.have_rules_drifted),
+            self._compare(routes, lambda: self._machine.have_routes_drifted(self._plan)),
+        )
+
+    async def _compare(self, is_due: asyncio.Event, has_drifted: Callable[[], bool]) -> None:
+        await self._applied_once.wait()
+        while True:
+            await is_due.wait()
+            try:
+                async with self._applying:
+                    is_due.clear()
+                    if self._plan.pods is not None and await asyncio.to_thread(has_drifted):
+                        log.info("event=network_settings_changed_by_others")
+                        self._changed.set()
+            except (NetworkError, ValueError, KeyError) as error:  # applying the plan reports a lasting problem
+                log.info("event=network_not_compared reason=%r", error)
+
     async def wait_applied(self) -> None:
         """Wait for the end of the first attempt to apply the settings."""
         await self._applied_once.wait()
@@ -211,7 +256,10 @@ class PodNetwork:
         peers = peers_of(own, plan.cluster, self._nodes.list(), replicas if self._is_node else [*replicas, str(own.ip)])
         spare = next((peer.pods for peer in peers if peer.address == own.ip and not peer.is_node), None)
         needed = tuple(peer.address for peer in peers if str(peer.address) in replicas)
-        self._update(replace(plan, peers=peers, replicas=needed, pods=plan.pods if self._is_node else spare))
+        # A firewall may drop only the probes, so the control plane must agree that a machine is dead.
+        lost = (one for one in peers if one.pods.network_address in self._dead)
+        dead = tuple(one.pods for one in lost if (node := self._nodes.get(one.name)) and not node_serves(node))
+        self._update(replace(plan, peers=peers, replicas=needed, pods=plan.pods if self._is_node else spare, dead=dead))
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         if old is None or new is None or _network_facts(old) != _network_facts(new):
@@ -230,6 +278,11 @@ class PodNetwork:
         assert self._plan.pods is not None
         return TcpProbe(self._plan.pods.network_address, target)
 
+    def _ping(self, target: IPv4Address, is_large: bool) -> PingProbe:
+        assert self._plan.pods is not None
+        uplink = replace(self._plan.uplink, mtu=min(self._plan.uplink.mtu, _LARGE_BYTES))
+        return PingProbe(self._plan.pods.network_address, target, uplink.pod_mtu if is_large else _SMALL_BYTES)
+
     def _silence_changed(self, silent: set[IPv4Address], dead: set[IPv4Address]) -> None:
         def names(addresses: set[IPv4Address]) -> str:
             return ",".join(sorted(self._pulsed[one].name for one in addresses)[:_NAMES_MAX])
@@ -240,6 +293,11 @@ class PodNetwork:
 
         assert self._on_silence is not None
         self._on_silence(ranges(silent), ranges(dead))
+        self.on_reach()
+        if dead != self._dead:
+            self._dead = dead
+            self._changed.set()
+        self._describe()
         log.info("event=silent_machines count=%d silent=%s dead=%s", len(silent), names(silent), names(dead))
 
     async def _keep_settings(self) -> None:
@@ -257,7 +315,8 @@ class PodNetwork:
                     self._changed.clear()
                     # Without a range, a node on this machine has the same address, and its agent keeps the settings.
                     if self._plan.pods is not None:
-                        self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
+                        async with self._applying:
+                            self._setup_problems = await asyncio.to_thread(self._machine.apply, self._plan)
                         self._follow_pulses()
             except NetworkError as error:
                 self._changed.clear()
@@ -298,7 +357,11 @@ class PodNetwork:
 
     def _describe(self) -> None:
         peers = self._ready_peers()
-        silent = [one for one in peers if self._failures.get(one, 0) >= _FAILURES_MIN and not self._setup_problems]
+        defects = {self._pulsed[address]: defect for address, defect in self._pulse.defects().items()}
+        defects |= {
+            one: LinkDefect.BROKEN for one, n in self._failures.items() if n >= _FAILURES_MIN and one not in defects
+        }
+        silent = [one for one in peers if defects.get(one) is LinkDefect.BROKEN and not self._setup_problems]
         problems = [one for one in (self._range_problem, *self._setup_problems) if one]
         services = self._plan.services
         for some, advice in (
@@ -306,10 +369,11 @@ class PodNetwork:
             ([one for one in silent if not one.direct], _BLOCKED_TUNNEL),
             ([one for one in silent if one.direct], _BLOCKED_ROUTE),
             ([one for one in peers if not one.direct and not one.has_tunnel], _NO_TUNNEL),
+            *(([one for one in defects if defects[one] is defect], advice) for defect, advice in _DEFECTS.items()),
         ):
             if some:
                 names = ", ".join(one.name for one in some[:_NAMES_MAX]) + (" and more" * (len(some) > _NAMES_MAX))
-                problems.append(f"the pods of {names} are unreachable: {advice}")
+                problems.append(UNREACHABLE_PODS.format(names, advice))
         if (problem := "; ".join(problems)) != self.problem:
             self.problem = problem
             log.log(logging.WARNING if problem else logging.INFO, "event=pod-network problem=%r", problem)

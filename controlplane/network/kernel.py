@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.network.commands import NetworkError, run_command
+from controlplane.network.drift import TableGuard
 from controlplane.network.firewall import Firewall
 from controlplane.network.plan import (
     BRIDGE,
@@ -71,6 +73,10 @@ class MachineNetwork:
         #: A link to the CNI file that this class has written.
         self._cni_record = self._folder / "cni"
         self._problem_record = self._folder / "problem"
+        self._filter, self._iptables = TableGuard(FILTER_TABLE, ["machines"]), TableGuard("filter")
+        #: The table and the destination of each route that the last plan has needed.
+        self._routes: set[tuple[str, str]] = set()
+        self._forwards = self._has_covering_route = False
 
     def uplink(self, host: str) -> Uplink:
         """Return the interface that has this address or host name. Raises NetworkError."""
@@ -103,6 +109,7 @@ class MachineNetwork:
             plan = replace(plan, services=None)
         try:
             self._run("nft", "-f", "-", text=filter_rules(plan))
+            self._filter.remember()
         except NetworkError as error:
             if tunneled or plan.containers:
                 problems.append(f"the tunnel to other subnets and the masquerading of pods need nftables: {error}")
@@ -115,16 +122,32 @@ class MachineNetwork:
         try:
             if is_node:
                 self.enable_forwarding()
+                self._forwards = True
             if plan.pods is not None and plan.containers:
                 addresses = self._folder / "addresses"
                 self._write_cni(cni_config(plan.pods, plan.uplink.pod_mtu, addresses, host_ports=plan.kubelet))
         except (NetworkError, OSError) as error:
             problems.append(f"packets of pods cannot be forwarded: {error}")
         try:
-            self._set_routes(routes_of(plan, tunneled))
+            routes = routes_of(plan, tunneled)
+            self._routes = {(one.table, str(one.destination).removesuffix("/32")) for one in routes}
+            self._set_routes(routes)
+            self._batch("ip", self._lost_routes(plan, self._present_routes()))
         except NetworkError as error:
             problems.append(f"routes are missing: {error}")
-        return [*problems, *(self._pass_firewall(plan.cluster) if is_node else ())]
+        problems += self._pass_firewall(plan.cluster) if is_node else ()
+        self._iptables.remember()
+        return problems
+
+    def have_rules_drifted(self) -> bool:
+        """Whether another program has changed our table or iptables since :meth:`apply`."""
+        return self._filter.is_damaged() or self._iptables.has_changed()
+
+    def have_routes_drifted(self, plan: NetworkPlan) -> bool:
+        """Whether routes are missing, or forwarding has been turned off, since :meth:`apply`. Raises NetworkError."""
+        present = self._present_routes()
+        is_off = self._forwards and self._run("cat", _FORWARDING).strip() == "0"
+        return is_off or not self._routes <= present or bool(self._lost_routes(plan, present))
 
     def prepare(self, plan: NetworkPlan) -> None:
         """Let pods connect to addresses outside the cluster before the Nodes are known. After a reboot, they may start
@@ -136,8 +159,9 @@ class MachineNetwork:
 
     def enable_forwarding(self) -> None:
         """Turn on ``net.ipv4.ip_forward``, which pods and node ports need. Raises NetworkError, OSError."""
-        self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._folder.mkdir(exist_ok=True, mode=0o700)
+        if not self._folder.is_dir():  # mkdir waits for a hung disk even if the folder exists
+            self._folder.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._folder.mkdir(exist_ok=True, mode=0o700)
         if self._run("cat", _FORWARDING).strip() == "0":
             self._forwarding_record.write_text(_BOOT_ID.read_text())
             self._run("tee", _FORWARDING, text="1")
@@ -233,6 +257,27 @@ class MachineNetwork:
         ]
         stale = present - {(one.table, one.destination) for one in routes}
         self._batch("ip", [*commands, *(f"route delete {_route_key(*key)} proto {_PROTOCOL}" for key in stale)])
+
+    def _present_routes(self) -> set[tuple[str, str]]:
+        return {
+            (one.get("table", "main"), one["dst"]) for one in self._list("ip", "-4", "route", "show", "table", "all")
+        }
+
+    def _lost_routes(self, plan: NetworkPlan, present: set[tuple[str, str]]) -> list[str]:
+        """Return the commands that restore routes which other parts have added: the machine's command for the whole
+        range of pods, and the runtime for each pod. A pod's interface has the pod's address in its name."""
+        commands = []
+        if ("main", str(plan.cluster)) in present:
+            self._has_covering_route = True
+        elif self._has_covering_route:
+            commands.append(f"route replace {plan.cluster} dev {plan.uplink.device}")
+        for link in self._list("ip", "link", "show", "up", "type", "veth"):
+            if named := re.fullmatch(f"{POD_LINKS}([0-9a-f]{{8}})", link.get("ifname", "")):
+                address = IPv4Address(bytes.fromhex(named[1]))
+                if plan.pods is not None and address in plan.pods and ("local", str(address)) not in present:
+                    commands.append(f"address replace {plan.pods[1]}/32 dev {named[0]}")
+                    commands.append(f"route replace {address}/32 dev {named[0]} src {plan.pods[1]} table local")
+        return commands
 
     def _pass_firewall(self, cluster: IPv4Network) -> list[str]:
         try:

@@ -60,6 +60,8 @@ FILTER_TABLE: Final = "quarterdeck-network"
 _TUNNEL_BYTES: Final = 50
 #: The prefix length of a node's range.
 _NODE_BITS: Final = 24
+#: The lifetime of a refusal. It exceeds the interval at which the rules are renewed.
+_DEAD_S: Final = 40
 _BROADCAST: Final = IPv4Address("255.255.255.255")
 
 
@@ -111,6 +113,7 @@ class NetworkPlan:
         containers: a container runtime connects the pods to a bridge. Otherwise the range is local to this machine.
         kernel_proxy: nftables rules forward the connections to Services, so no process listens at their addresses.
         kubelet: a kubelet runs the pods. They expect DNS at :func:`dns_address`, and host ports from their CNI network.
+        dead: the pod ranges of the dead machines.
     """
 
     uplink: Uplink
@@ -122,6 +125,7 @@ class NetworkPlan:
     kernel_proxy: bool = False
     replicas: tuple[IPv4Address, ...] = ()
     kubelet: bool = False
+    dead: tuple[IPv4Network, ...] = ()
 
     @property
     def tunneled(self) -> list[NetworkPeer]:
@@ -259,6 +263,7 @@ def filter_rules(plan: NetworkPlan) -> str:
       the tunnel get the tunnel's address.
     - A Service address is local, but it does not lead to programs of this machine that listen on all addresses.
     - Pods reach DNS at a loopback address of the machine, but not the programs on its 127.0.0.1.
+    - New connections to the pods of dead machines are refused. That expires, in case the agent stops.
     """
     machines = ", ".join(map(str, plan.machines))
     refuse = ""
@@ -290,8 +295,20 @@ table ip {FILTER_TABLE} {{
     oifname "{TUNNEL}" ip saddr != {plan.cluster} masquerade fully-random
     ip saddr {plan.cluster} ip daddr != {plan.cluster} ip daddr != 224.0.0.0/4 masquerade fully-random
   }}
-}}
+{_refusals(plan.dead)}}}
 """
+
+
+def _refusals(dead: Sequence[IPv4Network]) -> str:
+    if not dead:
+        return ""
+    ranges = ", ".join(f"{pods[1]}-{pods[-1]}" for pods in dead)  # probes go to the first address
+    rule = "ip daddr @dead tcp flags & (syn | ack) == syn reject with tcp reset"
+    lines = [f"set dead {{ type ipv4_addr; flags interval, timeout; timeout {_DEAD_S}s; elements = {{ {ranges} }}; }}"]
+    lines += [
+        f"chain dead_{hook} {{ type filter hook {hook} priority filter; {rule}; }}" for hook in ("forward", "output")
+    ]
+    return "".join(f"  {line}\n" for line in lines)
 
 
 def cni_config(pods: IPv4Network, mtu: int, addresses: Path, *, host_ports: bool = False) -> str:

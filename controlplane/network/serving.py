@@ -1,15 +1,17 @@
-"""The file in which an agent tells its machine's command how well it serves the movable addresses.
+"""The report in which an agent tells its machine's command how well it serves the movable addresses.
 
-The file stays while one agent replaces another, as the rules in the kernel do. If the agent crashes, the
-command marks it as orphaned.
+Its file stays while one agent or command replaces another, as the rules in the kernel do. If the agent crashes, the
+command marks it as orphaned. While both run, ``serving_link`` carries the report.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Final, Self
+
+from controlplane.base.failure_timings import HUNG_S
 
 __all__ = ["ServingReport", "report_path"]
 
@@ -27,6 +29,7 @@ class ServingReport:
 
     Attributes:
         addresses: all of them, as ``MovableAddresses.encode`` returns them.
+        is_cordoned: the node is cordoned, or its disk has failed.
         is_isolated: all other nodes are silent.
         served: those at which the agent serves a Service or the Ingresses.
         served_by_kernel: those of them that stay served if the agent ends.
@@ -34,6 +37,8 @@ class ServingReport:
             that has no ready endpoint on this node.
         without_ingress: those of the Ingresses, while this node does not listen there.
         is_orphaned: the agent has crashed.
+        unreached: the number of nodes that do not answer; -1: unknown.
+        valid_s: the time after which the report expires, if the link has carried it.
     """
 
     addresses: str = ""
@@ -44,14 +49,19 @@ class ServingReport:
     without_endpoint: tuple[str, ...] = ()
     without_ingress: tuple[str, ...] = ()
     is_orphaned: bool = False
+    unreached: int = -1
+    valid_s: float = HUNG_S
 
     def orphaned(self) -> Self:
         """Return what is still true after a crash of the agent."""
         return replace(self, served=self.served_by_kernel, is_orphaned=True)
 
+    def encode(self) -> bytes:
+        return json.dumps({one.name: getattr(self, one.name) for one in fields(self)}).encode()
+
     def save(self, path: Path) -> None:
         """Replace the file. Raises OSError, and then leaves no outdated report."""
-        data, new = json.dumps(asdict(self)).encode(), path.with_suffix(".new")
+        data, new = self.encode(), path.with_suffix(".new")
         try:
             new.write_bytes(data)
             new.replace(path)
@@ -66,10 +76,17 @@ class ServingReport:
 
     @classmethod
     def load(cls, path: Path) -> Self | None:
-        """Return the report, or None if there is no readable one. Fields of other releases are ignored."""
+        """Return the report, or None if there is no readable one."""
         try:
-            raw = json.loads(path.read_bytes())
-            defaults = asdict(cls()).items()
+            return cls.decode(path.read_bytes())
+        except OSError:
+            return None
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self | None:
+        """Return the report, or None if the data is invalid. Fields of other releases are ignored."""
+        try:
+            raw, defaults = json.loads(data), asdict(cls()).items()
             return cls(**{name: type(default)(raw.get(name, default)) for name, default in defaults})
-        except (OSError, ValueError, TypeError, AttributeError):
+        except (ValueError, TypeError, AttributeError):
             return None

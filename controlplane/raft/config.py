@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from controlplane.base import failure_timings
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import BATCH_BYTES_MAX, FRAME_BYTES_MAX, MIB, REQUEST_BYTES_MAX
 from controlplane.raft.types import Member
@@ -58,9 +59,9 @@ class RaftConfig:
         resend_ms: time after which an unanswered forwarded write or read is sent again, under the same request id.
     """
 
-    heartbeat_ms: int = 50
-    election_min_ms: int = 500
-    election_max_ms: int = 1000
+    heartbeat_ms: int = failure_timings.RAFT_HEARTBEAT_MS
+    election_min_ms: int = failure_timings.RAFT_ELECTION_MIN_MS
+    election_max_ms: int = failure_timings.RAFT_ELECTION_MAX_MS
     step_down_ms: int = 450
     hasten_min_ms: int = 5
     hasten_max_ms: int = 35

@@ -21,18 +21,18 @@ from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.exposition import SharedRendering
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient, ApiError
+from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
 __all__ = ["ScrapeTargets", "node_targets"]
 
-_AGENT_HTTP_PORT: Final = "quarterdeck.dev/http-port"
 _JSON: Final = {"Content-Type": "application/json"}
 
 
 def node_targets(nodes: Iterable[Node]) -> Iterator[dict[str, Any]]:
     """Yield a target group for each node with an agent. Kubelets have no port that works without credentials."""
     for node in nodes:
-        port = node.metadata.annotations.get(_AGENT_HTTP_PORT, "")
+        port = node.metadata.annotations.get(AGENT_HTTP_PORT, "")
         host = next((one.address for one in node.status.addresses if one.type == "InternalIP"), "")
         if host and port.isdecimal():
             yield {

@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
+
+from controlplane.base.directories import socket_address
 
 __all__ = ["leave_socket", "take_socket"]
 
@@ -31,7 +31,7 @@ def leave_socket(sock: socket.socket, path: Path) -> None:
     """Start a process that holds the socket for :func:`take_socket` with the same path. Only this user can
     connect to it. Raises OSError."""
     path.unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX) as listener, _short(path) as address:
+    with socket.socket(socket.AF_UNIX) as listener, socket_address(path) as address:
         listener.bind(address)
         path.chmod(0o600)  # pods of other users can traverse the agent's directory
         listener.listen(1)
@@ -50,7 +50,7 @@ def leave_socket(sock: socket.socket, path: Path) -> None:
 def take_socket(path: Path) -> socket.socket | None:
     """Return the socket that an earlier agent has left. None if no process holds one. Blocks."""
     try:
-        with socket.socket(socket.AF_UNIX) as holder, _short(path) as address:
+        with socket.socket(socket.AF_UNIX) as holder, socket_address(path) as address:
             holder.settimeout(_TAKE_S)
             holder.connect(address)
             path.unlink()
@@ -63,13 +63,3 @@ def take_socket(path: Path) -> socket.socket | None:
     taken.set_inheritable(False)
     taken.setblocking(False)
     return taken
-
-
-@contextmanager
-def _short(path: Path) -> Iterator[str]:
-    """Yield another name of a path, because the address of a Unix socket has at most 107 bytes."""
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
-    finally:
-        os.close(folder)

@@ -7,6 +7,7 @@ import os
 import resource
 import signal
 import socket
+import stat
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ import click
 import uvloop
 
 from controlplane.base.clock import SystemClock, run_until_first
+from controlplane.base.failure_timings import PROGRESS_S
 from controlplane.base.process import LEVELS, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -38,7 +40,9 @@ _OOM_SCORE_ADJUSTMENT: Final = "500"
 _READ_BYTES: Final = 1 << 16
 
 
-async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles | None, *, discover: bool) -> None:
+async def _serve(
+    name: str, address: str, endpoints: list[str], files: TlsFiles | None, *, discover: bool, stale_lists: bool
+) -> None:
     clock, rand, loop = SystemClock(), SystemRand(), asyncio.get_running_loop()
     tls = Reloader(files, clock=clock) if files is not None else None
     stop, lingers, orphaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -62,6 +66,7 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
         await clock.sleep(_LINGER_S if lingers.is_set() else 0.0)
 
     async with GrpcClient(endpoints, field_manager=f"node/{name}", credentials=tls, clock=clock, rand=rand) as client:
+        client.allow_stale_lists(stale_lists)
         events = EventRecorder(client, "ingress", host=name, clock=clock, rand=rand)
         server = IngressServer(
             client,
@@ -75,8 +80,33 @@ async def _serve(name: str, address: str, endpoints: list[str], files: TlsFiles 
         renewal = [tls.run()] if tls is not None else []
         replicas = [follow_replicas(client, client.pool, clock=clock, rand=rand)] if discover else []
         await run_until_first(
-            server.run(), events.run(), end_with_agent(), stop.wait(), _report(server), *renewal, *replicas
+            server.run(),
+            events.run(),
+            end_with_agent(),
+            stop.wait(),
+            _report(server),
+            _show_progress(),
+            _end_stale_lists(client, server),
+            *renewal,
+            *replicas,
         )
+
+
+async def _end_stale_lists(client: GrpcClient, server: IngressServer) -> None:
+    """Accept outdated objects only at the start. Later, they could replace newer ones."""
+    await server.wait_synced()
+    client.allow_stale_lists(False)
+    await asyncio.Event().wait()
+
+
+async def _show_progress() -> None:
+    """Show the agent that the event loop runs. An agent of 0.6.0 passes its own output instead of a pipe."""
+    is_watched = stat.S_ISFIFO(os.fstat(1).st_mode) and os.fstat(1).st_ino != os.fstat(2).st_ino
+    with suppress(BrokenPipeError):  # the server may outlive its agent
+        while is_watched:
+            os.write(1, b".")
+            await asyncio.sleep(PROGRESS_S)
+    await asyncio.Event().wait()
 
 
 async def _report(server: IngressServer) -> None:
@@ -92,6 +122,7 @@ async def _report(server: IngressServer) -> None:
 @click.option("--address", required=True, help="The node's IP address.")
 @click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
 @click.option("--discover/--no-discover", default=True, help="Also use the replicas that join later.")
+@click.option("--stale-lists", is_flag=True, help="Start with the objects of a replica that has no quorum.")
 @click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="The node's certificate.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
@@ -105,6 +136,7 @@ def main(
     tls_key: Path | None,
     log_level: str,
     discover: bool = True,
+    stale_lists: bool = False,
 ) -> None:
     """Serve the Ingresses of a node, until the standard input is closed."""
     setup_logging(log_level)
@@ -113,7 +145,7 @@ def main(
     with suppress(OSError):  # the score is higher already, or /proc is read-only
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE_ADJUSTMENT)
     files = TlsFiles.of(tls_ca, tls_cert, tls_key)
-    uvloop.run(_serve(name, address, parse_endpoints(endpoints), files, discover=discover))
+    uvloop.run(_serve(name, address, parse_endpoints(endpoints), files, discover=discover, stale_lists=stale_lists))
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -19,6 +20,7 @@ from controlplane.base.clock import Clock
 from node.ingress.backends import NoBackendError
 from node.ingress.connections import ConnectionPool
 from node.ingress.exchange import Exchange, SentResponse
+from node.ingress.outliers import Outliers
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.silence import SilentMachines
 
@@ -58,6 +60,7 @@ class IngressForwarder:
         self._clock = clock
         self._silence = silence
         self._pool = ConnectionPool()
+        self._outliers = Outliers()
         self._running: dict[Exchange, _Search] = {}
         silence.on_change(self._leave_silent_machines)
 
@@ -85,17 +88,20 @@ class IngressForwarder:
         """
         search, balancer, may_reuse = _Search(find), find(), True
         for _ in range(ATTEMPTS_MAX):
-            candidates = balancer.candidates("", self._clock.monotonic())
-            if (endpoint := next((one for one in candidates if one not in search.tried), None)) is None:
+            now_s = self._clock.monotonic()
+            untried = (one for one in balancer.candidates("", now_s) if one not in search.tried)
+            if (endpoint := self._outliers.choose(untried, balancer.endpoints, now_s)) is None:
                 break
             search.tried.add(endpoint)
-            exchange = Exchange(request, headers, endpoint, IDLE_S, on_status)
+            exchange = Exchange(request, headers, endpoint, IDLE_S, partial(self._answered, endpoint, now_s, on_status))
             connect_s = CONNECT_S / 3 if self._has_alternative(search) else CONNECT_S
             self._running[exchange] = search
             try:
                 return await exchange.run(self._pool, connect_s=connect_s, may_reuse=may_reuse)
             except OSError as error:
                 log.debug("event=request-failed endpoint=%s:%d reason=%r", *endpoint, error)
+                if exchange.is_abandoned or isinstance(error, ConnectionRefusedError):
+                    self._outliers.forget(endpoint)
                 if exchange.is_passed_on:
                     return SentResponse(keep_alive=False)
                 if exchange.is_sent and isinstance(error, TimeoutError) and not exchange.is_abandoned:
@@ -113,6 +119,10 @@ class IngressForwarder:
             else:
                 raise web.HTTPBadGateway(text="the backend has sent no valid answer\n")
         raise web.HTTPBadGateway(text="the backend cannot be reached\n")
+
+    def _answered(self, endpoint: Endpoint, sent_s: float, on_status: Callable[[int], None], status: int) -> None:
+        self._outliers.answered(endpoint, sent_s, self._clock.monotonic())
+        on_status(status)
 
     def _has_alternative(self, search: _Search) -> bool:
         """Return whether an endpoint remains that has not been tried, and whose machine answers."""

@@ -16,6 +16,7 @@ import psutil
 from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.failure_timings import HUNG_S, PROGRESS_S
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.config import AgentConfig
@@ -33,7 +34,7 @@ LINGER: Final = signal.SIGUSR1
 #: The shortest time between two checks. It limits the rate of restarts, and the work for many changes.
 _PAUSE_S: Final = 0.5
 #: The interval at which a running server is checked.
-_CHECK_S: Final = 2.0
+_CHECK_S: Final = PROGRESS_S
 #: A server that uses more memory is replaced, so that clients cannot take the memory of the node.
 MEMORY_BYTES_MAX = 1024**3
 #: The time for the server to end before it is killed, and the interval at which this is checked.
@@ -56,10 +57,10 @@ def server_argv(config: AgentConfig) -> list[str]:
 
 
 class IngressProcess:
-    """Runs ``argv`` while the node with the address ``ip`` has Ingresses, and restarts it if it ends.
+    """Runs ``argv`` while the node with the address ``ip`` has Ingresses, and restarts it if it ends or hangs.
 
     The process gets the silent machines on its standard input, one line for each change. It ends when that input is
-    closed, which also happens if the agent is killed.
+    closed, which also happens if the agent is killed. It writes a dot to its standard output every second.
     """
 
     def __init__(
@@ -82,6 +83,11 @@ class IngressProcess:
         self._silence.on_change(self._tell_silence)
         #: The state that the process has got, and the rest of its line if the pipe was full.
         self._told = self._unsent = b""
+        #: How long the process has written nothing, without the pauses of this one. None: it is starting.
+        self._quiet_s: float | None = None
+        self._checked_s = 0.0
+        #: Whether the next process accepts the objects of a replica without a quorum.
+        self.lists_stale = False
 
     @property
     def pid(self) -> int | None:
@@ -112,6 +118,8 @@ class IngressProcess:
         if process is None:
             return
         assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdout.close()
         if leave:
             process.send_signal(LINGER)
         process.stdin.close()
@@ -131,6 +139,10 @@ class IngressProcess:
             if self._process is not None and psutil.Process(self._process.pid).memory_info().rss > MEMORY_BYTES_MAX:
                 log.warning("event=ingress-process-too-large bytes_max=%d", MEMORY_BYTES_MAX)
                 await self.stop()
+            if self._process is not None and self._hangs(self._process):
+                log.warning("event=ingress_process_hangs pid=%d", self._process.pid)
+                self._process.kill()
+                await self.stop()
             if not self.watch.served():
                 await self.stop()
             elif self._process is None:
@@ -141,20 +153,32 @@ class IngressProcess:
             if self._process is None:
                 await self._changed.wait()
             else:
-                await wait_event(self._changed, self._clock, _CHECK_S)
+                await wait_event(self._changed, self._clock, _CHECK_S - _PAUSE_S)
+
+    def _hangs(self, process: subprocess.Popen[bytes]) -> bool:
+        assert process.stdout is not None
+        now_s = self._clock.monotonic()
+        if (process.stdout.read() or b"").endswith(b"."):
+            self._quiet_s = PROGRESS_S  # the dot may be this old
+        elif self._quiet_s is not None:
+            self._quiet_s += min(now_s - self._checked_s, _CHECK_S)
+        self._checked_s = now_s
+        return self._quiet_s is not None and self._quiet_s >= HUNG_S
 
     def _start(self) -> None:
         self._link = MetricsLink(self._clock)
         with self._link.theirs as theirs:
             self._process = subprocess.Popen(
-                self._argv,
+                [*self._argv, *(["--stale-lists"] if self.lists_stale else [])],
                 stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
                 env={**os.environ, DESCRIPTOR_VARIABLE: str(theirs.fileno())},
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # so the process does not get the Ctrl-C that is meant for the agent
             )
-        assert self._process.stdin is not None
-        os.set_blocking(self._process.stdin.fileno(), False)
+        for pipe in filter(None, (self._process.stdin, self._process.stdout)):
+            os.set_blocking(pipe.fileno(), False)
+        self._quiet_s = None
         self._told = self._unsent = b""
         log.info("event=ingress-process-started pid=%d", self._process.pid)
 

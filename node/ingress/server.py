@@ -125,6 +125,11 @@ class IngressServer:
                 await self._http.shutdown(_DRAIN_S)
                 await self._forwarder.close()
 
+    async def wait_synced(self) -> None:
+        """Return when the Ingresses and their endpoints are known."""
+        await self._watch.wait_synced()
+        await self._backends.wait_synced()
+
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer a request of a client. Errors name no objects, because anyone can read them; Events do."""
         try:
@@ -177,8 +182,7 @@ class IngressServer:
 
     async def _follow(self) -> None:
         # The server of the previous agent may still listen. Share its clients only when they can be served correctly.
-        await self._watch.wait_synced()
-        await self._backends.wait_synced()
+        await self.wait_synced()
         while True:
             self._changed.clear()
             self._update_routes()

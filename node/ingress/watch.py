@@ -28,6 +28,8 @@ _PUBLISHED: Final = "published"
 _HERE: Final = "here"
 #: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
 _RETRY_S_MAX: Final = 10.0
+#: A node that is no longer ready may hold the movable address for some more seconds, and serves it for this long.
+_UNLISTED_S: Final = 20.0
 
 
 class IngressWatch:
@@ -42,8 +44,14 @@ class IngressWatch:
             for kind in (INGRESSES, INGRESS_CLASSES)
         )
         self._ip = ip
+        self._clock = clock
+        self._listed_s = -float("inf")
         self._ingresses.add_index(_PUBLISHED, lambda one: [class_of(one)] if addresses_of(one) else [])
         self._ingresses.add_index(_HERE, lambda one: [class_of(one)] if ip in addresses_of(one) else [])
+        self.on_change(changed)
+
+    def on_change(self, changed: Callable[[], None]) -> None:
+        """Call a further function when the Ingresses may differ."""
         for informer in (self._ingresses, self._classes):
             informer.on_change(lambda _old, _new: changed())
 
@@ -60,7 +68,7 @@ class IngressWatch:
         """Return the Ingresses that the node serves now."""
         if not self._ingresses.index_keys(_PUBLISHED):
             return []
-        index = _PUBLISHED if self._is_listed() or self._serves_movable() else _HERE
+        index = _PUBLISHED if self._serves_movable() or self._is_listed() else _HERE
         return [one for name in built_in_classes(self._classes.list()) for one in self._ingresses.by_index(index, name)]
 
     def classes(self) -> Sequence[Unstructured]:
@@ -84,7 +92,10 @@ class IngressWatch:
     def _serves_movable(self) -> bool:
         """A node that is not listed may lack the right to read certificates. But if a Service has the ports of the
         nodes, none is listed."""
-        return bool(self.movable_address()) and (self._is_listed() or not self._annotation(NODES_ANNOTATION))
+        if self._is_listed():
+            self._listed_s = self._clock.monotonic()
+        was_listed = self._clock.monotonic() - self._listed_s < _UNLISTED_S
+        return bool(self.movable_address()) and (was_listed or not self._annotation(NODES_ANNOTATION))
 
     def _annotation(self, key: str) -> str:
         classes = (self._classes.get(name) for name in sorted(built_in_classes(self._classes.list())))

@@ -102,7 +102,7 @@ class PodWorker:
     def confirm(self) -> None:
         """Allow new containers to start, because a replica has confirmed that the pod still belongs to this node.
         Before that, containers are only adopted. After a crash of the machine, the pod may already run on another
-        node."""
+        node. ``node.alone`` also confirms the pods for which that does no harm."""
         self._scope.confirmed.set()
 
     def begin(self) -> None:

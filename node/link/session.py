@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import grpc
 
+from controlplane.base import failure_timings
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
@@ -55,7 +56,7 @@ log = logging.getLogger("quarterdeck.session")
 
 #: The longest time without an answer to a heartbeat. After that, the replica has probably failed, or is paused or
 #: disconnected.
-SILENCE_MAX_S: Final = 1.0
+SILENCE_MAX_S: Final = failure_timings.REPLICA_SILENT_S
 #: The time limits for the connection and for the Welcome message.
 CONNECT_MAX_S: Final = 1.0
 WELCOME_MAX_S: Final = 2.0
@@ -262,6 +263,8 @@ class AgentSession:
                 self._begin(endpoint, welcome.welcome)
                 await _OpenSession(self, call, welcome.welcome.heartbeat_interval_ms / 1000).run()
             except grpc.aio.AioRpcError as error:
+                if error.details() == "Internal error from Core":  # grpcio's words for a write to a broken stream
+                    raise SessionEndedError("the stream broke during a write") from error
                 raise SessionEndedError(f"{error.code().name}: {error.details()}") from error
             except (grpc.aio.UsageError, asyncio.InvalidStateError) as error:
                 raise SessionEndedError(f"stream closed: {error}") from error

@@ -23,6 +23,7 @@ from controlplane.client.interface import ApiClient
 from controlplane.kube.labels import Labels
 from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
 from controlplane.kube.objects import UNFINISHED, ObjT
+from controlplane.network.drift import TableGuard
 from controlplane.network.plan import policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -39,7 +40,7 @@ _BRIDGE_FILTER: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 _PAUSE_S: Final = 0.2
 #: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
 _RETRY_S: Final = 10.0
-#: The interval at which the table is loaded again, because another program may have removed it.
+#: The interval at which the table is loaded again, in case a change by another program went unnoticed.
 _RELOAD_S: Final = 30.0
 _TIMEOUT_S: Final = 30.0
 #: The time that a new pod waits for the policies, and then for its rules.
@@ -97,6 +98,11 @@ class PolicyEnforcer:
         self._policies: Informer[Unstructured] = self._informer(NETWORK_POLICIES)
         #: The commands that were loaded last, and when.
         self._loaded, self._loaded_s = "", 0.0
+        self._guard = TableGuard(policy_table(node))
+        self._is_in_doubt = asyncio.Event()
+        self._loading = asyncio.Lock()
+        #: Set once the kernel has had the rules of all policies.
+        self.enforced = asyncio.Event()
         self._reported: set[tuple[str, str]] = set()
         self._logged: set[str] = set()
         #: The pods whose address the API may not have yet, each with an event for the end of loading its rules.
@@ -106,10 +112,23 @@ class PolicyEnforcer:
         """Enforce the policies until cancelled. Call :meth:`stop` afterwards."""
         while True:
             try:
-                await run_until_first(self._policies.run(), self._follow_policies())
+                await run_until_first(self._policies.run(), self._follow_policies(), self._restore_table())
             except Exception:  # no policy may stop the agent
                 log.exception("event=policies-not-enforced")
             await self._clock.sleep(_RETRY_S)
+
+    def check_table(self) -> None:
+        """Restore the rules if another program has changed them."""
+        self._is_in_doubt.set()
+
+    async def _restore_table(self) -> None:
+        while True:
+            await self._is_in_doubt.wait()
+            async with self._loading:
+                self._is_in_doubt.clear()
+                if self._loaded != "" and await asyncio.to_thread(self._guard.is_damaged):
+                    self._loaded = ""
+                    self._changed.set()
 
     async def isolate(self, pod: Pod, ip: str) -> bool:
         """Load the rules for a pod with a routed network. Return whether its containers may start; else call again.
@@ -209,10 +228,14 @@ class PolicyEnforcer:
                 await _nft(remove_table(policy_table(self._node)), self._enter)
                 self._record.unlink()
         elif text != self._loaded or self._clock.monotonic() >= self._loaded_s + _RELOAD_S:
-            self._record.touch()
-            self._loaded = ""
-            await _nft(text, self._enter)
-            self._loaded, self._loaded_s = text, self._clock.monotonic()
+            if not self._record.exists():  # the disk may have become read-only
+                self._record.touch()
+            async with self._loading:
+                self._loaded = ""
+                await _nft(text, self._enter)
+                await asyncio.to_thread(self._guard.remember)
+                self._loaded, self._loaded_s = text, self._clock.monotonic()
+        self.enforced.set()
 
     def _tell(self, isolated: Sequence[Pod], why: str, problems: set[str]) -> None:
         """Report each problem once while it lasts."""

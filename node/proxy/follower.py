@@ -126,6 +126,9 @@ class ServiceProxy(ABC):
         """Update all Services, because facts of this node have changed."""
         self._dirty.set()
 
+    def check_table(self) -> None:  # noqa: B027 - only a proxy with rules in the kernel needs it
+        """Restore the rules if another program has changed them."""
+
     def on_sync(self, listener: Callable[[], None]) -> None:
         """Call ``listener`` after each update of the frontends."""
         self._on_sync.append(listener)

@@ -1,7 +1,7 @@
 """The nftables proxy. The kernel forwards connections to endpoints according to a table that this agent maintains.
 
 All changes since the last update are one transaction. If the kernel refuses it, because another program has changed the
-table, the agent creates the whole table again. The agent notices within half a minute if the table was removed. It
+table, the agent creates the whole table again, as it does when ``check_table`` finds the table damaged. It
 removes the table when it stops. If the agent was killed or leaves its pods to the next agent, the table stays in use
 until the next agent replaces it.
 
@@ -27,6 +27,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.programs import run_program
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
+from controlplane.network.drift import TableGuard
 from node.proxy import conntrack, metrics, nft_rules
 from node.proxy.balancer import Balancer
 from node.proxy.follower import Reporter, ServiceProxy
@@ -90,6 +91,12 @@ class NftablesProxy(ServiceProxy):
         self._yielding: dict[Frontend, bool] = {}
         #: The silent machines when their connections were last dealt with.
         self._swept = SilentMachines()
+        self._guard = TableGuard(self.table, ["frontends", "refused"])
+        self._is_in_doubt = False
+
+    def check_table(self) -> None:
+        self._is_in_doubt = True
+        self.look_again()
 
     async def sync(self, frontends: set[Frontend]) -> bool:
         """Apply all changes in one transaction."""
@@ -106,8 +113,13 @@ class NftablesProxy(ServiceProxy):
             else:
                 self._there[frontend] = new
         pods = self._pods()
-        text = nft_rules.change(self.table, changes) if frontends or changes else nft_rules.look(self.table)
-        if self._made_for != pods or (text and not await self._nft(text)):
+        is_in_doubt, self._is_in_doubt = self._is_in_doubt, False
+        # Without a comparison before each change, the guard would remember the damage.
+        if await asyncio.to_thread(self._guard.is_damaged if is_in_doubt else self._guard.has_changed):
+            self._made_for = None
+        is_idle = not (frontends or changes or is_in_doubt)
+        text = nft_rules.look(self.table) if is_idle else nft_rules.change(self.table, changes)
+        if is_remade := self._made_for != pods or (text and not await self._nft(text)):
             # If the table cannot be created now, the next call creates it.
             self._made_for = None
             if not await self._nft(nft_rules.full_table(self.table, self._there, pods)):
@@ -116,6 +128,8 @@ class NftablesProxy(ServiceProxy):
             await self._nft(nft_rules.hairpin_rule(self.table))
             log.info("event=table-made table=%s frontends=%d", self.table, len(self._there))
             changes = [(frontend, None, port) for frontend, port in self._there.items()]
+        if changes or is_remade:
+            await asyncio.to_thread(self._guard.remember)
         await self._end_lost_connections(silence, changes)
         await self._forget_streams(changes)
         for protocol in ("TCP", "UDP", "SCTP"):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Final
 
+from controlplane.kube.objects import SLOW_DISK
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeSpec, NodeStatus
 
 __all__ = ["pressures_of", "set_pressure_conditions", "set_pressure_taints"]
@@ -35,7 +36,7 @@ _PRESSURES: Final = {
 
 def pressures_of(said: Node) -> list[str]:
     """The types of the pressure conditions that are true in an agent's Node message."""
-    return [one.type for one in said.status.conditions if one.type in _PRESSURES]
+    return [one.type for one in said.status.conditions if one.type in _PRESSURES or one.type == SLOW_DISK]
 
 
 def set_pressure_conditions(status: NodeStatus, pressures: Container[str], wall_ms: int) -> None:
@@ -49,6 +50,14 @@ def set_pressure_conditions(status: NodeStatus, pressures: Container[str], wall_
         condition.reason, condition.message = pressed if type_ in pressures else relaxed
         for time in (condition.lastHeartbeatTime, condition.lastTransitionTime):
             time.seconds = wall_ms // 1000
+    slow = next((one for one in status.conditions if one.type == SLOW_DISK), None)
+    if slow is not None and SLOW_DISK not in pressures:
+        status.conditions.remove(slow)
+    elif slow is None and SLOW_DISK in pressures:
+        slow = status.conditions.add(
+            type=SLOW_DISK, status="True", reason="SlowTests", message="the disk answers slowly"
+        )
+        slow.lastHeartbeatTime.seconds = slow.lastTransitionTime.seconds = wall_ms // 1000
 
 
 def set_pressure_taints(spec: NodeSpec, pressures: Iterable[str]) -> None:

@@ -19,7 +19,15 @@ from controlplane.controllers.gathering import Gathering, delay_for_size_s
 from controlplane.controllers.indexes import BY_LABEL, BY_NODE, BY_SERVICE, label_key
 from controlplane.controllers.network.endpointslice_decide import SERVICE_NAME, decide
 from controlplane.controllers.workloads.pod_control import random_suffix
-from controlplane.kube.objects import node_is_ready, node_relays, pod_is_ready, queue_key, split_key
+from controlplane.kube.objects import (
+    node_has_bad_disk,
+    node_is_ready,
+    node_is_suspect,
+    node_relays,
+    pod_is_ready,
+    queue_key,
+    split_key,
+)
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -98,8 +106,8 @@ class EndpointSliceController(Controller):
                     yield queue_key(service)
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
-        before = old is not None and (node_relays(old), node_is_ready(old))
-        after = new is not None and (node_relays(new), node_is_ready(new))
+        before = old is not None and (node_relays(old), node_is_ready(old), node_has_bad_disk(old))
+        after = new is not None and (node_relays(new), node_is_ready(new), node_has_bad_disk(new))
         node = new if new is not None else old
         if before != after and node is not None:
             for pod in self._pods.by_index(BY_NODE, node.metadata.name):
@@ -129,7 +137,9 @@ class EndpointSliceController(Controller):
         slices = self._slices.by_index(BY_SERVICE, key)
         pods = self._selected(service)
         self._sizes[key] = len(pods)
-        parts = decide(service, pods, self._nodes.get, node_relays, slices)
+        ready = (pod for pod in pods if pod_is_ready(pod) and not pod.metadata.HasField("deletionTimestamp"))
+        has_healthy_pod = any(map(node_relays, filter(None, (self._nodes.get(pod.spec.nodeName) for pod in ready))))
+        parts = decide(service, pods, self._nodes.get, node_relays if has_healthy_pod else _may_relay, slices)
         plan = await run_cooperatively(parts, self.env.clock)
         creations = plan.create if seen else ()
         for slice_ in creations:
@@ -160,3 +170,8 @@ class EndpointSliceController(Controller):
             if not error.unknown_outcome:
                 self._expectations.creation_observed(key, slice_.metadata.name)
             raise
+
+
+def _may_relay(node: Node) -> bool:
+    """A ready pod on a failed disk is better than none."""
+    return node_relays(node) or (node_has_bad_disk(node) and not node_is_suspect(node))

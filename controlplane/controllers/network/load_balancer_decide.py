@@ -18,7 +18,7 @@ from controlplane.kube.conditions import set_condition
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTPS_PORT, PROXY_ANNOTATION
 from controlplane.kube.load_balancers import NODE_ADDRESSES, ON_NODES, is_on_nodes
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION, MovableAddresses, can_hold
-from controlplane.kube.objects import node_is_ready, pod_is_finished
+from controlplane.kube.objects import node_has_bad_disk, node_is_ready, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service, ServiceStatus
 
 __all__ = [
@@ -83,8 +83,9 @@ class NodePlacement:
 
 
 def balancer_address(node: Node | None) -> str:
-    """Return the address at which a node takes traffic from outside. Empty if it takes none."""
-    if node is None or not node_is_ready(node) or EXCLUDED_LABEL in node.metadata.labels:
+    """Return the address at which a node takes traffic from outside. Empty if it takes none. Forwarding needs no
+    disk."""
+    if node is None or not (node_is_ready(node) or node_has_bad_disk(node)) or EXCLUDED_LABEL in node.metadata.labels:
         return ""
     if node.metadata.annotations.get(PROXY_ANNOTATION) == "false":
         return ""

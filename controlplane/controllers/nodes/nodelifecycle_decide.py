@@ -49,6 +49,7 @@ from typing import Final
 from controlplane.api.lifecycle import has_ordinal
 from controlplane.api.nodes.node_leases import SeenLease
 from controlplane.api.nodes.session_table import NodeContact
+from controlplane.base import failure_timings
 from controlplane.base.cooperative import Parts
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.kube.objects import SUSPECT_CONDITION, SUSPECT_TAINT, pod_is_finished
@@ -90,7 +91,7 @@ _NOT_READY: Final = {_NO_NEW_PODS, NOT_READY_TAINT}
 _NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
 _OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT, _NO_PODS_WHILE_UNREACHABLE} | _NOT_READY
 #: How long a node is alive after another program has renewed its Lease, as in Kubernetes.
-LEASE_GRACE_S: Final = 50.0
+LEASE_GRACE_S: Final = failure_timings.KUBELET_LEASE_S
 #: The reason in the conditions of a node that has not been heard since a restore. It tells this to the next leader.
 _AWAITED: Final = "NotHeardSinceRestore"
 
@@ -122,13 +123,13 @@ class LifecycleConfig:
     """
 
     reopen_grace_s: float = 0.5
-    missed_s: float = 2.5
+    missed_s: float = failure_timings.NODE_SUSPECT_S
     replica_stale_s: float = 1.0
     replica_grace_s: float = 3.5
     late_grace_s: float = 5.0
     leader_grace_s: float = 4.0
     goodbye_grace_s: float = 15.0
-    not_ready_after_s: float = 1.5
+    not_ready_after_s: float = failure_timings.NODE_DEAD_AFTER_S
     down_fraction: float = 0.55
     return_grace_s: float = 5.0
     restore_grace_s: float = 600.0

@@ -6,7 +6,8 @@ The node lifecycle controller deletes the pods of silent agents, because no agen
 together with the taint. A new leader starts counting again.
 
 Pods stay for 300 s on a node that is not ready but whose agent is heard, because new pods get a toleration for that
-time. Pods from earlier releases have no such toleration, but are treated in the same way.
+time. Pods from earlier releases have no such toleration, but are treated in the same way. If the node's disk has
+failed, the pods that would leave a dead node at once leave after some seconds.
 
 Pods also stay for 300 s on a node whose kubelet is unreachable, as in Kubernetes. The default toleration of 0 s for
 that taint is meant for agents.
@@ -20,11 +21,19 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
+from controlplane.base.failure_timings import BAD_DISK_EVICTION_S
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_NODE
-from controlplane.controllers.nodes.nodelifecycle_decide import UNREACHABLE_TAINT
-from controlplane.kube.objects import OUT_OF_SERVICE, node_is_silent, node_is_suspect, pod_is_finished
-from controlplane.kube.tolerations import TaintKey, patient_toleration_s
+from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT, stays_s
+from controlplane.kube.node_selection import selects_node
+from controlplane.kube.objects import (
+    OUT_OF_SERVICE,
+    node_has_bad_disk,
+    node_is_silent,
+    node_is_suspect,
+    pod_is_finished,
+)
+from controlplane.kube.tolerations import FAILED_NODE_S, TaintKey, patient_toleration_s
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Disruption
 
@@ -59,7 +68,7 @@ class TaintEviction(Controller):
 
     def _node_changed(self, old: Node | None, new: Node | None) -> None:
         node = old if new is None else new
-        if node is not None and _driving(old) != _driving(new):
+        if node is not None and (_driving(old) != _driving(new) or node_has_bad_disk(node)):
             self.enqueue(node.metadata.name)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
@@ -85,13 +94,21 @@ class TaintEviction(Controller):
             for taint in taints:
                 together = (pod.metadata.uid, taint)
                 since[together] = before.get(together, now_s)
-                left_s = min(left_s, since[together] + patient_toleration_s(pod.spec.tolerations, taint) - now_s)
+                left_s = min(left_s, since[together] + self._stays_s(pod, taint) - now_s)
             if left_s <= 0:
                 doomed.append(pod)
             else:
                 next_s = min(next_s, left_s)
         await asyncio.gather(*(self._evict(pod) for pod in doomed))
         return None if next_s == math.inf else next_s
+
+    def _stays_s(self, pod: Pod, taint: TaintKey) -> float:
+        tolerated_s, node = patient_toleration_s(pod.spec.tolerations, taint), self._nodes.get(pod.spec.nodeName)
+        if node is None or (taint[0], taint[2]) != NOT_READY_TAINT or not node_has_bad_disk(node):
+            return tolerated_s
+        others = (one for one in self._nodes.list() if one is not node)
+        is_stateless = not stays_s(pod, lambda _: any(selects_node(pod.spec, one) for one in others))
+        return BAD_DISK_EVICTION_S if is_stateless and tolerated_s == FAILED_NODE_S else tolerated_s
 
     async def _evict(self, pod: Pod) -> None:
         meta = pod.metadata

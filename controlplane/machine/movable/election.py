@@ -6,9 +6,10 @@ being upgraded, and so does a foreign host that has the address. So a machine ne
 
 An address stays where it is unless another machine is strictly fitter, because a move ends open connections. That
 machine bids. The holder then delays new connections, lets the current ones finish for a moment, and names the bidder as
-its successor.
+its successor. A holder that does not answer bids cannot receive, so the bidder then takes the address anyway.
 
-If two holders hear each other after a partition, the less fit one gives up at once.
+If two holders hear each other after a partition, the less fit one gives up at once. If it cannot hear, the fitter one
+answers each of its announcements, because clients follow the last one.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ import enum
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.failure_timings import ADVERT_MISSED_S, ADVERT_S
+
 __all__ = ["AddressAction", "AddressElection", "Fitness", "Message", "MessageKind"]
 
 
 class Fitness(enum.IntFlag):
-    """How well a machine serves an address. A larger number is better, so each bit outweighs all lower ones."""
+    """How well a machine serves an address. Release 0.6.0 compares the numbers; see :func:`_properties`."""
 
     LEAVING = 0
     REACHES_API = 1
@@ -52,6 +55,8 @@ class Message:
     Attributes:
         term: grows with each new holder.
         peer: the holder in a bid, and the successor in a release; otherwise empty.
+        hears: the sender is known to receive from other machines. None: it runs release 0.6.0.
+        unreached: the number of nodes that do not answer the sender. None: it does not probe them.
     """
 
     kind: MessageKind
@@ -59,6 +64,8 @@ class Message:
     fitness: int
     term: int
     peer: bytes = b""
+    hears: bool | None = None
+    unreached: int | None = None
 
 
 class AddressAction(enum.Enum):
@@ -74,9 +81,17 @@ class AddressAction(enum.Enum):
 
 Step = AddressAction | Message
 
-_ADVERT_S: Final = 0.2
-#: After this time without an advert, the fittest machines begin to probe.
-_MISSED_S: Final = 0.35
+_ORDER: Final = (
+    "STAYING",
+    "hears",
+    "APPLICATIONS",
+    "CONNECTED",
+    "ENDPOINTS",
+    "INGRESS",
+    "reach",
+    "SCHEDULABLE",
+    "REACHES_API",
+)
 _PROBES: Final = 3
 _PROBE_S: Final = 0.1
 #: How much longer a machine waits for each bit that it lacks, so that the fittest one comes first.
@@ -87,6 +102,8 @@ _HANDICAP_S: Final = {
     Fitness.REACHES_API: 0.1,
     Fitness.SCHEDULABLE: 0.1,
 }
+#: A machine with a bad link often misses adverts, and would disturb the clients each time. So it waits this long.
+_CUT_OFF_WAIT_S: Final = 6.0
 _JITTER_S: Final = 0.08
 #: An upgrade is over by then. A host that still has the address is foreign, and is asked less often.
 _FOREIGN_AFTER_S: Final = 90.0
@@ -97,16 +114,47 @@ _LOUD_S: Final = 1.0
 _CONFLICT_PROBE_S: Final = 2.0
 #: A second host with the address is foreign if it sends no advert within this time.
 _SUSPECT_S: Final = 0.5
-#: How long a bidder must stay fitter. Some bits change on all machines, but not at the same instant: at the start of
-#: the Ingress servers, after an outage of the switch, and during an election of the replicas.
+#: How long a bidder must stay fitter. Some properties get lost on all machines, but not at the same instant: with the
+#: first Ingress, in an outage of the switch or of another machine, and during an election of the replicas.
 _OUTBID_S: Final = 0.2
-_OUTBID_BY_BIT_S: Final = {Fitness.INGRESS: 3.0, Fitness.CONNECTED: 0.4, Fitness.REACHES_API: 3.0}
+_OUTBID_BY_PROPERTY_S: Final = {"CONNECTED": 0.4, "INGRESS": 0.6, "reach": 0.6, "REACHES_API": 3.0}
+_OUTBID_IN_0_6_S: Final = 3.0
+#: These properties return at even more different times, so a machine bids with one only after this long.
+_UNSTEADY: Final = ("CONNECTED", "INGRESS", "reach")
+_STEADY_S: Final = 3.0
+#: A bidder takes the address if the holder's release is this late.
+_UNANSWERED_S: Final = 0.4
+#: For this long, a message of another machine proves that this one receives.
+_HEARS_S: Final = 1.0
+#: A machine that hears no other one may be the one that is cut off, so it seldom draws the clients to itself.
+_ANNOUNCE_ALONE_S: Final = 30.0
+#: The shortest time between two answers to the announcements of a rival.
+_DEFEND_S: Final = 0.02
 _BID_VALID_S: Final = 0.5
 #: Current requests get this time. A client that was ignored at its beginning must find the successor a second later.
 _PAUSE_S: Final = 0.4
 _SUCCESSOR_S: Final = 1.0
 _NEVER: Final = float("inf")
 _TERM_MAX: Final = 2**32 - 1
+
+
+def _properties(one: Message, other: Message) -> dict[str, int]:
+    """Return the properties by which a machine is compared with another one, the most important first."""
+    bits = {str(bit.name): one.fitness & bit.value for bit in reversed(Fitness)}
+    if one.hears is None or other.hears is None:  # both machines must come to the same result
+        return bits
+    reach = 0 if one.unreached is None or other.unreached is None else -one.unreached
+    known = {**bits, "hears": one.hears, "reach": reach}
+    return {name: known[name] for name in _ORDER}
+
+
+def _advantage(one: Message, other: Message) -> str:
+    """Return the property that makes the first machine fitter. Empty if it is not fitter."""
+    if (one.fitness, one.hears, one.unreached) == (other.fitness, other.hears, other.unreached):
+        return ""
+    ours, theirs = _properties(one, other), _properties(other, one)
+    deciding = next((name for name in ours if ours[name] != theirs[name]), "")
+    return deciding if deciding and ours[deciding] > theirs[deciding] else ""
 
 
 class AddressElection:
@@ -126,6 +174,8 @@ class AddressElection:
         self._term = 0
         #: Whether the last holder served applications. An address of only the API need not wait for an agent.
         self._has_applications = False
+        #: Whether the last holder reached another node while this machine reached none.
+        self._is_cut_off = False
         #: The last advert of another machine.
         self._advert_s = now_s - _SUSPECT_S
         #: The next probe or, for a holder, the next advert.
@@ -135,6 +185,15 @@ class AddressElection:
         self._loud_until_s = self._suspected_s = self._outbid_since_s = self._bid_s = -_NEVER
         self._bid: Message | None = None
         self._release_s = self._resume_s = _NEVER
+        self._unreached: int | None = None
+        #: When this machine last gained and lost each property.
+        self._gained_s: dict[str, float] = {}
+        self._lost_s: dict[str, float] = {}
+        self._heard_s = self._beaten_s = self._defended_s = self._asked_s = -_NEVER
+        #: The holder to which this machine bids, and since when.
+        self._bidding: tuple[bytes, float] | None = None
+        #: The last holder that was at least as fit as this machine, and the time of its advert.
+        self._accepted_holder = b"", -_NEVER
 
     @property
     def due_s(self) -> float:
@@ -147,19 +206,33 @@ class AddressElection:
         """Whether the machine holds the address, or waits for its successor."""
         return self.holds or self._resume_s != _NEVER
 
-    def set_fitness(self, fitness: int, now_s: float) -> None:
-        if fitness != self._fitness and self.holds:
+    def set_fitness(self, fitness: int, now_s: float, unreached: int | None = None) -> None:
+        """Set this machine's fitness, and the number of nodes that do not answer it, if it probes them."""
+        if (fitness, unreached) == (self._fitness, self._unreached):
+            return
+        before = self._message(MessageKind.ADVERT, now_s)
+        if self.holds:
             self._next_s = now_s
             if fitness == Fitness.LEAVING and self._release_s == _NEVER:
                 self._bid, self._bid_s = None, now_s  # bids have some time to arrive
-        self._fitness = fitness
+        self._fitness, self._unreached = fitness, unreached
+        after = self._message(MessageKind.ADVERT, now_s)
+        earlier = _properties(before, after)
+        for name, value in _properties(after, before).items():
+            if value != earlier[name]:
+                (self._gained_s if value > earlier[name] else self._lost_s)[name] = now_s
+        if before.unreached is None:
+            self._gained_s["reach"] = now_s
+        if after.hears and fitness & Fitness.CONNECTED:
+            # a machine that has been cut off takes the address too, and this one may not hear of it
+            self._loud_until_s = now_s + 2 * _LOUD_S
 
     def tick(self, now_s: float) -> list[Step]:
         """Handle the passing of time. Hand in all messages that have arrived first."""
         steps: list[Step] = self._resume() if now_s >= self._resume_s else []
         if now_s >= self._release_s:
             successor = self._bid.sender if self._bid is not None else b""
-            steps += [*self._drop(now_s), self._message(MessageKind.RELEASE, successor)]
+            steps += [*self._drop(now_s), self._message(MessageKind.RELEASE, now_s, successor)]
         elif now_s >= self._next_s and self.holds:
             steps += self._advertise(now_s)
         elif now_s >= self._next_s and self._fitness != Fitness.LEAVING:
@@ -168,16 +241,17 @@ class AddressElection:
 
     def heard(self, message: Message, now_s: float) -> list[Step]:
         """Handle a message of another machine."""
-        is_able = self._fitness != Fitness.LEAVING
+        is_able, self._heard_s = self._fitness != Fitness.LEAVING, now_s
         if message.kind is MessageKind.ADVERT:
             self._advert_s, self._suspected_s = now_s, -_NEVER
             if self.holds:
                 return self._meet_rival(message, now_s)
             self._term, self._has_applications = message.term, bool(message.fitness & Fitness.APPLICATIONS)
-            self._listen(now_s)
-            return (
-                [self._message(MessageKind.BID, message.sender)] if is_able and self._fitness > message.fitness else []
+            self._is_cut_off = bool(
+                message.unreached is not None and message.fitness & ~int(self._fitness) & Fitness.CONNECTED.value
             )
+            self._listen(now_s)
+            return self._challenge(message, now_s) if is_able else []
         if message.peer != self._me:
             return []
         if message.kind is MessageKind.BID:
@@ -190,7 +264,10 @@ class AddressElection:
             self._listen(now_s, _FOREIGN_WAIT_S if now_s - self._advert_s > _FOREIGN_AFTER_S else 0.0)
             return self._resume() if self._resume_s != _NEVER else []
         if now_s - self._advert_s < _SUSPECT_S:  # a rival, which the adverts deal with
-            return []
+            if now_s - self._beaten_s > _SUSPECT_S or now_s - self._defended_s < _DEFEND_S:
+                return []
+            self._defended_s = now_s
+            return [AddressAction.ANNOUNCE]
         if now_s - self._suspected_s > _CONFLICT_PROBE_S:
             self._suspected_s, self._conflict_probe_s = now_s, now_s + _SUSPECT_S
         return self._drop(now_s) if now_s - self._suspected_s >= _SUSPECT_S else []
@@ -198,11 +275,33 @@ class AddressElection:
     # -- without the address -------------------------------------------------------------------------------------------
 
     def _wait_s(self) -> float:
+        if self._is_cut_off:
+            return _CUT_OFF_WAIT_S + self._jitter_s
         fitness = self._fitness if self._has_applications else self._fitness | Fitness.APPLICATIONS
-        return _MISSED_S + self._jitter_s + sum(late_s for bit, late_s in _HANDICAP_S.items() if not fitness & bit)
+        return (
+            ADVERT_MISSED_S + self._jitter_s + sum(late_s for bit, late_s in _HANDICAP_S.items() if not fitness & bit)
+        )
 
     def _listen(self, now_s: float, longer_s: float = 0.0) -> None:
         self._probes, self._next_s = 0, now_s + self._wait_s() + longer_s
+
+    def _challenge(self, holder: Message, now_s: float) -> list[Step]:
+        """Bid if this machine is fitter than all holders that it hears."""
+        bid = self._message(MessageKind.BID, now_s, holder.sender)
+        deciding = _advantage(bid, holder)
+        if not deciding or (deciding in _UNSTEADY and now_s - self._gained_s.get(deciding, -_NEVER) < _STEADY_S):
+            self._bidding, self._accepted_holder = None, (holder.sender, now_s)
+            return []
+        if holder.sender != self._accepted_holder[0] and now_s - self._accepted_holder[1] < _HEARS_S:
+            return []
+        if self._bidding is None or now_s - self._asked_s > _HEARS_S:
+            self._bidding = holder.sender, now_s
+        if holder.sender != self._bidding[0]:
+            return [bid]
+        self._asked_s = now_s
+        outbid_s = _OUTBID_BY_PROPERTY_S.get(deciding, _OUTBID_S) if holder.hears is not None else _OUTBID_IN_0_6_S
+        patience_s = outbid_s + ADVERT_S + _PAUSE_S + _UNANSWERED_S
+        return self._take(now_s) if now_s - self._bidding[1] >= patience_s else [bid]
 
     def _probe(self, now_s: float) -> list[Step]:
         if self._probes == _PROBES:
@@ -212,10 +311,11 @@ class AddressElection:
 
     def _take(self, now_s: float) -> list[Step]:
         self.holds, self._term = True, min(self._term + 1, _TERM_MAX)
-        self._next_s, self._loud_until_s = now_s + _ADVERT_S, now_s + _LOUD_S
-        self._bid, self._suspected_s = None, -_NEVER
+        self._next_s, self._loud_until_s = now_s + ADVERT_S, now_s + _LOUD_S
+        self._bid, self._bidding, self._suspected_s = None, None, -_NEVER
         # The advert comes first, because adding the address takes time in which another machine could take it too.
-        return [self._message(MessageKind.ADVERT), *self._resume(), AddressAction.TAKE, AddressAction.ANNOUNCE]
+        advert = self._message(MessageKind.ADVERT, now_s)
+        return [advert, *self._resume(), AddressAction.TAKE, AddressAction.ANNOUNCE]
 
     def _resume(self) -> list[Step]:
         was_paused, self._resume_s = self._resume_s != _NEVER, _NEVER
@@ -224,12 +324,14 @@ class AddressElection:
     # -- with the address ----------------------------------------------------------------------------------------------
 
     def _advertise(self, now_s: float) -> list[Step]:
-        self._next_s = now_s + _ADVERT_S
+        self._next_s = now_s + ADVERT_S
         if self._fitness == Fitness.LEAVING and self._release_s == _NEVER and now_s - self._bid_s > _BID_VALID_S:
             return self._drop(now_s)  # no other machine runs
-        steps: list[Step] = [self._message(MessageKind.ADVERT)]
-        if now_s >= self._announce_s or now_s < self._loud_until_s:
-            self._announce_s = now_s + _ANNOUNCE_S
+        advert = self._message(MessageKind.ADVERT, now_s)
+        steps: list[Step] = [advert]
+        has_peers = advert.hears and self._fitness & Fitness.CONNECTED
+        if now_s - self._announce_s >= (_ANNOUNCE_S if has_peers else _ANNOUNCE_ALONE_S) or now_s < self._loud_until_s:
+            self._announce_s = now_s
             steps.append(AddressAction.ANNOUNCE)
         if now_s >= self._conflict_probe_s:
             self._conflict_probe_s = now_s + _CONFLICT_PROBE_S
@@ -238,22 +340,32 @@ class AddressElection:
 
     def _meet_rival(self, rival: Message, now_s: float) -> list[Step]:
         """Of two equally fit holders, the earlier one wins: the other one was probably cut off alone."""
-        if (rival.fitness, -rival.term, rival.sender) > (self._fitness, -self._term, self._me):
+        own = self._message(MessageKind.ADVERT, now_s)
+        if deciding := _advantage(rival, own):
+            # The rival may be about to notice the same loss.
+            if (
+                deciding not in _UNSTEADY
+                or now_s - self._lost_s.get(deciding, -_NEVER) >= _OUTBID_BY_PROPERTY_S[deciding]
+            ):
+                return self._drop(now_s)
+            return []
+        if not _advantage(own, rival) and (-rival.term, rival.sender) > (-self._term, self._me):
             return self._drop(now_s)
+        self._beaten_s = now_s
         self._loud_until_s = now_s + _LOUD_S  # some neighbours have learnt the rival's hardware address
         return [AddressAction.ANNOUNCE]
 
     def _weigh(self, bid: Message, now_s: float) -> list[Step]:
-        if bid.fitness <= self._fitness or self._release_s != _NEVER:
+        deciding = _advantage(bid, self._message(MessageKind.ADVERT, now_s))
+        if not deciding or self._release_s != _NEVER:
             return []
         best = self._bid if now_s - self._bid_s <= _BID_VALID_S else None
         if best is None:
             self._outbid_since_s = now_s
-        elif bid.sender != best.sender and bid.fitness <= best.fitness:
+        elif bid.sender != best.sender and not _advantage(bid, best):
             return []
         self._bid, self._bid_s = bid, now_s
-        deciding = Fitness(1 << ((bid.fitness ^ self._fitness).bit_length() - 1))
-        if now_s - self._outbid_since_s < _OUTBID_BY_BIT_S.get(deciding, _OUTBID_S):
+        if now_s - self._outbid_since_s < _OUTBID_BY_PROPERTY_S.get(deciding, _OUTBID_S):
             return []
         self._release_s = now_s + _PAUSE_S
         return [AddressAction.PAUSE]
@@ -265,5 +377,7 @@ class AddressElection:
         self._listen(now_s)
         return [AddressAction.DROP]
 
-    def _message(self, kind: MessageKind, peer: bytes = b"") -> Message:
-        return Message(kind, self._me, self._fitness, self._term, peer)
+    def _message(self, kind: MessageKind, now_s: float, peer: bytes = b"") -> Message:
+        is_answered = self._unreached is not None and bool(self._fitness & Fitness.CONNECTED.value)
+        hears = is_answered or now_s - self._heard_s < _HEARS_S
+        return Message(kind, self._me, self._fitness, self._term, peer, hears, self._unreached)

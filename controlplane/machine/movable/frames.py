@@ -12,7 +12,7 @@ import ctypes
 import socket
 import struct
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Self
 
 from controlplane.machine.movable.election import Message, MessageKind
@@ -34,6 +34,8 @@ _HEADER: Final = struct.Struct("!4s2sBB")
 _MAGIC, _VERSION = b"qd", 1
 #: The fitness, the term, the peer, and the sender's name.
 _MESSAGE: Final = struct.Struct("!BI6s64s")
+#: Appended to a message since release 0.7.0: whether the sender hears others, and its unreached nodes or -1.
+_REACH: Final = struct.Struct("!?h")
 _CLIENTS_KIND: Final = 4
 #: The number of this part of a list, that of all parts, and that of the clients in this part.
 _PART: Final = struct.Struct("!BBB")
@@ -105,6 +107,7 @@ class AddressLink:
 
     def send(self, message: Message) -> None:
         body = _MESSAGE.pack(message.fitness, message.term, message.peer, self._name)
+        body += _REACH.pack(message.hears, -1 if message.unreached is None else message.unreached)
         self._send_own(message.kind, body, message.peer if message.kind is MessageKind.BID else _EVERYBODY)
 
     def send_clients(self, clients: Sequence[Client]) -> None:
@@ -159,6 +162,9 @@ def _decode(data: bytes, sender: bytes) -> NamedMessage | ClientList | None:
         if kind != _CLIENTS_KIND:
             fitness, term, peer, name = _MESSAGE.unpack_from(data, _HEADER.size)
             message = Message(MessageKind(kind), sender, fitness, term, peer if any(peer) else b"")
+            if appended := data[_HEADER.size + _MESSAGE.size :]:
+                hears, unreached = _REACH.unpack_from(appended)
+                message = replace(message, hears=hears, unreached=None if unreached < 0 else unreached)
             return NamedMessage(message, "".join(filter(str.isprintable, name.decode(errors="replace"))))
         part, parts, count = _PART.unpack_from(data, _HEADER.size)
         entries = _CLIENT.iter_unpack(data[_HEADER.size + _PART.size :][: count * _CLIENT.size])

@@ -7,29 +7,32 @@ import logging
 import os
 import select
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from math import inf
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
+from controlplane.base.failure_timings import HUNG_S, PROGRESS_S
 from controlplane.base.rand import Rand
 from controlplane.kube.movable_addresses import MovableAddresses
+from controlplane.kube.network_condition import UNHEARD_HOLDER
 from controlplane.machine.api_address import device_for
 from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
-from controlplane.machine.movable.frames import AddressLink, Client, ClientList
+from controlplane.machine.movable.frames import ETHERTYPE, AddressLink, Client, ClientList
 from controlplane.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
 from controlplane.network.interfaces import own_hardware
-from controlplane.network.serving import ServingReport, report_path
+from controlplane.network.serving import ServingReport
+from controlplane.network.serving_link import ReportReceiver
 from controlplane.network.tickle import open_raw, tickle
 
 __all__ = ["AddressKeeper", "Standing"]
 
 log = logging.getLogger("quarterdeck.machine")
 
-_RENEW_S: Final = LIFETIME_S / 3
 #: The lifetime of the addresses when the command restarts for an upgrade.
 _UPGRADE_S: Final = 60
 #: The interval of attempts to take part in an election, for example while the interface is missing.
@@ -42,9 +45,9 @@ _LEAVE_S: Final = 3.0
 _SHARE_S: Final = 5.0
 #: When a new holder tickles the clients of its predecessor. By the second time, all have learnt where the address is.
 _TICKLE_AFTER_S: Final = (0.1, 1.5)
-#: How long the rules of a crashed agent count as up to date.
-_ORPHANED_S: Final = 10.0
 _HEARD_S: Final = 3.0
+#: The adverts of a machine are reported as missing after this time. It exceeds the lifetime of an address.
+_UNHEARD_S: Final = LIFETIME_S + 2.0
 #: The temporary errors of a socket: its interface is down, or its queue is full.
 _PASSING: Final = frozenset({errno.ENETDOWN, errno.ENOBUFS, errno.EAGAIN})
 
@@ -88,9 +91,9 @@ class AddressKeeper:
         self._clock = clock
         self._rand = rand
         self._standing = Standing()
-        self._report: ServingReport | None = None
-        self._report_version: tuple[int, int] | None = None
-        self._report_s = 0.0
+        self._updated_s = clock.monotonic()
+        #: Returns whether the command's event loop is blocked on purpose.
+        self.is_blocked_on_purpose: Callable[[], bool] = lambda: False
         #: Only the thread changes this. It replaces the dictionary, so that others can read it without a lock.
         self._candidacies: Mapping[str, _Candidacy] = {}
         self._retry_s: dict[str, float] = {}
@@ -105,6 +108,8 @@ class AddressKeeper:
         return self._standing
 
     def update(self, standing: Standing) -> None:
+        """Set the standing. Call this every second, or the machine counts as hung."""
+        self._updated_s = self._clock.monotonic()
         if standing != self._standing:
             self._standing = standing
             self._wake_up()
@@ -121,7 +126,8 @@ class AddressKeeper:
     def start(self) -> None:
         self._wake = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self._is_replaced, self._leave_by_s = False, None
-        self._thread = threading.Thread(target=self._run, name="addresses", daemon=True)
+        reports = ReportReceiver(self._folder / "node")
+        self._thread = threading.Thread(target=self._run, args=[reports], name="addresses", daemon=True)
         self._thread.start()
 
     def stop(self) -> None:
@@ -152,16 +158,17 @@ class AddressKeeper:
 
     # -- the thread ----------------------------------------------------------------------------------------------------
 
-    def _run(self) -> None:
+    def _run(self, reports: ReportReceiver) -> None:
         while not self._is_done():
             try:
-                self._turn()
-                self._wait()
+                self._turn(reports)
+                self._wait(reports)
             except Exception:  # without this thread, the machine would never hold an address again
                 log.exception("event=address_election_failed")
                 threading.Event().wait(_RETRY_S)
         for ip in list(self._candidacies):
             self._withdraw(ip)
+        reports.close()
 
     def _is_done(self) -> bool:
         if self._leave_by_s is None:
@@ -169,18 +176,23 @@ class AddressKeeper:
         is_involved = any(one.election.is_involved for one in self._candidacies.values())
         return self._is_replaced or not is_involved or self._clock.monotonic() >= self._leave_by_s
 
-    def _turn(self) -> None:
+    def _turn(self, reports: ReportReceiver) -> None:
         standing, is_leaving = self._standing, self._leave_by_s is not None and not self._is_replaced
         for ip in self._candidacies.keys() - set(standing.addresses.ips):
             self._withdraw(ip)
         self._retry_s = {ip: at_s for ip, at_s in self._retry_s.items() if ip in standing.addresses.ips}
+        now_s = self._clock.monotonic()
+        report = reports.current(now_s, max((one.problem(now_s) for one in self._candidacies.values()), default=""))
+        unreached = report.unreached if report and report.unreached >= 0 and not report.is_orphaned else None
         for ip in standing.addresses.ips:
-            fitness = Fitness.LEAVING if is_leaving else fitness_of(ip, standing, self._read_report())
+            fitness = Fitness.LEAVING if is_leaving else fitness_of(ip, standing, report)
+            if self._hangs(now_s):
+                fitness &= ~(Fitness.REACHES_API | Fitness.SCHEDULABLE)
             try:
                 if ip not in self._candidacies and self._clock.monotonic() >= self._retry_s.get(ip, 0.0):
                     self._stand(ip, fitness)
                 if ip in self._candidacies:
-                    self._candidacies[ip].turn(fitness, standing)
+                    self._candidacies[ip].turn(fitness, unreached, standing)
                     self._problems.pop(ip, None)
             except (ConfigError, OSError) as error:
                 self._complain(ip, error)
@@ -207,24 +219,18 @@ class AddressKeeper:
             self._problems[ip] = str(error)
             log.warning("event=api_address_not_moved address=%s reason=%r", ip, str(error))
 
-    def _read_report(self) -> ServingReport | None:
-        path = report_path(self._folder / "node")
-        try:
-            found = path.stat()
-        except OSError:
-            return None
-        if (version := (found.st_ino, found.st_mtime_ns)) != self._report_version and (
-            report := ServingReport.load(path)
-        ):
-            self._report, self._report_version, self._report_s = report, version, self._clock.monotonic()
-        is_orphaned = self._report is not None and self._report.is_orphaned
-        return None if is_orphaned and self._clock.monotonic() - self._report_s > _ORPHANED_S else self._report
+    def _hangs(self, now_s: float) -> bool:
+        """Whether the command's event loop has stopped, so that the standing is outdated."""
+        if self.is_blocked_on_purpose():
+            self._updated_s = now_s
+        return now_s - self._updated_s > HUNG_S
 
-    def _wait(self) -> None:
+    def _wait(self, reports: ReportReceiver) -> None:
         if self._is_done():
             return
         poll = select.poll()
         poll.register(self._wake, select.POLLIN)
+        poll.register(reports.socket, select.POLLIN)
         for sock in (sock for one in self._candidacies.values() for sock in one.link.sockets):
             poll.register(sock, select.POLLIN)
         times = [*(one.election.due_s for one in self._candidacies.values()), *self._retry_s.values()]
@@ -245,8 +251,13 @@ class _Candidacy:
         self._own_hardware = own_hardware()
         self.link = AddressLink(ip, device, name)
         self.election = AddressElection(self.link.hardware, fitness, now_s, chance=rand.random(), holds=holds)
-        #: The time of the last advert of another machine.
+        #: The time of the last advert.
         self.heard_s = now_s
+        #: The hardware address and the name of the last other machine that has sent one.
+        self._advertiser = b"", ""
+        #: The last host that has claimed the address with ARP, and when.
+        self._claim = b"", -inf
+        self._has_earlier_table = True
         self._standing = Standing()
         self._is_paused = False
         self._renew_s = self._share_s = now_s
@@ -255,10 +266,10 @@ class _Candidacy:
         self._clients: dict[int, tuple[Client, ...]] = {}
         self._tickles_s: list[float] = []
 
-    def turn(self, fitness: Fitness, standing: Standing) -> None:
+    def turn(self, fitness: Fitness, unreached: int | None, standing: Standing) -> None:
         """Handle the frames that have arrived, and the passing of time."""
         self._standing = standing
-        self.election.set_fitness(fitness, self._clock.monotonic())
+        self.election.set_fitness(fitness, self._clock.monotonic(), unreached)
         try:
             self._receive()
         except OSError as error:
@@ -266,9 +277,21 @@ class _Candidacy:
                 raise
         self._do(self.election.tick(self._clock.monotonic()))
         self._set_rules()
-        remove_earlier_table(self._folder)
+        if self._has_earlier_table:
+            remove_earlier_table(self._folder)
+            self._has_earlier_table = False
         if self.election.holds:
+            self.heard_s = self._clock.monotonic()
             self._serve(self._clock.monotonic())
+
+    def problem(self, now_s: float) -> str:
+        """Describe a host that has the address, but whose adverts do not arrive. Empty if there is none."""
+        claimant, claimed_s = self._claim
+        if claimed_s - self.heard_s < _UNHEARD_S or now_s - claimed_s > _UNHEARD_S:
+            return ""
+        host = self._advertiser[1] if claimant == self._advertiser[0] else f"the host {claimant.hex(':')}"
+        why = f"{self._ip}, but its Ethernet frames of type {ETHERTYPE:#06x} do not arrive"
+        return UNHEARD_HOLDER.format(host, f"{why}. If it is a machine of this cluster, let the switch pass them")
 
     def close(self, *, keep: bool) -> None:
         self.link.close()
@@ -287,10 +310,11 @@ class _Candidacy:
                 self._clients = {**kept, frame.part: frame.clients}
             elif frame.message.sender not in self._own_hardware:
                 if frame.message.kind is MessageKind.ADVERT:
-                    self.heard_s = self._clock.monotonic()
+                    self.heard_s, self._advertiser = self._clock.monotonic(), (frame.message.sender, frame.name)
                 self._do(self.election.heard(frame.message, self._clock.monotonic()))
         for claimant in self.link.claimants():
             if claimant not in self._own_hardware:  # a second interface of this machine answers too
+                self._claim = claimant, self._clock.monotonic()
                 steps = self.election.heard_arp(self._clock.monotonic())
                 if AddressAction.DROP in steps:
                     log.warning("event=address_in_use address=%s host=%s", self._ip, claimant.hex(":"))
@@ -328,7 +352,7 @@ class _Candidacy:
         self._set_rules()
         self._kernel.add()
         now_s = self._clock.monotonic()
-        self._renew_s, self._tickles_s = now_s + _RENEW_S, [now_s + after_s for after_s in _TICKLE_AFTER_S]
+        self._renew_s, self._tickles_s = now_s + PROGRESS_S, [now_s + after_s for after_s in _TICKLE_AFTER_S]
         log.info("event=address_taken address=%s", self._ip)
 
     def _set_rules(self) -> None:
@@ -338,6 +362,8 @@ class _Candidacy:
     def _serve(self, now_s: float) -> None:
         if now_s >= self._renew_s:
             self._renew(now_s)
+            self._kernel.check_rules()
+            self._set_rules()
         if self._tickles_s and now_s >= self._tickles_s[0]:
             del self._tickles_s[0]
             self._tickle()
@@ -351,11 +377,11 @@ class _Candidacy:
         try:
             self._kernel.add()
         except ConfigError as error:
-            if now_s >= self._renew_s + _RENEW_S:
+            if now_s >= self._renew_s + LIFETIME_S / 2:
                 raise
             log.info("event=address_not_renewed address=%s reason=%r", self._ip, str(error))
         else:
-            self._renew_s = now_s + _RENEW_S
+            self._renew_s = now_s + PROGRESS_S
 
     def _tickle(self) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Adds a movable address to this machine, and removes it. The methods run programs, and raise ConfigError.
+"""Adds a movable address to this machine, and removes it. The methods block, and raise ConfigError.
 
 The kernel removes the address after some seconds unless it is renewed, so a killed command does not keep it. Only an
 address with such a lifetime is ever removed here, so the machine's own addresses are safe.
@@ -12,11 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.failure_timings import ADDRESS_LIFETIME_S
 from controlplane.network.commands import run_command
+from controlplane.network.drift import TableGuard
+from controlplane.network.netlink import replace_address
 
 __all__ = ["LIFETIME_S", "KernelAddress", "remove_earlier_table"]
 
-LIFETIME_S: Final = 8
+LIFETIME_S: Final = ADDRESS_LIFETIME_S
 #: The table of releases up to 0.5.0, and the file that shows its use.
 _EARLIER_TABLE: Final = "quarterdeck_api"
 _EARLIER_RECORD: Final = "api-address"
@@ -29,6 +32,7 @@ class KernelAddress:
         self._ip = ip
         self._device = device
         self._table = f"quarterdeck-address-{ip}"
+        self._guard = TableGuard(self._table)
         #: The chains in the kernel; None: an earlier command may have left some.
         self._chains: str | None = None
 
@@ -42,8 +46,15 @@ class KernelAddress:
 
     def add(self, lifetime_s: int = LIFETIME_S) -> None:
         """Add the address, or renew it."""
-        lifetimes = "valid_lft", str(lifetime_s), "preferred_lft", str(lifetime_s)
-        run_command("ip", "address", "replace", f"{self._ip}/32", "dev", self._device, *lifetimes)
+        try:
+            replace_address(self._device, self._ip, lifetime_s)
+        except OSError as error:
+            raise ConfigError(f"cannot add {self._ip} to {self._device}: {error}") from error
+
+    def check_rules(self) -> None:
+        """Make the next :meth:`set_rules` restore the rules if another program has changed them."""
+        if self._chains and self._guard.is_damaged():
+            self._chains = None
 
     def remove(self) -> None:
         """Remove the address. Safe to repeat."""
@@ -63,6 +74,7 @@ class KernelAddress:
         if chains != self._chains:
             table = f"table ip {self._table} {{\n{chains}}}\n" if chains else ""
             run_command("nft", "-f", "-", text=_no_table(self._table) + table)
+            self._guard.remember()
             self._chains = chains
 
 

@@ -10,6 +10,7 @@ from controlplane.controllers.cluster.namespace import NamespaceController
 from controlplane.controllers.network.endpointslice import EndpointSliceController
 from controlplane.controllers.workloads.deployment_decide import REVISION
 from controlplane.controllers.workloads.replicaset import ReplicaSetController
+from controlplane.kube.objects import BAD_DISK
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace, Node, Pod
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -348,6 +349,13 @@ async def test_a_suspect_node_leaves_the_endpoints_at_once_and_comes_back() -> N
         # A node that shuts down stops its pods in order, and the last ones serve until then.
         for message, serves in (("container runtime is down", False), ("node is shutting down", True)):
             node.status.conditions[0].status, node.status.conditions[0].message = "False", message
+            w.api.put(node)
+            await w.settle()
+            assert ready_on("node-1") == {serves}
+        # Pods on a failed disk serve only if no others do.
+        for name, serves in (("node-1", False), ("node-2", False), ("node-0", True)):
+            node = w.api.peek(Node, name)
+            node.status.conditions[0].status, node.status.conditions[0].message = "False", BAD_DISK
             w.api.put(node)
             await w.settle()
             assert ready_on("node-1") == {serves}

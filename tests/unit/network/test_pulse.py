@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SeededRand
-from controlplane.network.pulse import PROBES_MAX, ROUND_S, Pulse, TcpProbe
+from controlplane.network.pulse import PROBES_MAX, ROUND_S, LinkDefect, Pulse, TcpProbe
 
 FIRST = IPv4Address("240.42.1.0")
 
@@ -27,7 +28,7 @@ class FakeProbe:
 class Others:
     """The other machines, as one node sees them."""
 
-    def __init__(self, count: int = 2, delay_s: float = 0.0) -> None:
+    def __init__(self, count: int = 2, delay_s: float = 0.0, *, pings: bool = False) -> None:
         self.clock, self.delay_s = ManualClock(), delay_s
         self.addresses = [FIRST + 256 * number for number in range(count)]
         self.off: set[IPv4Address] = set()
@@ -36,15 +37,26 @@ class Others:
         self.dead: set[IPv4Address] = set()
         self.sent = 0
         self.can_send = True
-        self.pulse = Pulse(self._send, self._report, clock=self.clock, rand=SeededRand(1))
+        self.loss, self.chance = 0.0, random.Random(1)
+        #: Whether large pings pass, and small ones.
+        self.passes = {True: True, False: True}
+        self.pulse = Pulse(
+            self._send, self._report, clock=self.clock, rand=SeededRand(1), ping=self._ping if pings else None
+        )
         self.pulse.follow(self.addresses)
 
     def _send(self, address: IPv4Address) -> FakeProbe:
         if not self.can_send:
             raise OSError("too many open files")
         self.sent += 1
-        probe = FakeProbe(self, float("inf") if address in self.off else self.clock.monotonic() + self.delay_s)
+        is_lost = address in self.off or self.chance.random() < self.loss
+        probe = FakeProbe(self, float("inf") if is_lost else self.clock.monotonic() + self.delay_s)
         self.open.add(probe)
+        return probe
+
+    def _ping(self, address: IPv4Address, is_large: bool) -> FakeProbe:
+        probe = self._send(address)
+        probe.answered_s = probe.answered_s if self.passes[is_large] else float("inf")
         return probe
 
     def _report(self, silent: set[IPv4Address], dead: set[IPv4Address]) -> None:
@@ -139,3 +151,46 @@ def test_a_refused_connection_is_an_answer() -> None:
         assert probe.is_answered()
     finally:
         probe.close()
+
+
+def test_a_link_that_drops_large_packets_is_avoided_but_one_that_drops_all_pings_is_not() -> None:
+    others = Others(1, pings=True)
+    others.run(1.0)
+    for large, small, defects in ((False, True, {FIRST: LinkDefect.NARROW}), (False, False, {}), (True, True, {})):
+        others.passes = {True: large, False: small}
+        others.run(1.5)
+        assert (others.pulse.defects(), others.silent, others.dead) == (defects, set(defects), set())
+    others.pulse.follow([])
+    assert others.open == set()
+
+
+def test_a_link_that_has_never_passed_large_packets_is_only_reported() -> None:
+    others = Others(1, pings=True)
+    others.passes[True] = False
+    others.run(3.0)
+    assert (others.pulse.defects(), others.silent) == ({FIRST: LinkDefect.NARROW}, set())
+
+
+def test_a_flapping_link_stays_unused_until_it_has_worked_for_six_seconds() -> None:
+    others = Others()
+    for others.off in (set(), {FIRST}, set(), {FIRST}, set(), set()):
+        others.run(2.5)
+    assert (others.pulse.defects(), others.silent, others.pulse.unreached) == ({FIRST: LinkDefect.UNSTABLE}, {FIRST}, 1)
+    others.run(1.5)
+    assert (others.silent, others.pulse.unreached) == (set(), 0)
+
+
+def test_a_mild_loss_is_tolerated_and_a_heavy_one_is_avoided() -> None:
+    others = Others(1)
+    for others.loss, silent in ((0.02, set()), (0.3, {FIRST})):
+        for _ in range(100):
+            others.run(3.0)
+            assert others.silent == silent
+
+
+def test_a_lone_node_avoids_machines_that_have_never_answered_until_it_has_company() -> None:
+    others = Others()
+    others.off = {FIRST}
+    for others.pulse.expects_answers, silent in ((True, {FIRST}), (False, set())):
+        others.run(1.0)
+        assert others.silent == silent

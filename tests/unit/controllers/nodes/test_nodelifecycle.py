@@ -25,7 +25,9 @@ from controlplane.controllers.nodes import nodelifecycle
 from controlplane.controllers.nodes import nodelifecycle_metrics as metrics
 from controlplane.controllers.nodes.nodelifecycle import NodeLifecycle
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig
+from controlplane.controllers.nodes.tainteviction import TaintEviction
 from controlplane.kube.node_selection import selects_node
+from controlplane.kube.objects import BAD_DISK
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -132,6 +134,21 @@ async def test_a_node_whose_runtime_is_down_is_not_ready_within_a_second_and_its
         moved.not_ready = ""
         await s.pass_time(1.0, *agents)
         assert (await s.node("n1"))[0::2] == ("True", [])
+
+
+@pytest.mark.parametrize(("ill", "evicted"), [(1, ["web"]), (3, [])])
+async def test_a_node_with_a_failed_disk_loses_its_stateless_pods_unless_most_nodes_are_ill(ill, evicted) -> None:
+    async with ship() as s:
+        agents, eviction = await s.agents(3), TaintEviction(s.lifecycles[0].env)
+        await s.rig.bound_pod("web", "n0")
+        await s.rig.bound_pod("job", "n0", controller="Job")
+        for agent in agents[:ill]:
+            agent.not_ready = f"{BAD_DISK}: Read-only file system"
+        for seconds, expected in ((1.0, []), (9.0, []), (2.0, evicted)):
+            await s.pass_time(seconds, *agents)
+            await eviction.reconcile("n0")
+            pods = (await s.rig.client.list(Pod)).items
+            assert [pod.metadata.name for pod in pods if pod.metadata.HasField("deletionTimestamp")] == expected
 
 
 async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_would_evict_at_once() -> None:

@@ -82,3 +82,11 @@ def test_the_real_server_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
         config = AgentConfig("n1", (f"{IP}:{no_replica.getsockname()[1]}",), tmp_path)
         done = subprocess.run(server_argv(config), input=b"", capture_output=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr
+
+
+async def test_a_server_that_stops_showing_progress_is_replaced() -> None:
+    async with running(["sh", "-c", "printf .; exec cat >/dev/null"]) as (api, process):
+        await api.put_ingress("shop", defaultBackend=backend("web"))
+        await api.until(lambda: process.pid)
+        first = process.pid
+        await api.until(lambda: process.pid not in (None, first))
