@@ -34,7 +34,7 @@ class MachineJoin(OnFleet):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         undo = (Undo(self.name, {}),)
-        return Injection(self.name, (GUEST,), {}, undo, quorum_lost=False, says=f"{GUEST} joins", excused=("*",))
+        return Injection(self.name, (GUEST,), {}, undo, quorum_lost=False, says=f"{GUEST} joins", excused=(GUEST,))
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
         machines = machines_of(cluster).machines
