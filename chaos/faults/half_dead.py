@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -35,6 +35,8 @@ _FRAMES: Final = {
     "arp": "ether type arp",
     "election": "ether type 0x88b5",
 }
+#: The longest wait for a new command to stop the processes of a killed one.
+_REPLACED_S: Final = 20.0
 #: The Python module of each process that a machine's command runs, directly or not.
 _MODULES: Final = {
     "replica": "controlplane",
@@ -195,20 +197,32 @@ class BadProcess(_HalfDead):
         machines = machines_of(cluster).machines
         await run_in_thread(_signal, machines, undo.args, signal.SIGCONT)
         if undo.args["state"] == "killed" and undo.args["process"] in ("all", "command"):
-            await run_in_thread(machines.plug_in, undo.args["machine"])
+            await run_in_thread(_restart_command, machines, undo.args["machine"])
+
+
+def _restart_command(machines: Machines, name: str) -> None:
+    """Start ``qd server``, and wait until it has stopped the replica that its predecessor has left."""
+    left = [] if machines.is_running(name) else list(_processes(machines, name, "replica"))
+    machines.plug_in(name)
+    psutil.wait_procs(left, _REPLACED_S)
 
 
 def _signal(machines: Machines, args: Mapping[str, JSON], signum: signal.Signals) -> int:
     """Send a signal to the chosen processes of a machine, and return their number."""
-    name, chosen, count = args["machine"], args["process"], 0
+    chosen = list(_processes(machines, args["machine"], args["process"]))
+    for process in chosen:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(signum)
+    return len(chosen)
+
+
+def _processes(machines: Machines, name: str, chosen: str) -> Iterator[psutil.Process]:
     for pid in map(int, machines.pids(name)):
         with suppress(psutil.NoSuchProcess):
             process = psutil.Process(pid)
             is_command = chosen == "command" and pid == machines.command_pid(name)
             if chosen == "all" or is_command or process.cmdline()[1:3] == ["-m", _MODULES.get(chosen)]:
-                process.send_signal(signum)
-                count += 1
-    return count
+                yield process
 
 
 class LoseSettings(_HalfDead):

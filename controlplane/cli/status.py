@@ -247,7 +247,7 @@ def _row(
 async def _workload(
     endpoints: list[str], local: LocalCluster | None, credentials: Credentials | None, has_leader: bool
 ) -> _Workload:
-    client = GrpcClient(endpoints, credentials=credentials)
+    client = GrpcClient(endpoints, credentials=credentials, first=endpoints[0])
     try:
         nodes = await client.list(Node, serializable=True)
         pods = await client.list(Pod, serializable=True)

@@ -50,6 +50,7 @@ class GrpcClient(TypedClient):
         attempt_timeout_ms: the shortest timeout for one attempt. It grows while replicas answer slowly.
         field_manager: the name that is recorded as the writer of fields.
         credentials: the TLS credentials. None connects without TLS.
+        first: the endpoint to try first. None: a random one.
     """
 
     def __init__(
@@ -62,9 +63,10 @@ class GrpcClient(TypedClient):
         credentials: Credentials | None = None,
         clock: Clock | None = None,
         rand: Rand | None = None,
+        first: str | None = None,
     ) -> None:
         rand = rand or SystemRand()
-        self.pool = EndpointPool(endpoints, rand=rand, credentials=credentials)
+        self.pool = EndpointPool(endpoints, rand=rand, credentials=credentials, first=first)
         self._remote = _RemoteCalls(
             self.pool,
             timeout_s=timeout_ms / 1000,

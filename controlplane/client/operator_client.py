@@ -25,13 +25,14 @@ _HTTP_TIMEOUT_S: Final = 1.0
 
 
 def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tuple[str | None, int]:
-    """The leader that a majority of all ``size`` replicas names in the latest term, or None, and that term."""
-    term = max((answer.term for answer in answers), default=0)
+    """The leader that a majority of all ``size`` replicas names in the latest term, or None, and that term. A term
+    without a leader does not count, because a replica behind a bad link may start elections that the others ignore."""
+    term = max((answer.term for answer in answers if answer.leader), default=0)
     named = Counter(answer.leader for answer in answers if answer.term == term and answer.leader)
     for name, votes in named.most_common(1):
         if votes > size // 2:
             return name, term
-    return None, term
+    return None, max((answer.term for answer in answers), default=0)
 
 
 async def disk_problem(metrics_endpoint: str) -> str:

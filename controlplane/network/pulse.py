@@ -90,14 +90,14 @@ class PulseProbe(Protocol):
 class TcpProbe:
     """A connection that is only begun. The constructor raises OSError if this machine cannot send it."""
 
-    def __init__(self, source: IPv4Address, target: IPv4Address) -> None:
+    def __init__(self, source: IPv4Address, target: IPv4Address, port: int = TUNNEL_PORT) -> None:
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
             self._socket.bind((str(source), 0))
         except OSError:
             self._socket.close()
             raise
-        self._code = self._socket.connect_ex((str(target), TUNNEL_PORT))
+        self._code = self._socket.connect_ex((str(target), port))
 
     def is_answered(self) -> bool:
         if self._code == errno.EINPROGRESS:
@@ -106,6 +106,9 @@ class TcpProbe:
             if poll.poll(0):
                 self._code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         return self._code in (0, errno.ECONNREFUSED)
+
+    def is_refused(self) -> bool:
+        return self.is_answered() and self._code == errno.ECONNREFUSED
 
     def close(self) -> None:
         self._socket.close()
@@ -224,9 +227,10 @@ class Pulse:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether there are other machines, and none of them answers."""
+        """Whether there are other machines, and none of them answers well. A new machine proves nothing."""
         machines = self._machines.values()
-        return bool(machines) and all(one.is_lost for one in machines)
+        is_unanswered = all(one.is_lost or one.defect or not one.has_answered for one in machines)
+        return is_unanswered and any(one.is_lost or one.missed >= _SILENT_ROUNDS for one in machines)
 
     @property
     def unreached(self) -> int:

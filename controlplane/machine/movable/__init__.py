@@ -5,5 +5,5 @@ majority. In a partition, each part therefore has a holder. That loses no data: 
 
 Start with ``election``, which decides without I/O. ``frames`` has its messages and sockets, and ``kernel`` adds and
 removes an address. ``keeper`` runs them in a thread, and ``standing`` finds out how fit this machine is. ``stored``
-keeps the list of addresses in the cluster.
+keeps the list of addresses in the cluster. ``abandoned`` recognises a holder whose processes were killed.
 """

@@ -126,7 +126,7 @@ _STEADY_S: Final = 3.0
 _UNANSWERED_S: Final = 0.4
 #: For this long, a message of another machine proves that this one receives.
 _HEARS_S: Final = 1.0
-#: A machine that hears no other one may be the one that is cut off, so it seldom draws the clients to itself.
+#: A machine that hears no other one, or no majority, may be cut off, so it seldom draws the clients to itself.
 _ANNOUNCE_ALONE_S: Final = 30.0
 #: The shortest time between two answers to the announcements of a rival.
 _DEFEND_S: Final = 0.02
@@ -329,7 +329,8 @@ class AddressElection:
             return self._drop(now_s)  # no other machine runs
         advert = self._message(MessageKind.ADVERT, now_s)
         steps: list[Step] = [advert]
-        has_peers = advert.hears and self._fitness & Fitness.CONNECTED
+        is_minority = self._unreached and not self._fitness & Fitness.REACHES_API
+        has_peers = advert.hears and self._fitness & Fitness.CONNECTED and not is_minority
         if now_s - self._announce_s >= (_ANNOUNCE_S if has_peers else _ANNOUNCE_ALONE_S) or now_s < self._loud_until_s:
             self._announce_s = now_s
             steps.append(AddressAction.ANNOUNCE)

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from ipaddress import IPv4Address
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -21,10 +22,12 @@ from controlplane.base.rand import Rand
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.kube.network_condition import UNHEARD_HOLDER
 from controlplane.machine.api_address import device_for
+from controlplane.machine.movable.abandoned import AbandonedAddress
 from controlplane.machine.movable.election import AddressAction, AddressElection, Fitness, Message, MessageKind
 from controlplane.machine.movable.frames import ETHERTYPE, AddressLink, Client, ClientList
 from controlplane.machine.movable.kernel import LIFETIME_S, KernelAddress, remove_earlier_table
 from controlplane.network.interfaces import own_hardware
+from controlplane.network.pulse import TcpProbe
 from controlplane.network.serving import ServingReport
 from controlplane.network.serving_link import ReportReceiver
 from controlplane.network.tickle import open_raw, tickle
@@ -257,6 +260,7 @@ class _Candidacy:
         self._advertiser = b"", ""
         #: The last host that has claimed the address with ARP, and when.
         self._claim = b"", -inf
+        self._abandoned = AbandonedAddress(lambda port: TcpProbe(IPv4Address(0), IPv4Address(ip), port))
         self._has_earlier_table = True
         self._standing = Standing()
         self._is_paused = False
@@ -295,6 +299,7 @@ class _Candidacy:
 
     def close(self, *, keep: bool) -> None:
         self.link.close()
+        self._abandoned.close()
         if keep and self.election.holds:
             self._is_paused = False
             self._set_rules()
@@ -311,8 +316,12 @@ class _Candidacy:
             elif frame.message.sender not in self._own_hardware:
                 if frame.message.kind is MessageKind.ADVERT:
                     self.heard_s, self._advertiser = self._clock.monotonic(), (frame.message.sender, frame.name)
+                    self._abandoned.heard_advert(frame.message.sender, self.heard_s)
                 self._do(self.election.heard(frame.message, self._clock.monotonic()))
         for claimant in self.link.claimants():
+            api_port = self._standing.addresses.api_port_of(self._ip)
+            if self._abandoned.explains(claimant, api_port, self._clock.monotonic()):
+                continue
             if claimant not in self._own_hardware:  # a second interface of this machine answers too
                 self._claim = claimant, self._clock.monotonic()
                 steps = self.election.heard_arp(self._clock.monotonic())

@@ -8,6 +8,7 @@ import shutil
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
+from itertools import compress
 from pathlib import Path
 from typing import Final
 
@@ -36,6 +37,9 @@ log = logging.getLogger("quarterdeck.machine")
 _FILE: Final = "movable-addresses"
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 1.0
+#: A replica that needs the first time for an answer is avoided for the second one. On a slow disk, it is often quick
+#: between two stalls.
+_SLOW_S, _AVOIDED_S = 0.5, 10.0
 #: The holder reads at most this many connections at a time. The rate keeps its work below a few percent of a core.
 _CONNECTIONS_READ_MAX: Final = 20_000
 _CONNECTIONS_READ_PER_S: Final = 2_000
@@ -57,6 +61,8 @@ class MachineAddresses:
         self._clock = clock
         self._saved = _load(folder)
         self._problem = ""
+        #: When each replica was last slow.
+        self._slow_s: dict[str, float] = {}
 
     async def start(self) -> None:
         """Begin with the last known addresses. Call this before the replica is started or replaced."""
@@ -104,16 +110,33 @@ class MachineAddresses:
     ) -> tuple[Sequence[str], bool]:
         """Return ``ip:port`` of the replicas for the API, and whether they serve."""
         own = await _resolved([self._machine.client] if self._machine.replica else [])
-        if has_replica and own and await _serves(session, own[0]):
-            replicas, serve = await self._spread() or own, True
+        asked = own if has_replica else []
+        serving = await self._serving(session, asked)
+        if self._quick(serving):
+            replicas = await self._spread() or own
         else:
             others = await _resolved((MachineSettings.load(self._folder) or self._machine).endpoints)
-            answers = await asyncio.gather(*(_serves(session, one) for one in others if is_needed))
-            serving = [one for one, serves in zip(others, answers, strict=False) if serves]
-            replicas, serve = serving or own or others, bool(serving)
+            serving += await self._serving(session, [one for one in others if is_needed and one not in asked])
+            replicas = self._quick(serving) or serving or own or others
         if replicas != own and self.keeper.standing.addresses.api_port and self.keeper.held():
             enable_forwarding(self._folder)
-        return replicas, serve
+        return replicas, bool(serving)
+
+    async def _serving(self, session: aiohttp.ClientSession, replicas: Sequence[str]) -> list[str]:
+        """Return the ready replicas, and remember the slow ones."""
+        asked_s = self._clock.monotonic()
+        self._slow_s = {one: at_s for one, at_s in self._slow_s.items() if asked_s - at_s < _AVOIDED_S}
+
+        async def ask(replica: str) -> bool:
+            is_ready = await _serves(session, replica)
+            if self._clock.monotonic() - asked_s > _SLOW_S:
+                self._slow_s[replica] = asked_s
+            return is_ready
+
+        return list(compress(replicas, await asyncio.gather(*map(ask, replicas))))
+
+    def _quick(self, replicas: Sequence[str]) -> list[str]:
+        return [one for one in replicas if one not in self._slow_s]
 
     async def _spread(self) -> list[str]:
         if self.spread_over is None or not self.keeper.held():

@@ -194,3 +194,12 @@ def test_a_lone_node_avoids_machines_that_have_never_answered_until_it_has_compa
     for others.pulse.expects_answers, silent in ((True, {FIRST}), (False, set())):
         others.run(1.0)
         assert others.silent == silent
+
+
+def test_an_agent_that_starts_behind_a_partition_knows_that_it_is_isolated() -> None:
+    """Regression: it counted as connected, and drew the clients of the movable address to its machine."""
+    others = Others()
+    others.off = set(others.addresses)
+    assert not others.pulse.is_isolated
+    others.run(1.0)
+    assert (others.pulse.is_isolated, others.silent) == (True, set())

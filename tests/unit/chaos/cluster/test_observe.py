@@ -79,6 +79,7 @@ def test_the_leader_is_whom_a_majority_of_all_replicas_names_in_the_newest_term(
     assert leader_of([says("r2", 3), says("r1", 2), says("r1", 2)], 3) == (None, 3)
     assert leader_of([says("r1", 2)], 3) == (None, 2)
     assert leader_of([says("", 4), says("", 4), says("", 4)], 3) == (None, 4)
+    assert leader_of([says("", 7), says("r1", 5), says("r1", 5)], 3) == ("r1", 5)
     assert leader_of([], 3) == (None, 0)
 
 

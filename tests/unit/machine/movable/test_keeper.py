@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from tests.e2e.support import wait_until
 PATIENCE_S = 60.0
 #: Keeps an address until its input ends. After the line "upgrade", it ends as if the command were replaced.
 KEEPER = """
-import os, sys
+import os, socket, sys
 from pathlib import Path
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
@@ -28,6 +29,7 @@ from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.machine.movable.keeper import AddressKeeper, Standing
 keeper = AddressKeeper(Path(sys.argv[1]), "name", clock=SystemClock(), rand=SystemRand())
 keeper.update(Standing(MovableAddresses((sys.argv[2],), 7410), (sys.argv[3] + ":7410",)))
+replica = socket.create_server((sys.argv[3], 7410))
 keeper.start()
 print("started", flush=True)
 if sys.stdin.read() == "upgrade":
@@ -87,6 +89,18 @@ def test_an_address_outlasts_an_upgrade_follows_the_agents_report_and_leaves_not
     keepers.end("a")
     assert keepers.hosts.holders(keepers.address) == []
     assert [keepers.ask(name, "nft", "list", "ruleset") for name in "ab"] == ["", ""]
+
+
+@pytest.mark.hosts
+@pytest.mark.slow
+def test_an_address_moves_before_it_expires_if_its_silent_holder_refuses_connections(keepers: Keepers) -> None:
+    """Regression: after all processes of the holder were killed, its kernel kept the clients for six seconds."""
+    keepers.start("a")
+    keepers.wait_held_by("a")
+    keepers.start("b")
+    time.sleep(2.0)  # b must hear an advert
+    keepers.end("a", "upgrade")  # the address stays for a minute
+    keepers.wait_held_by("a", "b")
 
 
 def test_a_node_that_serves_the_applications_beats_a_voter_even_if_it_is_isolated_and_cordoned() -> None:
