@@ -16,7 +16,7 @@ from chaos.cluster.cluster import TestCluster, run_in_thread
 from chaos.cluster.machine_disks import MachineDisk
 from chaos.cluster.machines import Machines
 from chaos.cluster.selectors import quorum_lost
-from chaos.cluster.undo import JSON, Injection, Undo
+from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
 from chaos.faults.machines import OnFleet, machines_of
 from controlplane.base.errors import ConfigError
@@ -36,7 +36,7 @@ _FRAMES: Final = {
     "election": "ether type 0x88b5",
 }
 #: The longest wait for a new command to stop the processes of a killed one.
-_REPLACED_S: Final = 20.0
+_REPLACED_S: Final = 60.0
 #: The Python module of each process that a machine's command runs, directly or not.
 _MODULES: Final = {
     "replica": "controlplane",
@@ -204,7 +204,8 @@ def _restart_command(machines: Machines, name: str) -> None:
     """Start ``qd server``, and wait until it has stopped the replica that its predecessor has left."""
     left = [] if machines.is_running(name) else list(_processes(machines, name, "replica"))
     machines.plug_in(name)
-    psutil.wait_procs(left, _REPLACED_S)
+    if psutil.wait_procs(left, _REPLACED_S)[1]:
+        raise FaultError(f"`qd server` on {name} has not replaced the old replica; see {machines.log_path(name)}")
 
 
 def _signal(machines: Machines, args: Mapping[str, JSON], signum: signal.Signals) -> int:

@@ -227,7 +227,7 @@ class Pulse:
 
     @property
     def is_isolated(self) -> bool:
-        """Whether there are other machines, and none of them answers well. A new machine proves nothing."""
+        """Whether there are other machines, and each is silent, has a bad link, or has never answered."""
         machines = self._machines.values()
         is_unanswered = all(one.is_lost or one.defect or not one.has_answered for one in machines)
         return is_unanswered and any(one.is_lost or one.missed >= _SILENT_ROUNDS for one in machines)

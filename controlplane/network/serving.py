@@ -30,7 +30,7 @@ class ServingReport:
     Attributes:
         addresses: all of them, as ``MovableAddresses.encode`` returns them.
         is_cordoned: the node is cordoned, or its disk has failed.
-        is_isolated: all other nodes are silent.
+        is_isolated: no other node answers over a good link.
         served: those at which the agent serves a Service or the Ingresses.
         served_by_kernel: those of them that stay served if the agent ends.
         without_endpoint: those with a port that the agent could not open, or with a Service whose policy is Local and

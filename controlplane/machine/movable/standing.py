@@ -37,9 +37,10 @@ log = logging.getLogger("quarterdeck.machine")
 _FILE: Final = "movable-addresses"
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 1.0
-#: A replica that needs the first time for an answer is avoided for the second one. On a slow disk, it is often quick
-#: between two stalls.
-_SLOW_S, _AVOIDED_S = 0.5, 10.0
+#: A replica is slow if an answer takes longer than this.
+_SLOW_S: Final = 0.5
+#: A slow replica is avoided for this long, because a slow disk leaves it quick between two stalls.
+_AVOIDED_S: Final = 10.0
 #: The holder reads at most this many connections at a time. The rate keeps its work below a few percent of a core.
 _CONNECTIONS_READ_MAX: Final = 20_000
 _CONNECTIONS_READ_PER_S: Final = 2_000
