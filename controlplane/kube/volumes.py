@@ -196,6 +196,8 @@ def fits(volume: PersistentVolume, claim: PersistentVolumeClaim) -> str:
         return "incompatible volumeMode"
     if not set(claim.spec.accessModes) <= set(volume.spec.accessModes):
         return "incompatible accessMode"
+    if is_for(volume, claim) or claim.spec.volumeName == volume.metadata.name:
+        return ""  # a selector only chooses among other volumes
     if claim.spec.HasField("selector") and not compile_selector(claim.spec.selector)(volume.metadata.labels):
         return "the selector does not match"
     return ""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -56,16 +56,11 @@ class ClaimsError(Exception):
 
 
 class ClaimRules:
-    """The constraints that claims impose on pods. The caller keeps the arguments up to date.
+    """The constraints that claims impose on pods. The caller keeps the arguments up to date."""
 
-    Args:
-        users: claim → uids of the pods with a node that use it.
-    """
-
-    def __init__(self, stored: StorageTables, table: NodeTable, users: Mapping[str, set[str]]) -> None:
+    def __init__(self, stored: StorageTables, table: NodeTable) -> None:
         self._stored = stored
         self._table = table
-        self._users = users
 
     def needs(self, pod: Pod, uncached: StorageTables = _NOTHING) -> ClaimNeeds:
         """What all claims of the pod require. ``uncached`` has further claims and volumes. Raises ClaimsError."""
@@ -75,39 +70,44 @@ class ClaimRules:
         parts = [terms for terms, _ in found if terms is not None]
         if rivals := self.rivals(pod):
             parts.append([self._with_volumes_for(rivals)])
-        return ClaimNeeds(parts, next((unsupported for _, unsupported in found if unsupported), ""))
+        claims = (self._claim(pod, name, uncached) for name in claims_of(pod))
+        exclusive = tuple(queue_key(claim) for claim in claims if FOR_ONE_POD in claim.spec.accessModes)
+        return ClaimNeeds(parts, next((unsupported for _, unsupported in found if unsupported), ""), exclusive)
+
+    def _claim(self, pod: Pod, name: str, uncached: StorageTables) -> PersistentVolumeClaim:
+        key = f"{pod.metadata.namespace}/{name}"
+        if (claim := self._stored.claims.get(key) or uncached.claims.get(key)) is None:
+            raise ClaimsError(_missing(pod, name))
+        return claim
 
     def _of_claim(self, pod: Pod, name: str, uncached: StorageTables) -> tuple[Terms | None, str]:
         """The nodes that one claim allows (None: all nodes), and the part of its volume that our agents do not support.
         Raises ClaimsError."""
-        key = f"{pod.metadata.namespace}/{name}"
-        claim = self._stored.claims.get(key) or uncached.claims.get(key)
-        if claim is None:
-            raise ClaimsError(_missing(pod, name))
+        claim = self._claim(pod, name, uncached)
         if claim.metadata.HasField("deletionTimestamp"):
             raise ClaimsError(f'persistentvolumeclaim "{name}" is being deleted')
         if _is_ephemeral(pod, name) and all(ref.uid != pod.metadata.uid for ref in claim.metadata.ownerReferences):
-            raise ClaimsError(f"PVC {key} was not created for pod {queue_key(pod)} (pod is not owner)")
+            raise ClaimsError(f"PVC {queue_key(claim)} was not created for pod {queue_key(pod)} (pod is not owner)")
         if claim.status.phase == "Lost":
             gone = claim.spec.volumeName
             raise ClaimsError(f'persistentvolumeclaim "{name}" bound to non-existent persistentvolume "{gone}"')
-        if FOR_ONE_POD in claim.spec.accessModes and self._users.get(key, set()) - {pod.metadata.uid}:
-            raise ClaimsError(
-                "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
-            )
         if is_bound(claim):
             volume = self._stored.volumes.get(claim.spec.volumeName) or uncached.volumes.get(claim.spec.volumeName)
             if volume is None:
                 raise ClaimsError(f'persistentvolume "{claim.spec.volumeName}" not found')
             return _of_volume(volume), unsupported_in_volume(volume)
         storage_class = self._stored.classes.get(class_of(claim))
-        if storage_class is None or storage_class.volumeBindingMode != ON_DEMAND:
+        if storage_class is None or storage_class.volumeBindingMode != ON_DEMAND or self._awaits_named(claim):
             raise ClaimsError("pod has unbound immediate PersistentVolumeClaims")
         volumes = self._stored.available(claim) if storage_class.provisioner == BY_HAND else []
         unsupported = unsupported_in_claim(claim, storage_class) or min(map(unsupported_in_volume, volumes), default="")
         if selected := claim.metadata.annotations.get(SELECTED_NODE, ""):
             return [_named([selected])], unsupported
         return self._unbound(storage_class, volumes), unsupported
+
+    def _awaits_named(self, claim: PersistentVolumeClaim) -> bool:
+        """Whether a user has named the claim's volume, so that no node is chosen for it."""
+        return bool(claim.spec.volumeName) and SELECTED_NODE not in claim.metadata.annotations
 
     def _unbound(self, storage_class: StorageClass, volumes: Sequence[PersistentVolume]) -> Terms | None:
         if storage_class.provisioner == BY_HAND:

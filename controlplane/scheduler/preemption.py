@@ -104,13 +104,16 @@ class PreemptionSearch:
         """Nodes where preemption could make room."""
         return [self._snapshot.names[row] for row in rows_of(self._nodes)]
 
+    def may_help_on(self, node_name: str) -> bool:
+        """Whether the node is among :meth:`node_names`."""
+        return (row := self._snapshot.rows.get(node_name)) is not None and bool(self._nodes >> row & 1)
+
     def on(self, node_name: str, lower: Iterable[Occupant]) -> Preemption | None:
         """The preemption that is necessary on this node, or None if preemption cannot help there. ``lower`` has the
         pods of lower priority on the node."""
-        row = self._snapshot.rows.get(node_name)
-        occupants = sorted(lower, key=lambda one: one.rank)
-        if row is None or not self._nodes >> row & 1:
+        if not self.may_help_on(node_name):
             return None
+        row, occupants = self._snapshot.rows[node_name], sorted(lower, key=lambda one: one.rank)
         for one in occupants:
             self._snapshot.remove(one.facts, row)
         fits = self._class.fits(row)

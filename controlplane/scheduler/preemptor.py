@@ -17,7 +17,7 @@ from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import Rand
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
-from controlplane.client.interface import ApiError, ConflictError, FencedError
+from controlplane.client.interface import ApiError, ConflictError, FencedError, NotFoundError, UnavailableError
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import MIRROR_ANNOTATION, queue_key
@@ -61,6 +61,8 @@ class _Nomination:
     #: Uids of the pods that were evicted for it in this term. Victims of earlier terms are recognized
     #: by their deletion timestamp.
     victims: set[str]
+    #: Whether this term has stored the nomination and has evicted all victims.
+    is_complete: bool = False
 
 
 class Preemptor:
@@ -100,6 +102,8 @@ class Preemptor:
         self._waiting: dict[_Alike, dict[str, Candidate]] = {}
         #: Kinds of pods that could not be helped → time before which there is no new search for them.
         self._in_vain: dict[_Alike, float] = {}
+        #: Whether the last search has met a pod that cannot be evicted until it is bound.
+        self._has_met_assumed = False
         self._wake = asyncio.Event()
         self._is_working = False
         caches.of(info_of(PodDisruptionBudget).as_type).on_change(self._budget_changed)
@@ -163,6 +167,7 @@ class Preemptor:
         """Handle pods until this task is cancelled at the end of the term."""
         for nomination in self._nominations.values():
             nomination.victims.clear()  # some victims may not have been evicted in the last term
+            nomination.is_complete = False
         self._waiting.clear()  # all pods are scheduled again
         self._in_vain.clear()
         self._is_working = True
@@ -189,7 +194,8 @@ class Preemptor:
             try:
                 await self._help(candidate)
             except (FencedError, NotLeadingError) as error:
-                log.info("preemption stopped reason=%s", error)  # the term is about to end
+                log.info("preemption stopped reason=%s", error)
+                return  # the term ends, and this error may have replaced the cancellation
             # If thousands of pods fit by now, each iteration checks all nodes without ever waiting.
             await asyncio.sleep(0)
 
@@ -206,15 +212,20 @@ class Preemptor:
             self.want(candidate)
             return
         metrics.PREEMPTIONS.inc()
-        started_s = self._clock.monotonic()
-        node_name = await self._search(candidate, room)
+        started_s, self._has_met_assumed = self._clock.monotonic(), False
+        node_name = self._awaited_node(candidate)
+        if not node_name or self._option(room, candidate, node_name) is None:
+            node_name = await self._search(candidate, room)
         # Pods may have changed during the search. From here to the nomination, no other task runs.
         if not self._in_need(candidate):
             return
         chosen = self._option(self._room(candidate), candidate, node_name) if node_name else None
         if chosen is None:
             self._rest(candidate, self._clock.monotonic() - started_s)
-            self._waiting.pop(_alike(candidate), None)
+            if self._has_met_assumed:
+                self.want(candidate)
+            else:
+                self._waiting.pop(_alike(candidate), None)
             if uid in self._nominations:
                 await self._withdraw(uid)
             return
@@ -228,12 +239,16 @@ class Preemptor:
         log.info("event=preemption pod=%s node=%s victims=%d", queue_key(candidate.pod), node_name, len(chosen.victims))
         if chosen.victims:
             metrics.VICTIMS.observe(len(chosen.victims))
-        await asyncio.gather(
-            self._nominate(candidate.pod, node_name),
-            *(self._withdraw(other) for other in outdone),
-            *(self._evict(victim, candidate.pod, nomination) for victim in chosen.victims),
-        )
-        if len(nomination.victims) < len(chosen.victims):  # some evictions were refused
+        # The nomination is stored first, or the next leader could evict pods on a second node.
+        if not await self._nominate(uid, node_name) or not self._is_unplaced(uid):
+            nomination.victims.clear()
+        else:
+            await asyncio.gather(
+                *(self._withdraw(other) for other in outdone),
+                *(self._evict(victim, candidate.pod, nomination) for victim in chosen.victims),
+            )
+            nomination.is_complete = len(nomination.victims) == len(chosen.victims)
+        if not nomination.is_complete:
             self._rest(candidate)
             self.want(candidate)
 
@@ -241,17 +256,27 @@ class Preemptor:
         rest_s = min(max(_REST_S, _REST_TIMES * took_s), _REST_MAX_S)
         self._in_vain[_alike(candidate)] = self._clock.monotonic() + rest_s
 
+    def _is_unplaced(self, uid: str) -> bool:
+        return self._pending(uid) is not None and self._table.home_of(uid) is None
+
     def _in_need(self, candidate: Candidate) -> bool:
-        """Whether the pod still waits for a node, and no pods are terminating for it yet."""
+        """Whether the pod still waits for a node, and no complete preemption makes room on a node that it can use."""
         uid = candidate.facts.uid
-        if self._pending(uid) is None or self._table.home_of(uid) is not None:
+        if not self._is_unplaced(uid):
             return False
-        nomination = self._nominations.get(uid)
+        node_name = self._awaited_node(candidate)
+        if node_name and (self._nominations[uid].is_complete or self._table.is_down(node_name)):
+            return not self._room(candidate, trusting=True).may_help_on(node_name)
+        return True
+
+    def _awaited_node(self, candidate: Candidate) -> str:
+        """The pod's nominated node, if pods are terminating there for it. Otherwise an empty string."""
+        nomination = self._nominations.get(candidate.facts.uid)
         if nomination is not None and self._table.takes_pods(nomination.node_name):
             for one in self._table.pods_on(nomination.node_name):
                 if one.uid in nomination.victims or (one.group.going and one.priority < candidate.facts.priority):
-                    return False
-        return True
+                    return nomination.node_name
+        return ""
 
     def _room(self, candidate: Candidate, *, trusting: bool = False) -> PreemptionSearch:
         """The current nodes, minus the room that is reserved for other pods of the same or a higher priority.
@@ -299,6 +324,7 @@ class Preemptor:
                 # A pod that is only assumed to be on the node cannot be evicted. Neither can a static pod, because
                 # deleting its object does not stop it.
                 is_there = pod is not None and (pod.metadata.uid, pod.spec.nodeName) == (facts.uid, node_name)
+                self._has_met_assumed |= not is_there
                 if pod is not None and is_there and MIRROR_ANNOTATION not in pod.metadata.annotations:
                     lower.append(Occupant(pod, facts))
         return room.on(node_name, lower)
@@ -323,13 +349,19 @@ class Preemptor:
 
     async def _withdraw(self, uid: str) -> None:
         """Withdraw the nomination of a pod, so that it can use another node."""
-        self.forget(uid)
-        candidate = self._pending(uid)
-        if candidate is not None:
-            await self._nominate(candidate.pod, "")
+        if await self._nominate(uid, ""):
+            self.forget(uid)
+        elif (candidate := self._pending(uid)) is not None and uid in self._nominations:
+            self._nominations[uid].is_complete = False
+            self._rest(candidate)
+            self.want(candidate)
 
-    async def _nominate(self, pod: Pod, node_name: str) -> None:
-        """Store the nominated node in the pod's status. The room stays reserved even if this fails."""
+    async def _nominate(self, uid: str, node_name: str) -> bool:
+        """Store the nominated node in the pod's status. Return False if the API is unavailable or the pod is gone.
+        A refusal, such as that of a webhook, does not stop a preemption."""
+        if (candidate := self._pending(uid)) is None:
+            return True
+        pod = candidate.pod
 
         def say(pod: Pod) -> None:
             if node_name:
@@ -343,6 +375,8 @@ class Preemptor:
             if isinstance(error, FencedError):
                 raise
             log.info("nominated node not written pod=%s code=%s reason=%s", queue_key(pod), error.code.name, error)
+            return not isinstance(error, UnavailableError | NotFoundError)
+        return True
 
     async def _write_status(self, pod: Pod, change: Callable[[Pod], None]) -> None:
         """Update the status of a pod. This gives up after several conflicts, or if another pod has the name now."""

@@ -145,6 +145,11 @@ class SchedulingQueue:
         else:
             self._delay(uid, queued, _UNSCHEDULABLE, self._backoff_s(queued))
 
+    def retry_after_back_off(self, uid: str) -> None:
+        """Retry an unschedulable pod even if the cluster does not change."""
+        if (queued := self._pods.get(uid)) is not None and queued.where == _UNSCHEDULABLE:
+            self._delay(uid, queued, _UNSCHEDULABLE, self._backoff_s(queued))
+
     def _backoff_s(self, queued: QueuedPod) -> float:
         ceiling = min(_BACKOFF_MAX_S, _BACKOFF_BASE_S * (1 << min(queued.attempts, 20)))
         return ceiling * (0.5 + 0.5 * self._rand.random())

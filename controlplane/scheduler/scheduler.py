@@ -23,7 +23,14 @@ from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.fenced import FencedClient, NotLeadingError
-from controlplane.client.interface import ApiClient, ApiError, ConflictError, FencedError, NotFoundError
+from controlplane.client.interface import (
+    ApiClient,
+    ApiError,
+    ConflictError,
+    FencedError,
+    NotFoundError,
+    UnavailableError,
+)
 from controlplane.kube.conditions import set_condition
 from controlplane.kube.objects import pod_is_finished, queue_key
 from controlplane.kube.pod_amounts import may_be_resized
@@ -102,6 +109,7 @@ class Scheduler:
         )
         self._wake = asyncio.Event()
         self._gated: set[str] = set()
+        metrics.PENDING.labels("gated").set(0)
         results = ("scheduled", "unschedulable", "error")
         self._attempts = {result: metrics.ATTEMPTS.labels(result, name) for result in results}
         self._durations = {result: metrics.ATTEMPT_DURATION.labels(result, name) for result in results}
@@ -204,7 +212,7 @@ class Scheduler:
         elif new.spec.nodeName:
             self._queue.remove(uid)
             self._preemptor.forget(uid)
-            self._gated.discard(uid)
+            self._count_gated(uid, is_gated=False)
             resized = old is not None and may_be_resized(new) and pod_requests(old) != pod_requests(new)
             alike = old is not None and not resized and _counts_alike(old, new)
             if not (alike and self._table.home_of(uid) == new.spec.nodeName):
@@ -219,10 +227,8 @@ class Scheduler:
 
     def _pending(self, old: Pod | None, new: Pod) -> None:
         uid = new.metadata.uid
-        if new.spec.schedulingGates:
-            self._gated.add(uid)
-        else:
-            self._gated.discard(uid)
+        self._count_gated(uid, is_gated=bool(new.spec.schedulingGates))
+        if not new.spec.schedulingGates:
             known = self._queue.candidate(uid)
             if known is not None and old is not None and _needs_the_same(old, new) and _counts_alike(old, new):
                 candidate = dataclasses.replace(known, pod=new)
@@ -231,13 +237,17 @@ class Scheduler:
             self._queue.add(candidate)
             self._preemptor.heard(old, candidate)
             self._wake.set()
-        metrics.PENDING.labels("gated").set(len(self._gated))
+
+    def _count_gated(self, uid: str, *, is_gated: bool) -> None:
+        if is_gated != (uid in self._gated):
+            (self._gated.add if is_gated else self._gated.remove)(uid)
+            metrics.PENDING.labels("gated").set(len(self._gated))
 
     def _forget(self, pod: Pod) -> None:
         uid = pod.metadata.uid
         self._queue.remove(uid)
         self._preemptor.forget(uid)
-        self._gated.discard(uid)
+        self._count_gated(uid, is_gated=False)
         if self._table.home_of(uid) is not None:
             self._table.remove_pod(uid)
             self._retry_unschedulable("AssignedPodDelete")
@@ -411,10 +421,13 @@ class Scheduler:
             await self._client.update_status(changed)
         except (ConflictError, NotFoundError) as error:
             log.debug("pod condition not written pod=%s reason=%s", queue_key(pod), error)
+            self._queue.retry_after_back_off(pod.metadata.uid)
         except ApiError as error:
             if isinstance(error, FencedError):
                 raise
             log.info("pod condition not written pod=%s code=%s reason=%s", queue_key(pod), error.code.name, error)
+            if isinstance(error, UnavailableError):
+                self._queue.retry_after_back_off(pod.metadata.uid)
 
 
 def _attempts(count: int) -> str:

@@ -12,7 +12,6 @@ nearly full cluster it may pack pods differently. A claim without a volume restr
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -100,8 +99,7 @@ class Simulation:
         self._table = NodeTable()
         self._nodes: dict[str, Node] = {}
         self._occupants: dict[str, Occupant] = {}
-        self._users: defaultdict[str, set[str]] = defaultdict(set)
-        self._rules = ClaimRules(self._storage, self._table, self._users)
+        self._rules = ClaimRules(self._storage, self._table)
         self._candidates: dict[str, Candidate] = {}
         self._undo: list[Callable[[], object]] = []
         self._budgets = DisruptionBudgets()
@@ -162,16 +160,12 @@ class Simulation:
             return
         occupant = self._occupants.pop(uid)
         self._table.remove_pod(uid)
-        for name in claims_of(occupant.pod):
-            self._users[f"{occupant.pod.metadata.namespace}/{name}"].discard(uid)
         self._undo.append(partial(self._add, occupant, node_name))
 
     def _add(self, occupant: Occupant, node_name: str) -> None:
         uid = occupant.facts.uid
         self._occupants[uid] = occupant
         self._table.assume(occupant.facts, node_name)
-        for name in claims_of(occupant.pod):
-            self._users[f"{occupant.pod.metadata.namespace}/{name}"].add(uid)
         self._undo.append(partial(self.remove_pod, uid))
 
     def place(self, pods: Iterable[Pod], *, preempts: bool = True) -> SimulatedPlacement:

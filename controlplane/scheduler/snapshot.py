@@ -15,6 +15,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodAffinityTerm
 from controlplane.scheduler.nodesets import FreeAmounts, Planes, add, counted, take_one
 from controlplane.scheduler.resources import CPU, MEMORY, PODS, pod_requests, scoring_requests
@@ -77,6 +78,8 @@ class PodFacts:
     anti_terms: tuple[AntiTerm, ...]
     name: str = ""
     priority: int = 0
+    #: The keys of its PersistentVolumeClaims.
+    claims: tuple[str, ...] = ()
 
     @staticmethod
     def of(pod: Pod) -> PodFacts:
@@ -98,6 +101,7 @@ class PodFacts:
             anti_terms=tuple(AntiTerm(meta.namespace, _term_bytes(t)) for t in terms),
             name=meta.name,
             priority=pod.spec.priority,
+            claims=tuple([f"{meta.namespace}/{name}" for name in claims_of(pod)]),
         )
 
 
@@ -218,6 +222,7 @@ class Snapshot:
     controllers: dict[str, Planes] = field(default_factory=dict)
     host_ports: dict[HostPort, Planes] = field(default_factory=dict)
     anti_terms: dict[AntiTerm, Planes] = field(default_factory=dict)
+    claims: dict[str, Planes] = field(default_factory=dict)
     #: Number of pods of each priority.
     priorities: dict[int, Planes] = field(default_factory=dict)
 
@@ -234,6 +239,7 @@ class Snapshot:
             controllers=self.controllers.copy(),
             host_ports=self.host_ports.copy(),
             anti_terms=self.anti_terms.copy(),
+            claims=self.claims.copy(),
             priorities=self.priorities.copy(),
         )
 
@@ -276,6 +282,8 @@ class Snapshot:
             _tally(self.host_ports, port, node, sign)
         for term in pod.anti_terms:
             _tally(self.anti_terms, term, node, sign)
+        for claim in pod.claims:
+            _tally(self.claims, claim, node, sign)
         _tally(self.priorities, pod.priority, node, sign)
 
     def _weigh(self, row: int, node: int) -> None:

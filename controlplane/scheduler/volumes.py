@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.client.caches import Caches
@@ -40,6 +41,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume, PersistentVo
 from controlplane.scheduler.claim_rules import FOR_ONE_POD, ClaimRules, ClaimsError, Refused
 from controlplane.scheduler.plan import Candidate, Failure, Placement
 from controlplane.scheduler.plugins.base import ClaimNeeds
+from controlplane.scheduler.snapshot import PodFacts
 from controlplane.scheduler.table import NodeTable
 
 __all__ = ["PodClaims"]
@@ -68,9 +70,9 @@ class PodClaims:
         self._stored = StorageObjects(caches)
         self._stored.follow(lambda _old, _new: changed())
         self._nodes = caches.of(Node)
-        #: Claim → uids of the pods with a node that use it.
+        #: Claim → uids of the pods with a node that use it. Unlike the table, it includes uncertain bindings.
         self._users: defaultdict[str, set[str]] = defaultdict(set)
-        self._rules = ClaimRules(self._stored, self._table, self._users)
+        self._rules = ClaimRules(self._stored, self._table)
         #: Pod uid → constraints from its claims, for pods that wait for a node.
         self._constraints: dict[str, ClaimNeeds] = {}
         self._pods = caches.of(Pod)
@@ -115,9 +117,20 @@ class PodClaims:
                 log.info("claims of the pod not read pod=%s reason=%s", queue_key(candidate.pod), error)
         return admitted, refused
 
+    def _must_wait(self, pod: PodFacts) -> bool:
+        """Whether a claim of the pod is not cached, has no volume, or is for one pod and has another user."""
+        return any(
+            (claim := self._stored.claims.get(key)) is None
+            or not is_bound(claim)
+            or (FOR_ONE_POD in claim.spec.accessModes and self._users.get(key, set()) - {pod.uid})
+            for key in pod.claims
+        )
+
     def tied(self, candidate: Candidate) -> Candidate:
         """The pod with the constraints of its claims at its last admission."""
         constraints = self._constraints.get(candidate.facts.uid)
+        if self._must_wait(candidate.facts):  # its assumed place must not keep its claims from other pods
+            candidate = replace(candidate, facts=replace(candidate.facts, claims=()))
         return candidate if constraints is None else candidate.with_claims(constraints)
 
     async def _uncached(self, pod: Pod) -> StorageTables:

@@ -57,6 +57,8 @@ class ResourceQuotaController(Controller):
             self._with_quota[new.metadata.namespace] += 1
         elif new is None and old is not None:
             self._with_quota[old.metadata.namespace] -= 1
+            if not self._with_quota[old.metadata.namespace]:
+                del self._with_quota[old.metadata.namespace]
         if new is not None and (old is None or old.fields != new.fields):
             self.enqueue(queue_key(new))
 
@@ -87,6 +89,8 @@ class ResourceQuotaController(Controller):
             quota.status.CopyFrom(ResourceQuotaStatus(hard=quota.spec.hard))
             add_used(quota, used)
             await self._objects.write_status(quota)
+        elif await self.env.client.find(self._kind, name, namespace=namespace) != found:
+            return _CONFIRM_S  # a new object may have hidden a deleted one from the count
         if not is_current and (unknown := sorted(resources.keys() - used.keys())):
             why = f"no object uses {', '.join(unknown)}; to limit an extended resource, write requests.NAME"
             self.env.events.event(quota, "Warning", "ResourceNotCounted", why)

@@ -96,7 +96,8 @@ def decide(
         return SlicePlan(delete=tuple(ours))
     ordered = sorted(pods, key=lambda p: (p.metadata.name, p.metadata.uid))
     wanted = yield from _endpoints(service, ordered, node_of, serves)
-    if not any(one.conditions.serving for endpoints in wanted.values() for one in endpoints.values()):
+    conditions = (one.conditions for endpoints in wanted.values() for one in endpoints.values())
+    if not any(one.ready or one.serving for one in conditions):
         wanted = yield from _endpoints(service, ordered, node_of, node_is_ready)
     if not wanted:
         wanted[_ports(service, None)] = {}  # an empty slice means "no endpoints"; no slice means "not reconciled yet"
@@ -136,9 +137,9 @@ def _endpoint(
         return None
     node = node_of(pod.spec.nodeName)
     reachable = node is not None and serves(node)
-    serving = (pod_is_ready(pod) or service.spec.publishNotReadyAddresses) and reachable
+    serving = pod_is_ready(pod) and reachable
     terminating = pod.metadata.HasField("deletionTimestamp")
-    ready = serving and (not terminating or service.spec.publishNotReadyAddresses)
+    ready = reachable if service.spec.publishNotReadyAddresses else serving and not terminating
     endpoint = Endpoint(addresses=[address], nodeName=pod.spec.nodeName)
     endpoint.conditions.ready = ready
     endpoint.conditions.serving = serving
@@ -182,10 +183,11 @@ def _target_port(port: ServicePort, pod: Pod | None) -> int | None:
     if target.strVal:
         if pod is None:
             return None
+        sidecars = (one for one in pod.spec.initContainers if one.restartPolicy == "Always")
         return next(
             (
                 p.containerPort
-                for container in pod.spec.containers
+                for container in (*pod.spec.containers, *sidecars)
                 for p in container.ports
                 if p.name == target.strVal and (p.protocol or "TCP") == (port.protocol or "TCP")
             ),

@@ -123,10 +123,15 @@ class VolumeController(Controller):
         elif isinstance(now, PersistentVolume):
             self._directories.subtract(_directory(old))
             self._directories.update(_directory(new))
+            for directory in _directory(old):
+                if not self._directories[directory]:
+                    del self._directories[directory]
             self.enqueue(f"{_VOLUMES}|{now.metadata.name}")
             if now.spec.HasField("claimRef"):
                 self.enqueue(f"{_CLAIMS}|{now.spec.claimRef.namespace}/{now.spec.claimRef.name}")
             elif new is not None and is_free(new):
+                if old is not None and old.spec.HasField("claimRef"):  # that claim may still be bound to it
+                    self.enqueue(f"{_CLAIMS}|{old.spec.claimRef.namespace}/{old.spec.claimRef.name}")
                 self._wake_unbound()
         else:
             self.enqueue(f"{_CLAIMS}|{queue_key(now)}")

@@ -119,8 +119,11 @@ def decide_claim(
     node = nodes.get(selected)
     if waits_for_pod and node is None:
         return Reselect(f'node "{selected}" is not ready')
-    free = (one for one in volumes.values() if is_free(one) and not fits(one, claim))
-    if (found := smallest(one for one in free if node is None or volume_allows(one, node))) is not None:
+    free = [one for one in volumes.values() if is_free(one) and not fits(one, claim)]
+    free = [one for one in free if node is None or volume_allows(one, node)]
+    # As in Kubernetes, an immediate binding leaves the volumes with more access modes to other claims.
+    fewest = min((len(one.spec.accessModes) for one in free), default=0)
+    if (found := smallest(one for one in free if waits_for_pod or len(one.spec.accessModes) == fewest)) is not None:
         return Bind(found)
     return _provision(claim, storage_class, node, nodes.values())
 

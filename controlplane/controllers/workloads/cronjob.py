@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from controlplane.api.rules.batch import default_cron_job, default_job
 from controlplane.api.rules.job_status import condition_of
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.client.interface import AlreadyExistsError, ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_OWNER
@@ -90,16 +89,19 @@ class CronJobController(Controller):
         jobs = await self._jobs_of(cron_job)
         status, active = observe(cron_job, jobs)
         cron_job.status.CopyFrom(status)
-        for job in surplus(cron_job, jobs):
-            await self._delete(cron_job, job, "Deleted job")
-        next_s: float | None = None
+        next_s, failure = None, None
         try:
             next_s = await self._start(cron_job, {job.metadata.name for job in jobs}, active)
-        finally:
-            with keep_cancellation():
-                if not same(cron_job.status, stored):
-                    await self._cron_jobs.write_status(cron_job)
-                    self._report_ended(cron_job, stored, jobs)
+        except ApiError as error:  # deleting old Jobs may free a quota
+            failure = error
+        if not same(cron_job.status, stored):
+            await self._cron_jobs.write_status(cron_job)
+            self._report_ended(cron_job, stored, jobs)
+        # Until the status is stored, only these Jobs show that their starts have happened.
+        for job in surplus(cron_job, jobs):
+            await self._delete(cron_job, job, "Deleted job")
+        if failure is not None:
+            raise failure  # retried with back-off
         return next_s
 
     def _report_ended(self, cron_job: CronJob, before: CronJobStatus, jobs: Iterable[Job]) -> None:

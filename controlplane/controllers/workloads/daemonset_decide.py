@@ -1,7 +1,7 @@
 """Decide which pods of a DaemonSet to create and delete, from the set, the nodes and its pods. All functions are pure.
 
 Each pod is created for one node: its node affinity names the node, and the scheduler binds the pod there. A terminating
-pod still occupies its node, so its replacement is created only when that pod is gone.
+pod still occupies its node, so its replacement is created only when that pod is gone, unless the set allows a surge.
 """
 
 from __future__ import annotations
@@ -114,12 +114,14 @@ class DaemonStep:
 
 @dataclass(slots=True)
 class _Place:
-    """A node that should have a pod, with its pods of the current revision and of older revisions."""
+    """A node that should have a pod or has one, with its pods of the current revision and of older revisions."""
 
     node: str
+    is_wanted: bool
     new: Pod | None = None
     old: Pod | None = None
-    busy: bool = False  # a pod is terminating
+    #: A finished pod delays the next one.
+    has_finished: bool = False
 
 
 def decide(
@@ -157,7 +159,9 @@ def decide(
     _tolerate(template)
     by_node: dict[str, list[Pod]] = {}
     for pod in pods:
-        by_node.setdefault(node_of(pod), []).append(pod)
+        if not (pod_is_finished(pod) and pod.metadata.HasField("deletionTimestamp")):
+            by_node.setdefault(node_of(pod), []).append(pod)
+    surges = _surge(daemon_set, 1) > 0
     places: list[_Place] = []
 
     known: dict[str, bool] = {}
@@ -181,22 +185,33 @@ def decide(
 
     for node in sorted(nodes, key=lambda one: one.metadata.name):
         yield
-        here = by_node.pop(node.metadata.name, [])
+        here = sorted(by_node.pop(node.metadata.name, []), key=lambda pod: _seniority(pod, revision))
         wanted, may_stay = fits(template, node)
         running = _tidy(step, here, now_s)
-        if not wanted:
-            status.numberMisscheduled += bool(running)
-            if not may_stay:
-                step.delete += running
-            continue
-        place = _place(step, node.metadata.name, running, revision, surges=_surge(daemon_set, 1) > 0)
-        place.busy = len(running) < len(here)
-        places.append(place)
-        _count(status, place, is_available, node_is_up)
+        status.desiredNumberScheduled += wanted
+        status.numberMisscheduled += bool(here) and not wanted
+        if wanted and here:
+            # Only the oldest pod counts, so a node is not updated while an old pod makes it available.
+            status.currentNumberScheduled += 1
+            status.numberReady += pod_is_ready(here[0]) and node_is_up(node.metadata.name)
+            status.numberAvailable += is_available(here[0])
+            status.updatedNumberScheduled += _is_updated(here[0], revision)
+        if not may_stay:
+            step.delete += running
+            running = []
+        if wanted or here:
+            places.append(place := _Place(node.metadata.name, wanted, has_finished=any(map(pod_is_finished, here))))
+            step.delete += _assign(place, running, revision, surges=surges)
+            if wanted and not (running or place.has_finished or (here and not surges)):
+                step.create.append(place.node)
     for strays in by_node.values():  # pods of removed nodes
         step.delete += [pod for pod in strays if not pod.metadata.HasField("deletionTimestamp")]
     status.numberUnavailable = status.desiredNumberScheduled - status.numberAvailable
-    _roll(daemon_set, step, places, is_available)
+    strategy, total = daemon_set.spec.updateStrategy, status.desiredNumberScheduled
+    if surge := _surge(daemon_set, total):
+        _roll_with_surge(step, places, surge, is_available)
+    elif strategy.type != "OnDelete":
+        _roll(step, places, resolve_count(strategy.rollingUpdate.maxUnavailable, total, round_up=True), is_available)
     return step
 
 
@@ -215,34 +230,20 @@ def _tidy(step: DaemonStep, pods: Sequence[Pod], now_s: int) -> list[Pod]:
     return running
 
 
-def _place(step: DaemonStep, node: str, running: list[Pod], revision: str, *, surges: bool) -> _Place:
-    """Keep the oldest pod of each revision. An old pod may stay beside a new one only if the update strategy allows a
-    surge."""
-    place = _Place(node)
-    for pod in sorted(running, key=lambda p: (p.metadata.creationTimestamp.seconds, p.metadata.name)):
-        name = "new" if pod.metadata.labels.get(HASH_LABEL) == revision else "old"
-        if getattr(place, name) is None:
-            setattr(place, name, pod)
-        else:
-            step.delete.append(pod)
-    if place.new is not None and place.old is not None and not surges:
-        step.delete.append(place.old)
-        place.old = None
-    return place
+def _is_updated(pod: Pod, revision: str) -> bool:
+    return pod.metadata.labels.get(HASH_LABEL) == revision
 
 
-def _count(
-    status: DaemonSetStatus,
-    place: _Place,
-    is_available: Callable[[Pod | None], bool],
-    node_is_up: Callable[[str], bool],
-) -> None:
-    pods = [pod for pod in (place.new, place.old) if pod is not None]
-    status.desiredNumberScheduled += 1
-    status.currentNumberScheduled += bool(pods)
-    status.numberReady += any(pod_is_ready(pod) and node_is_up(place.node) for pod in pods)
-    status.numberAvailable += any(is_available(pod) for pod in pods)
-    status.updatedNumberScheduled += place.new is not None
+def _seniority(pod: Pod, revision: str) -> tuple[bool, int, bool, str]:
+    """Sort bound pods first, and then older ones. Times have only seconds, so an old revision counts as older."""
+    return not pod.spec.nodeName, pod.metadata.creationTimestamp.seconds, _is_updated(pod, revision), pod.metadata.name
+
+
+def _assign(place: _Place, running: list[Pod], revision: str, *, surges: bool) -> list[Pod]:
+    """Keep the first pod or, with a surge, the first old one and the first new one. Return the other pods."""
+    for pod in reversed(running if surges else running[:1]):
+        setattr(place, "new" if _is_updated(pod, revision) else "old", pod)
+    return [pod for pod in running if pod is not place.new and pod is not place.old]
 
 
 def _surge(daemon_set: DaemonSet, total: int) -> int:
@@ -250,30 +251,32 @@ def _surge(daemon_set: DaemonSet, total: int) -> int:
     return resolve_count(strategy.rollingUpdate.maxSurge, total, round_up=True) if strategy.type != "OnDelete" else 0
 
 
-def _roll(
-    daemon_set: DaemonSet, step: DaemonStep, places: Sequence[_Place], is_available: Callable[[Pod | None], bool]
+def _roll(step: DaemonStep, places: Sequence[_Place], allowed: int, is_available: Callable[[Pod | None], bool]) -> None:
+    """Delete the unavailable old pods, and others until ``allowed`` nodes are unavailable."""
+    old = [place.old for place in places if place.old is not None]
+    unavailable = sum(not is_available(place.new or place.old) for place in places)
+    step.delete += [pod for pod in old if not is_available(pod)]
+    step.delete += list(filter(is_available, old))[: max(0, allowed - unavailable)]
+
+
+def _roll_with_surge(
+    step: DaemonStep, places: Sequence[_Place], surge: int, is_available: Callable[[Pod | None], bool]
 ) -> None:
-    """Create missing pods, and replace old pods as far as the update strategy allows. Old pods that are unavailable are
-    replaced at once."""
+    """Start new pods beside old ones on ``surge`` nodes, and wherever the old pod is unavailable. An available pod
+    that gets no successor is deleted only if enough others are available."""
+    waiting: list[str] = []
+    unwanted: list[Pod] = []
     for place in places:
-        if place.new is None and place.old is None and not place.busy:
-            step.create.append(place.node)
-    strategy = daemon_set.spec.updateStrategy
-    if strategy.type == "OnDelete":
-        return
-    total = len(places)
-    surge = _surge(daemon_set, total)
-    old = [place for place in places if place.old is not None]
-    if surge:
-        step.delete += [place.old for place in old if place.old is not None and is_available(place.new)]
-        waiting = [place for place in old if place.new is None and not place.busy]
-        useless = [place for place in waiting if not is_available(place.old)]
-        under_way = sum(1 for place in old if place.new is not None and not is_available(place.new))
-        others = [place for place in waiting if is_available(place.old)]
-        step.create += [place.node for place in (*useless, *others[: max(0, surge - under_way)])]
-        return
-    allowed = resolve_count(strategy.rollingUpdate.maxUnavailable, total, round_up=True)
-    useful = [place for place in old if is_available(place.old)]
-    unavailable = total - sum(1 for place in places if is_available(place.new) or is_available(place.old))
-    step.delete += [place.old for place in old if place.old is not None and not is_available(place.old)]
-    step.delete += [place.old for place in useful[: max(0, allowed - unavailable)] if place.old is not None]
+        if place.old is None:
+            continue
+        if place.new is not None and (is_available(place.new) or not pod_is_ready(place.old)):
+            step.delete.append(place.old)
+        elif place.new is not None or place.has_finished:
+            surge -= 1
+        elif place.is_wanted:
+            (waiting if is_available(place.old) else step.create).append(place.node)
+        else:
+            (unwanted if is_available(place.old) else step.delete).append(place.old)
+    spare = sum(is_available(place.old or place.new) for place in places) - step.status.desiredNumberScheduled
+    step.create += waiting[: max(0, surge)]
+    step.delete += unwanted[: max(0, spare)]

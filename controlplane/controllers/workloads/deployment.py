@@ -77,9 +77,9 @@ class DeploymentController(Controller):
                         self.enqueue(queue_key(deployment))
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
-        """Reconcile a Deployment with the strategy Recreate when a pod is gone, because it waits for the last old pod.
+        """Reconcile a Deployment with the strategy Recreate when a pod ends, because it waits for the last old pod.
         Other strategies do not depend on pods."""
-        if new is not None or old is None:
+        if old is None or (new is not None and not pod_is_finished(new)):
             return
         owner = controller_of(old.metadata)
         if owner is None or not is_a(owner, ReplicaSet):
@@ -100,9 +100,7 @@ class DeploymentController(Controller):
         if deployment is None:
             return None
         sets = self._sets.by_index(BY_CONTROLLER, deployment.metadata.uid)
-        if deployment.metadata.HasField("deletionTimestamp"):
-            return None
-        if await self._claim(deployment, sets):
+        if not deployment.metadata.HasField("deletionTimestamp") and await self._claim(deployment, sets):
             return None  # the updated ReplicaSets cause new events
         rollout = decide(deployment, sets, old_pods_exist=self._old_pods_exist(deployment, sets))
         created = failure = ""
@@ -255,9 +253,9 @@ class DeploymentController(Controller):
             await self.env.client.update_status(changed)
         condition = condition_of(status, "Progressing")
         limit_s = deadline_s(deployment)
-        if limit_s is None or condition is None or condition.status != "True":
+        if limit_s is None or condition is None or condition.status == "False" or deployment.spec.paused:
             return 1.0 if failure else None
-        if condition.reason == "NewReplicaSetAvailable":
+        if condition.reason == "NewReplicaSetAvailable" or deployment.metadata.HasField("deletionTimestamp"):
             return None
         return max(0.1, progress_at + limit_s - now)
 

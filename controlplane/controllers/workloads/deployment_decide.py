@@ -135,7 +135,11 @@ def _without_hash(template: PodTemplateSpec) -> PodTemplateSpec:
 
 def revision_of(rs: ReplicaSet) -> int:
     """The revision of a ReplicaSet, or 0 if it has none."""
-    text = rs.metadata.annotations.get(REVISION, "")
+    return _number(rs, REVISION)
+
+
+def _number(rs: ReplicaSet, annotation: str) -> int:
+    text = rs.metadata.annotations.get(annotation, "")
     return int(text) if text.isdigit() else 0
 
 
@@ -161,7 +165,7 @@ def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist
     """Decide the next step of the Deployment.
 
     Args:
-        deployment: the stored object, which is not being deleted.
+        deployment: the stored object.
         sets: the ReplicaSets that the Deployment owns.
         old_pods_exist: whether old ReplicaSets still have pods, including terminating ones. Recreate waits for them.
     """
@@ -172,17 +176,21 @@ def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist
     revision = max(highest_old + 1, revision_of(new) if new is not None else 0)
     if new is None and deployment.spec.paused:
         revision = max(highest_old, 1)
+    if deployment.metadata.HasField("deletionTimestamp"):
+        return DeploymentStep(new, old, revision)
     plan = _Plan(deployment, bounds, revision)
     if _is_scaling(bounds, new, old):
         plan.scale(new, old)
     elif deployment.spec.paused:
-        if not any(rs.spec.replicas for rs in sets):
+        if sum(rs.spec.replicas > 0 for rs in sets) <= 1 or (new is not None and _is_saturated(new, bounds)):
             plan.scale(new, old)
+        if not plan.intents:
+            plan.update_settings(new)
     elif deployment.spec.strategy.type == "Recreate":
         plan.recreate(new, old, old_pods_exist)
     else:
         plan.roll(new, old)
-    if _is_complete(bounds, new, old):
+    if _is_complete(bounds, new, old) or (deployment.spec.paused and not plan.intents):
         plan.clean_up(old)
     return DeploymentStep(new, old, revision, tuple(plan.intents))
 
@@ -214,13 +222,17 @@ class _Plan:
         """Scale all old ReplicaSets to zero, and start the new one only when their pods are gone."""
         for rs in old:
             self._resize(rs, 0)
-        target = self.bounds.desired
-        if any(rs.spec.replicas for rs in old) or old_pods_exist:
-            target = new.spec.replicas if new is not None else 0
-        if new is None:
-            self._create(target)
+        if old_pods_exist or not all(map(_is_idle, old)):
+            self.update_settings(new)
+        elif new is None:
+            self._create(self.bounds.desired)
         else:
-            self._resize_new(new, target)
+            self._resize_new(new, self.bounds.desired)
+
+    def update_settings(self, new: ReplicaSet | None) -> None:
+        """Give the new ReplicaSet its revision and its settings, but keep its size."""
+        if new is not None:
+            self._resize_new(new, new.spec.replicas)
 
     def scale(self, new: ReplicaSet | None, old: Sequence[ReplicaSet]) -> None:
         """Resize the ReplicaSets after a change of ``replicas`` or while the Deployment is paused. The ratio between
@@ -246,18 +258,19 @@ class _Plan:
         if pending:
             total = max(0, total - sum(rs.spec.replicas for rs in active if _is_sized_for(rs, self.bounds)))
             active = pending
+        # Of equal sets, the newer one grows first, and the older one shrinks first.
+        active.sort(key=_age_order, reverse=total > sum(rs.spec.replicas for rs in active))
         sizes = [rs.spec.replicas for rs in active]
-        for rs, wanted in zip(active, scale_in_proportion(sizes, total), strict=True):
+        ceilings = [_number(rs, MAX_REPLICAS) for rs in active] if total == self.bounds.ceiling else []
+        for rs, wanted in zip(active, scale_in_proportion(sizes, total, ceilings), strict=True):
             self._resize_any(rs, wanted, new)
 
     def clean_up(self, old: Sequence[ReplicaSet]) -> None:
         """Delete the oldest revisions beyond the history limit that have no pods."""
         spec = self.deployment.spec
         limit = spec.revisionHistoryLimit if spec.HasField("revisionHistoryLimit") else HISTORY_LIMIT_DEFAULT
-        empty = [rs for rs in old if _is_empty(rs)]
-        surplus = len(old) - limit
-        for rs in sorted(empty, key=lambda rs: (revision_of(rs), _age_order(rs)))[: max(0, surplus)]:
-            self.intents.append(DeleteReplicaSet(rs))
+        staying = sorted((rs for rs in old if not rs.metadata.HasField("deletionTimestamp")), key=revision_of)
+        self.intents += map(DeleteReplicaSet, filter(_is_idle, staying[: max(0, len(staying) - limit)]))
 
     def _create(self, replicas: int) -> None:
         self.intents.append(CreateReplicaSet(new_replica_set(self.deployment, replicas, self.revision, self._sizes())))
@@ -299,10 +312,9 @@ def _size(rs: ReplicaSet) -> SetSize:
     return SetSize(rs.spec.replicas, rs.status.availableReplicas)
 
 
-def _is_empty(rs: ReplicaSet) -> bool:
+def _is_idle(rs: ReplicaSet) -> bool:
     seen = rs.status.observedGeneration >= rs.metadata.generation
-    idle = not rs.spec.replicas and not rs.status.replicas
-    return idle and seen and not rs.metadata.HasField("deletionTimestamp")
+    return seen and not rs.spec.replicas and not rs.status.replicas
 
 
 def _is_sized_for(rs: ReplicaSet, bounds: Bounds) -> bool:

@@ -147,25 +147,30 @@ def _progressing(
     subject = f'ReplicaSet "{name}"' if name else f'Deployment "{deployment.metadata.name}"'
     if failure:
         return verdict("False", "ReplicaSetCreateError", failure)
+    is_late = before is not None and before.reason == "ProgressDeadlineExceeded"
+    if deployment.metadata.HasField("deletionTimestamp") or (deployment.spec.paused and is_late):
+        return before and verdict(before.status, before.reason, before.message)
     if deployment.spec.paused:
         return verdict("Unknown", "DeploymentPaused", "Deployment is paused")
     if before is not None and before.reason == "DeploymentPaused":
         return verdict("Unknown", "DeploymentResumed", "Deployment is resumed")
-    if is_complete(deployment, status):
+    if name and is_complete(deployment, status):
         return verdict("True", "NewReplicaSetAvailable", f"{subject} has successfully progressed.")
     settled = before is not None and before.reason == "NewReplicaSetAvailable"
-    if settled and status.updatedReplicas == status.replicas and before is not None and name in before.message:
+    if settled and status.updatedReplicas == status.replicas and before is not None and name and name in before.message:
         # The rollout is complete; only pods are being replaced.
         return verdict(before.status, before.reason, before.message)
     if created:
         return verdict("True", "NewReplicaSetCreated", f'Created new replica set "{created}"')
-    if _moved(deployment.status, status) or before is None:
+    # Recreate has no ReplicaSet for a new template at first.
+    has_begun = settled or (new is None and deployment.status.observedGeneration < deployment.metadata.generation)
+    if _moved(deployment.status, status) or before is None or has_begun:
         return verdict("True", "ReplicaSetUpdated", f"{subject} is progressing.")
-    if before.reason == "ProgressDeadlineExceeded":
+    if is_late:
         return verdict(before.status, before.reason, before.message)
     if progress_age_s >= limit_s:
         return verdict("False", "ProgressDeadlineExceeded", f"{subject} has timed out progressing.")
-    if before.status != "True" or settled:
+    if before.status == "False":
         return verdict("True", "ReplicaSetUpdated", f"{subject} is progressing.")
     return verdict(before.status, before.reason, before.message)
 

@@ -152,6 +152,11 @@ class JobController(Controller):
         if not await self._count(job, pods, ended, stored):
             return None
         step = await run_cooperatively(decide(job, pods, self._now_s(), seen=seen), self.env.clock)
+        if (step.stop or step.give_up) and step.status.conditions != stored.conditions:
+            # Store the condition before deleting pods, or the next leader would not know why they have ended.
+            job.status.CopyFrom(step.status)
+            if not await self._jobs.write_status(job):
+                return None
         failure = await self._act(key, job, step)
         if not same(step.status, stored):
             job.status.CopyFrom(step.status)
@@ -167,8 +172,7 @@ class JobController(Controller):
         return self.env.clock.wall_ms() // 1000
 
     async def _act(self, key: str, job: Job, step: JobStep) -> Exception | None:
-        if step.give_up:
-            await self._free_all(step.give_up)  # so that they do not count
+        await self._free_all([*step.give_up, *step.release])  # so that they do not count
         doomed = [*step.give_up, *step.stop]
         if doomed:
             await self._control.delete(key, job, doomed)

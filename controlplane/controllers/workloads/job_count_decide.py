@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable
 from functools import lru_cache
 from typing import Final
 
-from controlplane.api.rules.job_status import INDEXED
+from controlplane.api.rules.job_status import INDEXED, condition_of
 from controlplane.kube.job_indexes import IndexSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus, PodFailurePolicyRule
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -61,13 +61,15 @@ def has_failed(job: Job, pod: Pod) -> bool:
     """Whether the pod counts as failed.
 
     A pod that is being deleted also counts as failed, unless the Job waits until its pods have terminated. The Job does
-    not wait for a pod that is deleted by force, because its final status will never be reported.
+    not wait for a pod that is deleted by force, because its final status will never be reported. Nor does it wait
+    once it has failed.
     """
     if pod.status.phase == "Failed":
         return True
     if not pod.metadata.HasField("deletionTimestamp") or pod.status.phase == "Succeeded":
         return False
-    return job.spec.podReplacementPolicy != "Failed" or not pod.metadata.deletionGracePeriodSeconds
+    waits = job.spec.podReplacementPolicy == "Failed" and condition_of(job.status, "FailureTarget") is None
+    return not waits or not pod.metadata.deletionGracePeriodSeconds
 
 
 def rule_for(job: Job, pod: Pod) -> tuple[str, str]:

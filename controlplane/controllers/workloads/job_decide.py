@@ -67,7 +67,8 @@ class JobStep:
         failures: index → the last failed pod of an index that is retried. Only Jobs with ``backoffLimitPerIndex`` have
             these.
         give_up: surplus pods to delete. They do not count as failed.
-        stop: pods to delete because the Job has ended. They count as failed.
+        stop: pods to delete because the Job has failed. They count as failed.
+        release: terminating pods whose result no longer counts, because the Job has succeeded.
         recheck_s: seconds until the next reconcile if nothing changes.
     """
 
@@ -77,6 +78,7 @@ class JobStep:
     failures: Mapping[int, Pod] = field(default_factory=dict)
     give_up: list[Pod] = field(default_factory=list)
     stop: list[Pod] = field(default_factory=list)
+    release: list[Pod] = field(default_factory=list)
     recheck_s: float | None = None
 
 
@@ -99,8 +101,10 @@ def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[Jo
     yield
     if not job.spec.suspend and not status.HasField("startTime"):
         status.startTime.seconds = now_s
-    if job.spec.completionMode == INDEXED and status.succeeded != len(done := completed_indexes(job)):
-        record_indexes(job, status, done, failed_indexes(job))  # the Job was scaled down
+    if job.spec.completionMode == INDEXED:
+        done, failed = completed_indexes(job), failed_indexes(job)
+        if status.succeeded != len(done) or status.failedIndexes != str(failed):  # the Job was scaled down
+            record_indexes(job, status, done, failed)
     status.active = len(active)
     status.ready = sum(1 for pod in active if pod_is_ready(pod))
     status.terminating = terminating
@@ -110,7 +114,11 @@ def decide(job: Job, pods: Sequence[Pod], now_s: int, *, seen: bool) -> Parts[Jo
     yield
     if outcome is not None:
         _set(status, outcome, now_s)
-        step.stop = active if seen else []
+        if seen and outcome.type == "FailureTarget":
+            step.stop = active
+        elif seen:
+            step.give_up = active
+            step.release = [pod for pod in pods if _is_terminating(pod) and not has_failed(job, pod)]
         if seen and not (active or terminating or uncounted.succeeded or uncounted.failed or step.failures):
             _finish(status, outcome, now_s)
         return step
@@ -259,7 +267,13 @@ def _surplus(job: Job, over: IndexSet, active: list[Pod], wanted: int) -> Parts[
             surplus.append(pod)
         else:
             kept[index] = pod
-    return surplus + [kept[index] for index in sorted(kept, reverse=True)[: max(0, len(kept) - wanted)]]
+    return surplus + sorted(kept.values(), key=_progress)[: max(0, len(kept) - wanted)]
+
+
+def _progress(pod: Pod) -> tuple[int, ...]:
+    """Sort first the pods that would lose the least work, and among equal ones the highest index."""
+    created_s = pod.metadata.creationTimestamp.seconds
+    return bool(pod.spec.nodeName), pod.status.phase == "Running", pod_is_ready(pod), -created_s, -index_of(pod)
 
 
 def _waits_s(failures: Mapping[int, Pod], now_s: int) -> dict[int, float]:

@@ -71,7 +71,7 @@ def claim_pods(rs: Any, pods: Sequence[Pod], *, adopts_finished: bool = False) -
 
     Orphans that match the selector are adopted, unless the pod or the set is being deleted. Owned pods that no longer
     match are released, and continue to run without a controller. Finished orphans are adopted only with
-    ``adopts_finished``.
+    ``adopts_finished``. A ReplicaSet releases only active pods.
     """
     matches = compile_selector(selector_of(rs))
     deleting = rs.metadata.HasField("deletionTimestamp")
@@ -86,7 +86,7 @@ def claim_pods(rs: Any, pods: Sequence[Pod], *, adopts_finished: bool = False) -
         if owner is not None and owner.uid == rs.metadata.uid:
             if fits:
                 owned.append(pod)
-            elif not deleting:
+            elif not deleting and (is_active(pod) or not isinstance(rs, Replicated)):
                 release.append(pod)
         elif owner is None and fits and not deleting and may_be_adopted(pod):
             adopt.append(pod)

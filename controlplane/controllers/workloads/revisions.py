@@ -197,7 +197,10 @@ class Revisions:
 
     async def trim(self, owner: Any, live: Collection[str], limit: int) -> None:
         """Delete the oldest revisions beyond the limit. A negative limit keeps all. ``live`` has the names or hashes of
-        revisions in use, which do not count towards the limit."""
-        old = [revision for revision in self.of(owner) if revision.name not in live and revision.hash not in live]
-        for revision in old[: max(0, len(old) - limit)] if limit >= 0 else ():
+        revisions in use, which stay. Those with only their hash there, the old ones of a DaemonSet, count towards the
+        limit."""
+        known = self.of(owner)
+        unused = [revision for revision in known if revision.name not in live and revision.hash not in live]
+        counted = sum(revision.name not in live for revision in known)
+        for revision in unused[: max(0, counted - limit)] if limit >= 0 else ():
             await self._env.client.discard(_KIND.as_type, revision.obj.metadata)

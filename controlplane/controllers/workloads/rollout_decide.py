@@ -118,11 +118,12 @@ def step_old(bounds: Bounds, new: SetSize, old: Sequence[SetSize]) -> list[int]:
     return wanted
 
 
-def scale_in_proportion(sizes: Sequence[int], total: int) -> list[int]:
+def scale_in_proportion(sizes: Sequence[int], total: int, ceilings: Sequence[int] = ()) -> list[int]:
     """Scale ``sizes`` so that their sum is ``total``. Each size is rounded, and the largest one gets the remainder.
 
     This is used when a Deployment is scaled during a rollout, to keep the ratio between old and new pods. Sets of size
-    0 stay at 0. If all sizes are 0, nothing changes.
+    0 stay at 0. If all sizes are 0, nothing changes. ``ceilings`` has the total that was allowed when each set
+    got its size. Without it, a set keeps its share of the present sum.
     """
     before = sum(sizes)
     scaled = list(sizes)
@@ -131,8 +132,11 @@ def scale_in_proportion(sizes: Sequence[int], total: int) -> list[int]:
     left = total - before
     by_size = sorted((i for i in range(len(sizes)) if sizes[i]), key=lambda i: -sizes[i])
     for i in by_size:
-        change = (2 * sizes[i] * total + before) // (2 * before) - sizes[i]
-        scaled[i] += min(change, left) if total > before else change
+        if not left:
+            break
+        base = max(before, ceilings[i]) if ceilings else before
+        change = (2 * sizes[i] * total + base) // (2 * base) - sizes[i]
+        scaled[i] += min(change, left) if total > before else max(change, left)
         left = total - sum(scaled)
     scaled[by_size[0]] += max(0, left)
     for _ in range(left, 0):  # too many were rounded up: shrink the largest, but never below a smaller one

@@ -4,6 +4,7 @@ the decisions."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from controlplane.api.rules.apps import default_stateful_set
@@ -95,7 +96,7 @@ class StatefulSetController(Controller):
 
     async def reconcile(self, key: str) -> float | None:
         stateful_set = self._sets.get(key)
-        if stateful_set is None or stateful_set.metadata.HasField("deletionTimestamp"):
+        if stateful_set is None:
             return None
         seen = self._control.expectations.wait_s(key) is None
         pods = await self._control.claim(
@@ -104,6 +105,12 @@ class StatefulSetController(Controller):
             lambda pod: ordinal_of(stateful_set, pod.metadata.name) is not None,
             adopts_finished=True,
         )
+        step_for = partial(decide, stateful_set, pods=pods, node_is_up=self._node_is_up, ready_for_s=self._ready.for_s)
+        if stateful_set.metadata.HasField("deletionTimestamp"):
+            await self._report(
+                stateful_set, step_for(stateful_set.status.currentRevision, stateful_set.status.updateRevision)
+            )
+            return None
         update = await self._revisions.newest(stateful_set)
         known = {revision.name: revision for revision in (*self._revisions.of(stateful_set), update)}
         running = stateful_set.status.currentRevision
@@ -113,28 +120,24 @@ class StatefulSetController(Controller):
             found = await self._revisions.read(stateful_set, running)
             known |= {} if found is None else {running: found}
         current = known.get(running, update)
-        step = decide(
-            stateful_set,
-            current.name,
-            update.name,
-            pods,
-            node_is_up=self._node_is_up,
-            ready_for_s=self._ready.for_s,
-        )
+        step = step_for(current.name, update.name)
         failure: Exception | None = None
         if seen:
             await self._claims.give(stateful_set, pods)
             await self._control.delete(key, stateful_set, step.delete)
             failure = await self._create(key, stateful_set, step, known, pods)
+        await self._report(stateful_set, step)
+        live = {current.name, update.name, *(pod.metadata.labels.get(HASH_LABEL, "") for pod in pods)}
+        await self._revisions.trim(stateful_set, live, stateful_set.spec.revisionHistoryLimit)
+        if failure is not None:
+            raise failure  # retried with back-off
+        waits = [s for s in (step.recheck_s, self._control.expectations.wait_s(key)) if s is not None]
+        return min(waits) if waits else None
+
+    async def _report(self, stateful_set: StatefulSet, step: SetStep) -> None:
         if not same(step.status, stateful_set.status):
             stateful_set.status.CopyFrom(step.status)
             await self._sets.write_status(stateful_set)
-        if failure is not None:
-            raise failure  # retried with back-off
-        live = {current.name, update.name, *(pod.metadata.labels.get(HASH_LABEL, "") for pod in pods)}
-        await self._revisions.trim(stateful_set, live, stateful_set.spec.revisionHistoryLimit)
-        waits = [s for s in (step.recheck_s, self._control.expectations.wait_s(key)) if s is not None]
-        return min(waits) if waits else None
 
     async def _create(
         self, key: str, stateful_set: StatefulSet, step: SetStep, known: dict[str, Revision], pods: Sequence[Pod]

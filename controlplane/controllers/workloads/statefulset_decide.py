@@ -84,14 +84,16 @@ class _Pods:
         self._min_ready_s = stateful_set.spec.minReadySeconds
         self.recheck_s: float | None = None
 
-    def is_healthy(self, pod: Pod) -> bool:
-        """Whether the pod is ready, its node is up, and it is neither finished nor being deleted."""
-        staying = not pod.metadata.HasField("deletionTimestamp") and not pod_is_finished(pod)
-        return staying and pod_is_ready(pod) and self._node_is_up(pod.spec.nodeName)
+    def is_ready(self, pod: Pod) -> bool:
+        """Whether the pod is ready, and its node is up. It may be terminating."""
+        return pod_is_ready(pod) and not pod_is_finished(pod) and self._node_is_up(pod.spec.nodeName)
 
     def is_available(self, pod: Pod) -> bool:
-        """Whether the pod has been healthy for at least ``minReadySeconds``."""
-        if not self.is_healthy(pod):
+        return not pod.metadata.HasField("deletionTimestamp") and self.has_stayed_ready(pod)
+
+    def has_stayed_ready(self, pod: Pod) -> bool:
+        """Whether the pod has been ready for at least ``minReadySeconds``."""
+        if not self.is_ready(pod):
             return False
         missing_s = self._min_ready_s - self._ready_for_s(pod)
         if self._min_ready_s and missing_s > 0:
@@ -109,7 +111,7 @@ def decide(
     node_is_up: Callable[[str], bool],
     ready_for_s: Callable[[Pod], float],
 ) -> SetStep:
-    """Decide the next step of a StatefulSet that is not being deleted.
+    """Decide the next step of a StatefulSet. One that is being deleted gets only a status.
 
     Args:
         current: the name of the revision for pods below the partition.
@@ -120,6 +122,8 @@ def decide(
     """
     known = _Pods(stateful_set, pods, node_is_up, ready_for_s)
     step = SetStep(_status(stateful_set, current, update, known))
+    if stateful_set.metadata.HasField("deletionTimestamp"):
+        return step
     if _scale(stateful_set, step, known, current, update) and stateful_set.spec.updateStrategy.type != "OnDelete":
         _roll(stateful_set, step, known, update)
     step.recheck_s = known.recheck_s
@@ -155,10 +159,11 @@ def _scale(stateful_set: StatefulSet, step: SetStep, known: _Pods, current: str,
             continue
         if ordered:
             return False
-    unhealthy = [ordinal for ordinal, pod in sorted(known.by_ordinal.items()) if not known.is_healthy(pod)]
+    # In an ordered set, an unavailable pod waits while a lower one is unavailable too.
+    waiting = [ordinal for ordinal, pod in sorted(known.by_ordinal.items()) if not known.is_available(pod)][1:]
     for ordinal in sorted((n for n in known.by_ordinal if n not in wanted), reverse=True):
         pod = known.by_ordinal[ordinal]
-        if not pod.metadata.HasField("deletionTimestamp") and (not ordered or unhealthy in ([], [ordinal])):
+        if not pod.metadata.HasField("deletionTimestamp") and not (ordered and ordinal in waiting):
             step.delete.append(pod)
         if ordered:
             return False
@@ -197,8 +202,8 @@ def _status(stateful_set: StatefulSet, current: str, update: str, known: _Pods) 
     status = StatefulSetStatus(
         observedGeneration=stateful_set.metadata.generation,
         replicas=len(pods),
-        readyReplicas=sum(map(known.is_healthy, pods)),
-        availableReplicas=sum(map(known.is_available, pods)),
+        readyReplicas=sum(map(known.is_ready, pods)),
+        availableReplicas=sum(map(known.has_stayed_ready, pods)),
         updateRevision=update,
         collisionCount=stateful_set.status.collisionCount,
     )

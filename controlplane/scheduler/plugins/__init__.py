@@ -4,7 +4,7 @@ To add a rule, subclass ``base.Plugin`` and add the class to :data:`PLUGINS`. No
 
 - ``node_state``: cordons, taints, readiness. ``node_program``: what a node's agent or kubelet can run.
 - ``node_affinity``: node names, node selectors, and the nodes of volumes.
-- ``capacity``: host ports, resources, and the preference for empty or full nodes.
+- ``capacity``: host ports, claims, resources, and the preference for empty or full nodes.
 - ``spread`` and ``pod_affinity``: constraints between pods. Both count pods in ``domains``.
 """
 
@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from controlplane.scheduler.plugins.base import Plugin
-from controlplane.scheduler.plugins.capacity import NodeLoad, NodePorts, NodeResourcesFit
+from controlplane.scheduler.plugins.capacity import NodeLoad, NodePorts, NodeResourcesFit, VolumeRestrictions
 from controlplane.scheduler.plugins.node_affinity import NodeAffinity, NodeName, VolumeBinding
 from controlplane.scheduler.plugins.node_program import NodeProgram
 from controlplane.scheduler.plugins.node_state import NodeReady, NodeUnschedulable, TaintToleration
@@ -34,6 +34,7 @@ PLUGINS: Final[tuple[type[Plugin[Any]], ...]] = (
     VolumeBinding,
     NodePorts,
     NodeResourcesFit,
+    VolumeRestrictions,
     PodTopologySpread,
     InterPodAffinity,
     SelectorSpread,

@@ -65,10 +65,12 @@ class ClaimNeeds(NamedTuple):
     Attributes:
         terms: the nodes that the claims allow. A node must match one term of each list.
         unsupported: the field of a volume that our agents cannot mount; empty if there is none.
+        exclusive: the keys of the claims that only one pod may use.
     """
 
     terms: Sequence[Sequence[NodeSelectorTerm]] = ()
     unsupported: str = ""
+    exclusive: tuple[str, ...] = ()
 
 
 class PendingPod(NamedTuple):

@@ -1,4 +1,4 @@
-"""Plugins for what the pods on a node use up: host ports and resources."""
+"""Plugins for what pods use up: host ports, claims and resources."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from controlplane.scheduler.plugins.base import (
 from controlplane.scheduler.resources import PODS
 from controlplane.scheduler.snapshot import FULL, HostPort, Loads, load_of
 
-__all__ = ["NodeLoad", "NodePorts", "NodeResourcesFit"]
+__all__ = ["NodeLoad", "NodePorts", "NodeResourcesFit", "VolumeRestrictions"]
 
 _FEW_NODES: Final = 100
 
@@ -39,6 +39,24 @@ class NodePorts(Plugin[tuple[HostPort, ...]]):
                 if (protocol, number) == (other_protocol, other_number) and (not ip or not other_ip or ip == other_ip):
                     taken |= counted(pods)
         yield "node(s) didn't have free ports for the requested pod ports", taken
+
+
+class VolumeRestrictions(Plugin[tuple[str, ...]]):
+    """Exclude all nodes while another pod uses one of the pod's ``ReadWriteOncePod`` claims."""
+
+    reads = PluginInput.ALL_PODS
+
+    @staticmethod
+    def pod_key(pod: PendingPod) -> tuple[str, ...] | None:
+        return pod.claims.exclusive or None
+
+    @staticmethod
+    def waits_for_pods(key: tuple[str, ...]) -> bool:
+        return False  # only the end of a pod helps
+
+    def filter(self, nodes: int) -> Iterator[Exclusion]:
+        if any(claim in self.snapshot.claims for claim in self.key):
+            yield "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode", nodes
 
 
 _Requests = tuple[tuple[str, int], ...]

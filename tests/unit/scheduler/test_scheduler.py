@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
+from prometheus_client import REGISTRY
 
 from controlplane.base.errors import Code
 from controlplane.client.events import EventRecorder
@@ -76,6 +77,18 @@ async def test_gated_pods_and_those_of_other_schedulers_are_left_alone() -> None
         submit(w, gated)
         await w.settle()
         assert set(bound(w)) == {"gated"}
+
+
+async def test_a_deleted_pod_no_longer_counts_as_gated() -> None:
+    async with world([], nodes=1) as w:
+        gated = pod("gated")
+        gated.spec.schedulingGates.add(name="wait")
+        submit(w, gated)
+        await w.settle()
+        assert REGISTRY.get_sample_value("scheduler_pending_pods", {"queue": "gated"}) == 1
+        await w.api.delete(Pod, "gated", namespace="default")
+        await w.settle()
+        assert REGISTRY.get_sample_value("scheduler_pending_pods", {"queue": "gated"}) == 0
 
 
 async def test_a_pod_that_fits_nowhere_is_explained_and_bound_when_a_node_comes() -> None:

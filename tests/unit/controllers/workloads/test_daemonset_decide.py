@@ -30,8 +30,8 @@ async def test_the_oldest_of_several_pods_on_a_node_stays() -> None:
     assert await deleted(pod("1", "a", age_s=5), pod("2", "a"), pod("3", "b", age_s=1)) == ["log-1"]
 
 
-async def test_without_surge_an_old_pod_beside_a_new_one_is_deleted_once() -> None:
-    assert await deleted(pod("1", "a", revision="old"), pod("2", "a", age_s=5), pod("3", "b")) == ["log-1"]
+async def test_without_surge_only_the_oldest_pod_of_a_node_stays_whatever_its_revision() -> None:
+    assert await deleted(pod("1", "a", revision="old"), pod("2", "a", age_s=5), pod("3", "b")) == ["log-2"]
 
 
 async def test_a_failed_pod_is_deleted_only_after_a_delay() -> None:

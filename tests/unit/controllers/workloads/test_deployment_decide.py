@@ -79,6 +79,7 @@ def test_paused_does_not_roll_but_still_scales() -> None:
     owner = deployment(4, image="v2")
     owner.spec.paused = True
     old = set_of(owner, "v1", wanted=4)
+    old.metadata.annotations["deployment.kubernetes.io/max-replicas"] = "5"
     assert decide(owner, [old]).intents == ()
     owner.spec.replicas = 6
     assert sizes(decide(owner, [old])) == {"v1": 6}
@@ -111,10 +112,22 @@ def test_recreate_waits_for_the_last_old_pod() -> None:
     owner = deployment(3, image="v2")
     owner.spec.strategy.type = "Recreate"
     old = set_of(owner, "v1", wanted=3, desired=3)
-    assert sizes(decide(owner, [old], old_pods_exist=True)) == {"v1": 0, "v2": 0}
+    assert sizes(decide(owner, [old], old_pods_exist=True)) == {"v1": 0}
     gone, waiting = set_of(owner, "v1", wanted=0, desired=3), set_of(owner, "v2", wanted=0, revision=2, desired=3)
     assert sizes(decide(owner, [gone, waiting], old_pods_exist=True)) == {}
     assert sizes(decide(owner, [gone, waiting], old_pods_exist=False)) == {"v2": 3}
+
+
+@pytest.mark.parametrize("reason", ["NewReplicaSetAvailable", "ProgressDeadlineExceeded"])
+def test_the_deadline_of_recreate_begins_with_the_new_template(reason: str) -> None:
+    owner = deployment(3, image="v2")
+    owner.spec.strategy.type, owner.metadata.generation = "Recreate", 2
+    owner.status.replicas = owner.status.updatedReplicas = owner.status.readyReplicas = (
+        owner.status.availableReplicas
+    ) = 3
+    owner.status.conditions.add(type="Progressing", reason=reason)
+    status = decide_status(owner, None, [set_of(owner, "v1", wanted=3, desired=3)], now_s=0, progress_age_s=9_999)
+    assert condition_of(status, "Progressing").status == "True"
 
 
 def test_a_rollback_reuses_the_old_set_under_the_next_revision() -> None:

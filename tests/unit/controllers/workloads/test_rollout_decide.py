@@ -141,7 +141,7 @@ def test_proportional_scaling_rounds_each_set(sizes: list[int], total: int, expe
 
 
 @given(sizes=st.lists(st.integers(0, 50), max_size=6), total=st.integers(0, 300))
-def test_proportional_scaling_hits_the_total_and_keeps_the_order(sizes: list[int], total: int) -> None:
+def test_proportional_scaling_hits_the_total_and_growth_keeps_the_order(sizes: list[int], total: int) -> None:
     scaled = scale_in_proportion(sizes, total)
     if sum(sizes) == 0:
         assert scaled == sizes
@@ -149,4 +149,7 @@ def test_proportional_scaling_hits_the_total_and_keeps_the_order(sizes: list[int
     assert sum(scaled) == total
     assert all(s == 0 for s, before in zip(scaled, sizes, strict=True) if before == 0)
     order = sorted(range(len(sizes)), key=lambda i: sizes[i])
-    assert all(scaled[a] <= scaled[b] for a, b in pairwise(order) if sizes[a] < sizes[b])
+    if total > sum(sizes):
+        assert all(scaled[a] <= scaled[b] for a, b in pairwise(order) if sizes[a] < sizes[b])
+    else:  # as in Kubernetes, the largest sets shrink until the total is reached
+        assert all(0 <= after <= before for after, before in zip(scaled, sizes, strict=True))
