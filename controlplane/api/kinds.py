@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final, TypeVar
 
+from controlplane.api.metrics import forget_resources
 from controlplane.api.registry import BUILT_IN, Kind, KindTable
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ExpiredError
@@ -21,14 +22,23 @@ class ServedKinds(KindTable):
 
     def __init__(self) -> None:
         super().__init__(BUILT_IN)
+        self._removed: set[tuple[str, str]] = set()
 
     def set_custom(self, rows: Iterable[Kind]) -> None:
         """Replace the kinds of custom resources. A custom kind never replaces a built-in kind."""
         free = (row for row in rows if _TAKEN.isdisjoint((row.api_version, name) for name in (row.resource, row.kind)))
+        before = self._resources()
         self._set((*BUILT_IN, *free))
+        # Requests that were running at the previous change may have counted themselves since.
+        if gone := (before | self._removed) - self._resources():
+            forget_resources(gone)
+        self._removed = gone & before
         # Unconverted kinds are found by their names, but they are not listed and have no URL.
         for row in (row.unconverted for row in self if row.conversion is not None):
             self._by_request_name[row.request_name] = self._by_manifest[row.api_version, row.kind] = row
+
+    def _resources(self) -> set[tuple[str, str]]:
+        return {(row.group, row.resource) for row in self}
 
     @asynccontextmanager
     async def until_definition_changes(

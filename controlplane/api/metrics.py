@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import lru_cache
 from typing import Final
 
@@ -24,6 +25,7 @@ __all__ = [
     "WEBHOOK_FAILURES_IGNORED",
     "WEBHOOK_SECONDS",
     "count_request",
+    "forget_resources",
     "http_code",
     "http_code_of",
     "inflight",
@@ -96,6 +98,14 @@ def count_request(labels: tuple[str, ...], dry_run: str, code: int, took_s: floa
     requests.value += 1
     seconds.observe(took_s)
     sli_seconds.observe(took_s)
+
+
+def forget_resources(gone: Collection[tuple[str, str]]) -> None:
+    """Remove the series of resources that are no longer served. Each is given by its group and its name."""
+    _series.cache_clear()
+    for metric in (REQUESTS, REQUEST_SECONDS, REQUEST_SLI_SECONDS, LONGRUNNING, WATCH_EVENTS, DECODE_ERRORS):
+        for group, resource in gone:
+            metric.remove_by_labels({"group": group, "resource": resource})
 
 
 def show_zero_errors() -> None:

@@ -4,7 +4,7 @@ Start with ``errors``, ``clock``, ``rand`` and ``limits``, which nearly every mo
 the times of all failure detectors.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
-  ``failpoints``, ``stderr_copy``; other systems than Linux: ``system``.
+  ``failpoints``, ``stderr_copy``, ``log_files``; other systems than Linux: ``system``.
 - Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``; ending tasks: ``cancellation``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,

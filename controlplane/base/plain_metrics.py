@@ -60,6 +60,9 @@ class _Labeled:
         """Return the series with these values of the labels. It is shown from now on."""
         return self._series.setdefault(values, Series())
 
+    def remove_by_labels(self, labels: dict[str, str]) -> None:
+        _remove(self._series, self._labels, labels)
+
     def collect(self) -> Iterator[Metric]:
         family = self._family(self._name, self._text, labels=self._labels)
         for values, series in list(self._series.items()):
@@ -107,12 +110,22 @@ class PlainHistogram:
         """Return the series with these values of the labels. It is shown from now on."""
         return self._series.setdefault(values, Observations(self._bounds))
 
+    def remove_by_labels(self, labels: dict[str, str]) -> None:
+        _remove(self._series, self._labels, labels)
+
     def collect(self) -> Iterator[Metric]:
         family = HistogramMetricFamily(self._name, self._text, labels=self._labels)
         bounds = [*map(_bound_text, self._bounds), "+Inf"]
         for values, series in list(self._series.items()):
             family.add_metric(values, list(zip(bounds, accumulate(series.counts), strict=True)), series.sum)
         yield family
+
+
+def _remove(series: dict[tuple[str, ...], Any], names: Sequence[str], labels: dict[str, str]) -> None:
+    """Remove the series that have all of these labels."""
+    wanted = [(names.index(name), value) for name, value in labels.items()]
+    for values in [one for one in series if all(one[index] == value for index, value in wanted)]:
+        del series[values]
 
 
 def _bound_text(bound: float) -> str:

@@ -22,6 +22,7 @@ from typing import Any, Final
 from prometheus_client import Counter, Gauge, Histogram
 
 from controlplane.base.clock import Clock
+from controlplane.base.log_files import rotate_own_log
 from controlplane.base.long_steps import LongSteps
 from controlplane.base.system import is_linux
 from controlplane.base.text import printable
@@ -68,6 +69,7 @@ def setup_logging(level: str = "info") -> None:
     root.setLevel(logging.WARNING)
     logging.getLogger("quarterdeck").setLevel(level.upper())
     logging.captureWarnings(capture=True)
+    rotate_own_log()
 
 
 #: The limit of open files that containerd 1 gives to containers. Some programs close every possible descriptor when
@@ -249,6 +251,8 @@ _THRESHOLDS: Final = (2_000, 3, 1)
 #: If a full collection takes longer than this, later ones skip the objects that it examined.
 _PAUSE_S_MAX: Final = 0.005
 _LOOK_AGAIN_S: Final = 3_600.0
+#: A collection of this many objects takes less than half of an election timeout.
+_BRIEF_OBJECTS_MAX: Final = 400_000
 #: If a collection begins with this many new objects, they were created while the collector was disabled. They are
 #: frozen without being examined.
 _UNSEEN_MIN: Final = 100_000
@@ -278,7 +282,7 @@ class GcTuning:
     So after a full collection that took too long, the surviving objects are frozen. Later collections examine only
     newer objects. The disadvantage is that a cycle that was frozen alive is not found after it becomes garbage. For
     example, a client connection with a long watch leaves about 10 KB. So once an hour a collection examines all
-    objects, except on the leader. Objects without cycles are freed at once, as always.
+    objects, except on a large leader. Objects without cycles are freed at once, as always.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -300,11 +304,11 @@ class GcTuning:
         gc.freeze()
 
     async def run(self, busy: Callable[[], bool]) -> None:
-        """Examine all objects regularly, until cancelled. If ``busy`` returns True, a pause would do harm now, and the
-        collection is skipped."""
+        """Examine all objects regularly, until cancelled. If ``busy`` returns True, a long pause would do harm now,
+        and a process with very many objects skips the collection."""
         while True:
             await self._clock.sleep(_LOOK_AGAIN_S)
-            if busy():
+            if busy() and gc.get_freeze_count() > _BRIEF_OBJECTS_MAX:
                 continue
             gc.unfreeze()
             gc.collect()

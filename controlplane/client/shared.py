@@ -13,6 +13,7 @@ from typing import Any, cast
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
+from controlplane.client import metrics
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.kube.kinds import KindInfo, info_of
@@ -83,6 +84,8 @@ class SharedInformers:
     def forget(self, kind: KindInfo) -> None:
         """Stop the informer of a kind that no longer exists."""
         self._informers.pop(kind, None)
+        metrics.INFORMER_RELISTS.remove(kind.resource)
+        metrics.INFORMER_WATCHES.remove(kind.resource)
         task = self._running.pop(kind, None)
         if task is not None:
             task.cancel()

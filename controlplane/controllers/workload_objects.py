@@ -51,6 +51,16 @@ class WorkloadObjects(Generic[MessageT]):
         #: Key → the object that this controller wrote last, until the cache shows it. Without this, the pod
         #: cache could be ahead of this one.
         self._written: dict[str, Unstructured] = {}
+        self.cache.on_change(self._changed)
+
+    def _changed(self, old: Unstructured | None, new: Unstructured | None) -> None:
+        if new is None and old is not None:
+            self._written.pop(queue_key(old), None)
+            self._unreadable.discard(old.metadata.uid)
+
+    def _remember(self, stored: Unstructured) -> None:
+        if self.uid_of(key := queue_key(stored)):  # the cache may have shown its deletion already
+            self._written[key] = stored
 
     def all_keys(self) -> Sequence[str]:
         """Keys of all cached objects."""
@@ -107,7 +117,7 @@ class WorkloadObjects(Generic[MessageT]):
         stored: Unstructured = await self._env.client.patch(kind, meta.name, patch, namespace=meta.namespace)
         meta.annotations[name] = value
         meta.resourceVersion = stored.metadata.resourceVersion
-        self._written[queue_key(stored)] = stored
+        self._remember(stored)
 
     async def write_status(self, obj: Any) -> bool:
         """Store the status of a message from :meth:`get`, unless the object has changed since. Returns False if the
@@ -121,5 +131,5 @@ class WorkloadObjects(Generic[MessageT]):
         except NotFoundError:
             return False
         obj.metadata.resourceVersion = stored.metadata.resourceVersion
-        self._written[queue_key(stored)] = stored
+        self._remember(stored)
         return True

@@ -40,6 +40,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from controlplane.base import failpoints, identity
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
+from controlplane.base.log_files import LOG_FILE_VARIABLE
 from controlplane.base.options import split_address
 from controlplane.base.private_files import write_private_text
 from controlplane.local import damage, etcd, hints, native, pods, ports, programs
@@ -351,6 +352,7 @@ class LocalCluster:
 
     def _environment(self, name: str) -> dict[str, str]:
         environment = programs.environment() | (self.containerd.environment() if name == CONTAINERD else {})
+        environment[LOG_FILE_VARIABLE] = str(self.processes.log_path(name).resolve())
         if name in self.sources:
             # PYTHONPATH comes before site-packages, which refers to this program's own source tree.
             environment["PYTHONPATH"] = str(self.sources[name].resolve())

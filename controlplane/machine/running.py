@@ -16,7 +16,6 @@ import errno
 import fcntl
 import os
 import re
-import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -30,6 +29,7 @@ from controlplane.base import identity
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.listener import bind_http
+from controlplane.base.log_files import rotate
 from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
 from controlplane.local.cluster import EVERY_NAME
@@ -82,7 +82,6 @@ _REPLICA_STOP_S: Final = 20.0
 _REMOVED: Final = re.compile(
     r"^quarterdeck: replica \S+ stopped: member \S* \(\w+\) was removed from the cluster ", re.MULTILINE
 )
-_LOG_BYTES_MAX: Final = 64 * 1024 * 1024
 _TAIL_BYTES: Final = 64 * 1024
 _READY_POLL_S: Final = 0.1
 
@@ -363,16 +362,7 @@ class MachineProcesses:
         return self._clock.monotonic() - self._started_s[name]
 
     def _keep_log_short(self, name: str) -> None:
-        """Truncate a long log, and keep one copy of the old contents. The process opened the file for appending, so it
-        can be truncated while in use."""
-        path = self.processes.log_path(name)
-        if self._log_bytes(name) > _LOG_BYTES_MAX:
-            past = path.with_suffix(".log.1")
-            try:
-                shutil.copyfile(path, past)
-            except OSError:  # the disk is full, so free space matters more than the copy
-                past.unlink(missing_ok=True)
-            os.truncate(path, 0)
+        if rotate(self.processes.log_path(name)):
             self._log_starts[name] = 0
 
     async def ready(self, machine: MachineSettings) -> None:

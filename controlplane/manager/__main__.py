@@ -81,7 +81,7 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
     with mmap.mmap(marks, MARK_BYTES) as memory:
         manager = Manager(settings, SocketCalls(caller), memory, clock=clock, rand=rand)
         try:
-            await run_until_first(manager.run(), caller.closed.wait())
+            await run_until_first(manager.run(), caller.closed.wait(), collector.run(lambda: False))
         except UnavailableError as error:
             log.info("event=replica_gone reason=%s", error)
         except Exception as error:
@@ -97,12 +97,12 @@ async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: M
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     if settings.cloud_provider:
         load_provider(settings.cloud_provider)  # so that a wrong name is refused before the first appointment
-    GcTuning(clock).start()
+    (collector := GcTuning(clock)).start()
     tls = Reloader(files, clock=clock) if files is not None else None
     pool = EndpointPool(endpoints, rand=rand, credentials=tls)
-    reloading = [tls.run()] if tls is not None else []
+    upkeep = [collector.run(lambda: False), *([tls.run()] if tls is not None else [])]
     try:
-        await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *reloading)
+        await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *upkeep)
     except StalledError as error:  # no replica restarts this process
         log.critical("event=manager_restarts reason=%s", error)
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - the same program

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import shutil
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NoReturn
@@ -148,6 +149,7 @@ class SimulatedRuntime:
     async def remove_pod_sandbox(self, uid: str) -> None:
         for info in [info for info in self._infos.values() if info.pod_uid == uid]:
             await self.remove_container(info.id)
+        shutil.rmtree(self._layout.pod(uid), ignore_errors=True)
 
     async def create_container(self, uid: str, config: ContainerConfig) -> str:
         container_id = f"{uid}-{config.name}-{config.attempt}"
@@ -300,6 +302,9 @@ class SimulatedContainerConfigs:
         return ""
 
 
+_ANSWERS_MAX: Final = 1_000
+
+
 class SimulatedProber:
     """Answers the readiness probe that :func:`as_played` adds to every container, as the test specifies."""
 
@@ -328,6 +333,8 @@ class SimulatedProber:
             probed, was_ready = self._last.get(info.id, (None, False))
             if probed is not info or was_ready != ready:
                 self._last[info.id] = info, ready
+                if len(self._last) > _ANSWERS_MAX:  # a forgotten answer is only repeated
+                    del self._last[next(iter(self._last))]
                 return ProbeResult(ready, "" if ready else "the test requested it")
             waits = [self._script.change()]
             if 0 < left_s < float("inf"):

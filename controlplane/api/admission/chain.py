@@ -48,6 +48,8 @@ _CHARGED_UPDATES: Final = frozenset(
     {("pods", ""), ("pods", "resize"), ("services", ""), (_CLAIMS, ""), (_CLAIMS, "status")}
 )
 
+_CACHED_MAX: Final = 2_000
+
 
 class AdmissionChain:
     """The admission steps of one replica. ``disabled`` names the plugins that do not run."""
@@ -182,6 +184,8 @@ class AdmissionChain:
         key = write.operation, write.kind.qualified, write.subresource
         found = self._actions.get(key)
         if found is None:
+            if len(self._actions) >= _CACHED_MAX:  # custom kinds come and go
+                self._actions.clear()
             mutating = _matching((step.mutate for step in self.steps), *key)
             found = self._actions[key] = mutating, _matching((step.validate for step in self.steps), *key)
         return found

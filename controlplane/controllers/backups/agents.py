@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -89,6 +89,12 @@ class AgentJobs:
     def drop(self, job: AgentJob) -> None:
         del self.jobs[job.message.id]
         self._wake(job.node)
+
+    def keep_only(self, nodes: Collection[str]) -> None:
+        """Forget the answers of all other nodes."""
+        for known in (self.handles, self.answered_s, self.connected_since_s, self.paused):
+            for name in known.keys() - nodes:
+                del known[name]
 
     def of_kind(self, kind: str) -> list[AgentJob]:
         return [job for job in self.jobs.values() if job.kind == kind]

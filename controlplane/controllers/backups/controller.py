@@ -143,6 +143,7 @@ class BackupController(Controller):
         term.report = BackupReport()
         term.agents.enforce_deadlines()
         await parts.saves.collect()
+        parts.saves.forget_deleted_volumes()
         rewound = await parts.restores.advance()
         await parts.replaced.advance(is_active=is_active)
         groups = term.groups()
@@ -203,6 +204,9 @@ class BackupController(Controller):
             if nodes.get(name) != parts.nodes.get(name):
                 self.enqueue(_NODE + name)
         parts.nodes, parts.knows_nodes = nodes, True
+        known = {*nodes, *(node.metadata.name for node in self._inventory.nodes.list())}
+        parts.term.agents.keep_only(known)
+        parts.failovers.confirmed = {name: one for name, one in parts.failovers.confirmed.items() if name in known}
 
     async def _exchange(self, parts: _Parts, name: str) -> float | None:
         if not parts.knows_nodes:  # an empty list of handles would open the agent's fence

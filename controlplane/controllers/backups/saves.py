@@ -102,6 +102,11 @@ class VolumeSaves:
             filter(None, ([one for one in group if not self._term.inventory.has_opted_out(one)] for group in free))
         )
 
+    def forget_deleted_volumes(self) -> None:
+        volumes = self._term.inventory.volumes()
+        self.seen = {name: handle for name, handle in self.seen.items() if name in volumes}
+        self._failed = {name: failure for name, failure in self._failed.items() if name in volumes}
+
     def is_slow(self, job: AgentJob) -> bool:
         return self._term.env.clock.monotonic() - job.began_s >= self._slow_s
 

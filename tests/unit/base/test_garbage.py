@@ -84,7 +84,8 @@ def test_stopping_a_collector_that_never_started_does_nothing() -> None:
     assert gc.get_threshold() == thresholds
 
 
-async def test_who_leads_does_not_look_at_everything_and_the_others_do_once_an_hour() -> None:
+async def test_all_objects_are_examined_hourly_except_on_a_large_leader(monkeypatch) -> None:
+    monkeypatch.setattr("controlplane.base.process._BRIEF_OBJECTS_MAX", -1)
     clock = ManualClock()
     looks: list[str] = []
 
@@ -110,6 +111,9 @@ async def test_who_leads_does_not_look_at_everything_and_the_others_do_once_an_h
             assert await hours(30) == 0
             leads = False
             assert await hours(2) == 2
+            leads = True
+            monkeypatch.setattr("controlplane.base.process._BRIEF_OBJECTS_MAX", 10**9)
+            assert await hours(1) == 1
     finally:
         gc.callbacks.remove(note)
         running.cancel()

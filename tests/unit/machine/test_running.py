@@ -238,7 +238,7 @@ async def test_a_full_disk_does_not_end_the_pods(tmp_path: Path, monkeypatch: py
         running._start(REPLICA, ["/bin/sh", "-c", "echo has served"])
         wait_until(lambda: running.processes.pid(REPLICA) is None, 60)
         clock.now_s += 60
-        monkeypatch.setattr("controlplane.machine.running._LOG_BYTES_MAX", 1)
+        monkeypatch.setattr("controlplane.base.log_files.LOG_BYTES_MAX", 1)
         monkeypatch.setattr(shutil, "copyfile", full)
         monkeypatch.setattr(running.processes, "enlist", full)
         watching = asyncio.create_task(running.watch())
