@@ -39,7 +39,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -191,7 +191,7 @@ TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
 PYTEST = $(BIN)/python -m pytest $(if $(CI),--junitxml=reports/ci/$@.xml)
-UNIT_FOLDERS := tests/unit tests/tidy tests/sim
+UNIT_FOLDERS := tests/unit tests/tidy tests/sim tests/controller_diff
 
 test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real cluster
 	@$(PYTEST) -m "not slow and not long" $(TWO_WORKERS)
@@ -337,6 +337,14 @@ clients: setup-dev ## Run the test suites of etcd's Python clients on Quarterdec
 
 api-diff: setup-dev ## Compare answers with a real kube-apiserver; about 15 minutes; takes SEED
 	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/reference/api-agreement.md
+
+controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes', then under faults
+## HISTORIES=0-500         the seeds; a hundred take about a minute
+	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500)
+	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500) --faults
+
+ageing: setup-dev ## Age a replica by a year in virtual time, and report what keeps growing
+	@$(BIN)/python -m tests.ageing
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
 kube-apiserver: setup ## Install the kube-apiserver for api-diff (needs micromamba)

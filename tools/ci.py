@@ -85,7 +85,7 @@ STAGES: Final[Mapping[str, Stage]] = {
     "long": Stage(
         [CiStep("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
     ),
-    "conformance": Stage([CiStep("conformance", "make release-check STEPS='conformance api-diff'")]),
+    "conformance": Stage([CiStep("conformance", "make release-check STEPS='conformance api-diff controller-diff'")]),
     "limits": Stage(
         [
             CiStep("exact-promises", "make test-promises SLACK=1"),

@@ -110,6 +110,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "pulled-plug": partial(_run, Path(sys.executable).with_name("qd"), "chaos", "run", "plug-holder"),
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
+    "controller-diff": partial(_make, "controller-diff"),
     "dr-drill": partial(_make, "dr-drill"),
     "test-long": _long_tests,
 }

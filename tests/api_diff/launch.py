@@ -90,6 +90,19 @@ def own_servers(
         log: the file to which the log of Quarterdeck is copied at the end.
         theirs_too, ours_too: more flags for the kube-apiserver, and for Quarterdeck.
     """
+    with _servers(log, theirs_too, ours_too) as servers:
+        yield Pair(*servers)
+
+
+@contextmanager
+def kube_apiserver(flags: Sequence[str]) -> Iterator[Server]:
+    """Start only the kube-apiserver."""
+    with _servers(None, flags, None) as (server,):
+        yield server
+
+
+@contextmanager
+def _servers(log: Path | None, theirs_too: Sequence[str], ours_too: Sequence[str] | None) -> Iterator[list[Server]]:
     etcd, apiserver = shutil.which("etcd"), find_apiserver()
     if etcd is None or apiserver is None:
         raise SetUpError(HOW_TO_INSTALL if etcd else "etcd is not installed; Debian's package is etcd-server")
@@ -121,9 +134,11 @@ def own_servers(
                 sys.executable, "-m", "controlplane", "--name=r1", f"--data-dir={folder / 'r1'}",
                 f"--initial-cluster=r1=127.0.0.1:{peer}@127.0.0.1:{ours}@127.0.0.1:{metrics}",
                 f"--tls-ca={member.ca}", f"--tls-cert={member.cert}", f"--tls-key={member.key}", "--accept-tokens",
-                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler", *ours_too,
+                f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler", *(ours_too or ()),
             ),
         }  # fmt: skip
+        if ours_too is None:
+            del commands["Quarterdeck"]
         processes = {
             name: stack.enter_context(_process(folder / f"{name}.log", *command)) for name, command in commands.items()
         }
@@ -134,7 +149,8 @@ def own_servers(
             "Quarterdeck": (ours, {"client-certificate": str(admin.cert), "client-key": str(admin.key)}),
         }
         servers = []
-        for name, (port, user) in users.items():
+        for name in filter(processes.__contains__, users):
+            port, user = users[name]
             servers.append(stack.enter_context(closing(_client(folder / f"{name}.yaml", port, member.ca, user))))
             _wait_until_ready(servers[-1], processes[name], folder / f"{name}.log")
-        yield Pair(*servers)
+        yield servers

@@ -1,0 +1,110 @@
+"""Controllers and scheduler reach the states that Kubernetes has reached, also under faults."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from controlplane.client.workqueue import WorkQueue
+from controlplane.controllers.expectations import Expectations
+from controlplane.controllers.workloads import deployment_decide
+from controlplane.controllers.workloads.cronjob import CronJobController
+from tests.autoscaler_diff.run import find_controller_manager
+from tests.conftest import not_run
+from tests.controller_diff import comparison, recorded, simulated
+from tests.controller_diff.comparison import FAULT_RATES, Difference, are_compatible, under_faults
+from tests.controller_diff.histories import FAMILIES
+from tests.controller_diff.steps import create, patch, volume
+
+ANSWERS = recorded.load_all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ANSWERS)
+def test_a_history_ends_as_on_kubernetes(name):
+    history, wanted = ANSWERS[name]["history"], ANSWERS[name]["kubernetes"]
+    found = simulated.play(history)[-1]
+    assert are_compatible(wanted, found), Difference(history, [], wanted, found)
+
+
+@pytest.mark.slow
+def test_a_bound_claim_takes_its_volume_back_when_a_user_clears_the_reference():
+    """Regression: the volume stayed Available, so that another claim could get its data."""
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}, "storageClassName": "$H"}
+    history = [volume(1, ["ReadWriteOnce"]), create("PersistentVolumeClaim", "a", spec)]
+    _, bound, cleared = simulated.play([*history, patch("PersistentVolume", "$H-v1", spec={"claimRef": None})])
+    assert cleared == bound
+
+
+def _seeds(family, count):
+    """Return seeds with the highest rate of faults."""
+    first = [one.__name__ for one in FAMILIES].index(family)
+    return [(first + len(FAMILIES) * number + 1) * len(FAULT_RATES) - 1 for number in range(count)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("family", sorted({one.__name__ for one in FAMILIES}))
+def test_faults_lead_to_no_other_states(family):
+    results = [under_faults(seed) for seed in _seeds(family, 3)]
+    assert [str(found) for found, _ in results if found] == []
+    assert sum((faults for _, faults in results), Counter())
+
+
+#: A seed that has found each of these faults.
+REGRESSIONS = {
+    "a CronJob lost its lastSuccessfulTime": 553,
+    "a quota kept counting a replaced pod": 2151,
+    "the preemptor outlived its term": 2183,
+    "a Job lost its condition Suspended": 2751,
+    "a pending pod got no condition PodScheduled": 1004807,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", REGRESSIONS)
+def test_a_seed_that_has_failed_passes(fault):
+    found, _ = under_faults(REGRESSIONS[fault])
+    assert found is None, str(found)
+
+
+def _leave_a_task(self, *_):
+    self.left = asyncio.create_task(WorkQueue("left", self.env.clock).run_workers(None, 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "bug", "rule"),
+    [
+        ("cron_jobs", (CronJobController, "_report_ended", _leave_a_task), "outlived their term"),
+        ("jobs", (Expectations, "expect_creation", lambda *_: None), "violation: a Job"),
+        ("deployments", (deployment_decide, "step_new", lambda bounds, *_: bounds.desired), "exceeded maxSurge"),
+        ("deployments", (deployment_decide, "step_old", lambda _b, _new, old: [0] * len(old)), "maxUnavailable"),
+    ],
+)
+def test_the_search_finds_a_planted_bug(family, bug, rule, monkeypatch):
+    monkeypatch.setattr(*bug)
+    monkeypatch.setattr(comparison, "_PLAYS_WITHOUT_FAULTS", 1)
+    monkeypatch.setattr(comparison, "_without_faults", comparison._without_faults.__wrapped__)
+    assert any(rule in str(under_faults(seed)[0]) for seed in _seeds(family, 40))
+
+
+def test_a_kept_difference_hides_no_other_field():
+    theirs = ["Job a Suspended=True/JobSuspended startTime"]
+    assert are_compatible(theirs, ["Job a Suspended=True/JobSuspended"])
+    assert not are_compatible(theirs, ["Job a Suspended=True/JobSuspended failed=1"])
+    assert not are_compatible(["Job a startTime"], ["Job a"])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.needs("etcd", "etcd-server")
+def test_kubernetes_agrees_on_a_history_of_each_family():
+    if find_controller_manager() is None:
+        not_run("kube-controller-manager is not installed: run `make kube-apiserver`, which needs micromamba")
+    command = [sys.executable, "-m", "tests.controller_diff", f"0-{len(FAMILIES)}"]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
