@@ -220,7 +220,7 @@ async def test_a_full_disk_does_not_end_the_pods(tmp_path: Path, monkeypatch: py
     """Regression: when restarting a replica or truncating a log failed because of a full disk, the whole machine
     ended."""
 
-    def full(*_: object) -> None:
+    def full(*_: object, **_options: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), "on a disk")
 
     clock = QuickClock()
