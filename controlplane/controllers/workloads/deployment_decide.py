@@ -190,7 +190,8 @@ def decide(deployment: Deployment, sets: Sequence[ReplicaSet], *, old_pods_exist
         plan.recreate(new, old, old_pods_exist)
     else:
         plan.roll(new, old)
-    if _is_complete(bounds, new, old) or (deployment.spec.paused and not plan.intents):
+    # Recreate finds the old pods through their ReplicaSets, so these must stay as long as the pods.
+    if (_is_complete(bounds, new, old) and not old_pods_exist) or (deployment.spec.paused and not plan.intents):
         plan.clean_up(old)
     return DeploymentStep(new, old, revision, tuple(plan.intents))
 
