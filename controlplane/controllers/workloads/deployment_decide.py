@@ -215,6 +215,8 @@ class _Plan:
             self._create(target)
         else:
             self._resize_new(new, target)
+            if target > new.spec.replicas and new.spec.minReadySeconds < self.deployment.spec.minReadySeconds:
+                return  # after an undo, its pods may no longer count as available
         grown = SetSize(target, new_size.available)
         for rs, wanted in zip(old, step_old(self.bounds, grown, old_sizes), strict=True):
             self._resize(rs, wanted)

@@ -219,7 +219,7 @@ def count(job: Job, ended: Iterable[Pod]) -> JobStatus:
     for pod in ended:
         is_of_index = 0 <= index_of(pod) < job.spec.completions
         if has_failed(job, pod):
-            if rule_for(job, pod)[0] != "Ignore":
+            if (is_of_index or job.spec.completionMode != INDEXED) and rule_for(job, pod)[0] != "Ignore":
                 named.failed.append(pod.metadata.uid)
             if is_of_index and not _is_decided(job) and _fails_its_index(job, pod):
                 failed.add(index_of(pod))
