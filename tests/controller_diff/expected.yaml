@@ -30,6 +30,12 @@
   fields: Pod.waits
   when: ['^- Pod user (?!.*Unschedulable)', '^= PersistentVolume .*claim=a .*Available']
 
+- name: unsuitable volume
+  why: When such a claim is deleted, its volume stays `Available`. Kubernetes has half bound it, and releases it.
+  fields: PersistentVolume.phase
+  when: ['^> .*claimRef: \{namespace: \$H, name: a\}', '^< PersistentVolumeClaim a .*Pending', '^< Pod user', '^- PersistentVolume .*claim=a .*Released', '^\+ PersistentVolume .*claim=a .*Available']
+  lasting: true
+
 - name: pods of a deleted Job
   why: A Job that is being deleted still counts its terminating pods, so they keep their finalizer until they end.
   fields: Pod.finalizers|Job.(failed|FailureTarget|failedIndexes)
