@@ -141,7 +141,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
     "--store-password-file", type=_FILE, help=f"File with the password; or set the variable {PASSWORD_VARIABLE}."
 )
 @click.option("--await-start", is_flag=True, hidden=True, help="Touch nothing before a line comes on standard input.")
-@click.option("--store-lease-s", default=LEASE_TTL_S, help="How long a dead process keeps its leadership there.")
+@click.option("--store-lease-s", default=LEASE_TTL_S, help="How long a silent replica keeps its leadership there.")
 @click.option("--version", is_flag=True, expose_value=False, is_eager=True, callback=_show_version, help="Show it.")
 def main(
     name: str,
@@ -248,6 +248,7 @@ def main(
             log_level=log_level,
             grpc_front=grpc_front,
             store=external,
+            store_lease_s=store_lease_s,
             initial_cluster_state=initial_cluster_state,
             join=tuple(filter(None, join.split(","))),
             tls=TlsFiles.of(tls_ca, tls_cert, tls_key),

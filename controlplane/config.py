@@ -19,7 +19,7 @@ from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import MIB, QUOTA_BYTES_DEFAULT, REQUEST_BYTES_MAX
 from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention, split_address
-from controlplane.external.config import StoreConfig
+from controlplane.external.config import LEASE_TTL_S, StoreConfig
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.raft.config import MemberConfig, RaftConfig
 from controlplane.recovery.config import BackupConfig
@@ -165,11 +165,17 @@ class ReplicaConfig:
     disable_admission_plugins: str = ""
     pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
     disk_reserve_bytes: int = 0
+    store_lease_s: int = LEASE_TTL_S
 
     @property
     def me(self) -> MemberConfig:
         """This replica's own entry in the initial cluster."""
         return next(member for member in self.initial_cluster if member.name == self.name)
+
+    @property
+    def own_dir(self) -> Path | None:
+        """The data directory, which a replica on etcd need not have."""
+        return None if self.store is not None and self.data_dir == Path() else self.data_dir
 
     def join_flags(self) -> list[str]:
         """Return flags for all shared settings that differ from the defaults. The leader uses its own settings, so a
@@ -243,12 +249,14 @@ class ReplicaConfig:
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
         if self.backup is not None:
             self.backup.validate()
-            if self.store is not None:
-                raise ConfigError("--archive cannot be used with an external etcd; back up the etcd cluster instead")
+            if self.own_dir is None:
+                raise ConfigError("--archive needs --data-dir, in which it prepares snapshots")
         if self.audit is not None:
             self.audit.validate()
         ControllerChoice.parse(self.controllers)
         parse_plugins(self.disable_admission_plugins)
+        if not 1 <= self.store_lease_s <= 60:
+            raise ConfigError(f"--store-lease-s {self.store_lease_s}: want 1 to 60")
         if self.disk_reserve_bytes < 0:
             raise ConfigError(f"--disk-reserve-bytes {self.disk_reserve_bytes}: want 0 or more")
         if self.snapshot_entries < 100:

@@ -20,11 +20,11 @@ from controlplane.etcd.restore import LiveRestore
 from controlplane.pb.quarterdeck.internal.v1 import command_pb2
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2, operator_pb2_grpc
-from controlplane.raft.types import RaftHandle
+from controlplane.raft.types import RaftHandle, RaftStatus
 from controlplane.store.store import Store
 from controlplane.transport.tls import caller_of
 
-__all__ = ["OperatorService"]
+__all__ = ["OperatorService", "replica_status"]
 
 _CHUNK_BYTES = 256 * 1024
 _BARRIER_TIMEOUT_MS = 5_000
@@ -58,40 +58,9 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
 
     def status(self) -> operator_pb2.StatusResponse:
         """The answer to ``Status``."""
-        raft, store = self._raft.status(), self._store
-        status = operator_pb2.StatusResponse(
-            name=raft.name,
-            member_id=raft.member_id,
-            cluster_id=raft.cluster_id,
-            role=raft.role,
-            leader=raft.leader or "",
-            term=raft.term,
-            commit_index=raft.commit_index,
-            applied_index=raft.applied_index,
-            revision=store.revision,
-            compact_revision=store.compact_revision,
-            members=[
-                operator_pb2.MemberStatus(
-                    name=member.name,
-                    id=member.id,
-                    peer_address=member.peer_address,
-                    client_endpoint=member.client_endpoint,
-                    metrics_endpoint=member.metrics_endpoint,
-                    learner=member.learner,
-                )
-                for member in raft.members
-            ],
-            ready=raft.ready and raft.leader is not None,
-            keys=store.key_count,
-            size_bytes=store.size_bytes,
-            version=f"v{version()}",
-            compiled=compiled(),
-            pid=os.getpid(),
-            state_hash=store.state_hash(),
-            uptime_seconds=self._clock.monotonic() - self._started_s,
-            torn_bytes=raft.torn_bytes,
-            wall_ms=self._clock.wall_ms(),
-        )
+        store, status = self._store, replica_status(self._raft.status(), self._clock, self._started_s)
+        status.revision, status.compact_revision = store.revision, store.compact_revision
+        status.keys, status.size_bytes, status.state_hash = store.key_count, store.size_bytes, store.state_hash()
         self._describe(status)
         return status
 
@@ -105,7 +74,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
             StatusError: Unavailable: there is no quorum; the caller may ask another replica. PermissionDenied: as for
                 ``Restore``.
         """
-        self._check_administrator(context, "a snapshot of everything, password hashes included,")
+        _check_administrator(self._store, context, "a snapshot of everything, password hashes included,")
         await self._raft.read_barrier(timeout_ms=_BARRIER_TIMEOUT_MS)
         revision = self._store.revision
         async for data in self._raft.snapshot_file():
@@ -126,7 +95,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         restoring, restore_id = self._restoring, request.id
         if restoring is None:
             raise StatusError(Code.UNIMPLEMENTED, "this replica cannot restore into a running cluster")
-        self._check_administrator(context, "a restore")
+        _check_administrator(self._store, context, "a restore")
         absent: list[str] = []
         match request.WhichOneof("step"):
             case "begin":
@@ -157,7 +126,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         Raises:
             StatusError: ResourceExhausted or Internal: the snapshot could not be written to disk. PermissionDenied.
         """
-        self._check_administrator(context, "cutting a snapshot")
+        _check_administrator(self._store, context, "cutting a snapshot")
         try:
             cut = await self._raft.cut_snapshot()
         except StorageError as error:
@@ -172,12 +141,43 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
             log_first_index=cut.log_first_index,
         )
 
-    def _check_administrator(self, context: Any, what: str) -> None:
-        identity = caller_of(context)
-        if self._store.auth.enabled and (identity is None or not identity.is_admin):
-            raise StatusError(
-                Code.PERMISSION_DENIED, f"authentication is on: {what} needs an administrator's certificate"
+
+def _check_administrator(store: Store, context: Any, what: str) -> None:
+    identity = caller_of(context)
+    if store.auth.enabled and (identity is None or not identity.is_admin):
+        raise StatusError(Code.PERMISSION_DENIED, f"authentication is on: {what} needs an administrator's certificate")
+
+
+def replica_status(group: RaftStatus, clock: Clock, started_s: float) -> operator_pb2.StatusResponse:
+    """Return the part of a replica's status that does not describe its store."""
+    return operator_pb2.StatusResponse(
+        name=group.name,
+        member_id=group.member_id,
+        cluster_id=group.cluster_id,
+        role=group.role,
+        leader=group.leader or "",
+        term=group.term,
+        commit_index=group.commit_index,
+        applied_index=group.applied_index,
+        members=[
+            operator_pb2.MemberStatus(
+                name=member.name,
+                id=member.id,
+                peer_address=member.peer_address,
+                client_endpoint=member.client_endpoint,
+                metrics_endpoint=member.metrics_endpoint,
+                learner=member.learner,
             )
+            for member in group.members
+        ],
+        ready=group.ready and group.leader is not None,
+        version=f"v{version()}",
+        compiled=compiled(),
+        pid=os.getpid(),
+        uptime_seconds=clock.monotonic() - started_s,
+        torn_bytes=group.torn_bytes,
+        wall_ms=clock.wall_ms(),
+    )
 
 
 def _begin_of(request: operator_pb2.RestoreRequest) -> command_pb2.RestoreBegin:

@@ -12,7 +12,8 @@ the times of all failure detectors.
 - Metrics: ``exposition``, ``plain_metrics``.
 - Certificates: ``pki``, ``identity``.
 - Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
-- Files and other programs: ``directories``, ``private_files``, ``preallocation``, ``programs``, ``tether``, ``restic``.
+- Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
+  ``tether``, ``restic``.
 - Users without root: ``user_namespaces``, ``subordinate_ids``.
 
 Modules whose names end in "_helper" are small programs that run in their own process.

@@ -104,5 +104,9 @@ class RemovedError(QuarterdeckError):
     do."""
 
 
+class StoreChangedError(QuarterdeckError):
+    """etcd was restored, or the cluster has moved. The replica must drop its caches, and open its store again."""
+
+
 class StoppedError(QuarterdeckError):
     """The component is stopped or stopping."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import ipaddress
-import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -25,9 +24,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
-from controlplane.base.system import sync_to_disk
 
 __all__ = [
     "CA_DAYS",
@@ -389,31 +388,6 @@ def read_certificate(data: bytes) -> Certificate:
         is_authority=authority,
         issuer=found.issuer.rfc4514_string(),
     )
-
-
-def write_private(path: Path, data: bytes) -> None:
-    """Write a file atomically that only its owner can read. Raises ConfigError if the folder cannot be written."""
-    _write(path, data, 0o600)
-
-
-def write_public(path: Path, data: bytes) -> None:
-    """Write a file atomically that everybody can read. Raises ConfigError if the folder cannot be written."""
-    _write(path, data, 0o644)
-
-
-def _write(path: Path, data: bytes, mode: int) -> None:
-    temporary = path.with_name(f".{path.name}.new")
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        temporary.unlink(missing_ok=True)
-        handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        with os.fdopen(handle, "wb") as file:
-            file.write(data)
-            file.flush()
-            sync_to_disk(file.fileno())
-        os.replace(temporary, path)
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror or error}") from error
 
 
 def _read(path: Path) -> bytes:

@@ -50,3 +50,12 @@ def sync_to_disk(descriptor: int) -> None:
             if error.errno not in _UNSUPPORTED:  # after a real failure, a second sync could report a false success
                 raise
     os.fsync(descriptor)
+
+
+def sync_directory(path: os.PathLike[str]) -> None:
+    """Make the names in a directory survive a power failure. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        sync_to_disk(descriptor)
+    finally:
+        os.close(descriptor)

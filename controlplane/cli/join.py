@@ -16,12 +16,21 @@ from controlplane.base.options import split_address
 from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
-from controlplane.cli.server import greet, log_what_matters, machine_options, read_machine_settings, run, until_stopped
+from controlplane.cli.server import (
+    greet,
+    log_what_matters,
+    machine_options,
+    read_machine_settings,
+    run,
+    take_store_options,
+    until_stopped,
+)
 from controlplane.doctor.checkup import warn_about_machine
 from controlplane.kube.names import check_provider_id
 from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, verify_machine
 from controlplane.machine.newcomer import join as ask_to_join
 from controlplane.machine.removed import MachineRemovedError, is_removed
@@ -64,6 +73,7 @@ async def join(
     tells it where its cluster has moved or was restored. A machine without a replica need not be stopped for that.
     """
     folder, words = read_machine_settings(config, options)
+    take_store_options(words)  # one file may serve all machines, and the cluster passes on its store
     if kubelet and only is False:
         raise ConfigError("give either --kubelet or --no-node")
     if non_voting and (kubelet or only):
@@ -104,7 +114,7 @@ async def join(
             if kubelet:  # `kubeadm join` comes next, and checks this
                 enable_forwarding(folder)
             if not installs:
-                await run(running, machine, _greet_newcomer)
+                await run(running, machine, greet if etcd_of(folder) else _greet_newcomer)
     if installs:
         install(folder, err.print)
 

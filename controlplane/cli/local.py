@@ -23,7 +23,7 @@ from controlplane.local import etcdctl, hints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.kubeconfig import shared_address, write_kubeconfig
 from controlplane.local.processes import ProcessError
-from controlplane.local.spec import ARCHIVE, HOSTS, RUNTIMES, STORES
+from controlplane.local.spec import ARCHIVE, HOSTS, RUNTIMES, STORE_VARIABLE, STORES
 from controlplane.local.unhealed import refuse_broken
 from controlplane.pb.k8s.core_v1_pb2 import Node
 
@@ -46,7 +46,12 @@ def local() -> None:
 @click.option("--nodes", default=3, show_default=True, help="Number of nodes.")
 @click.option("--port-base", default=7400, show_default=True, help="First port of the cluster.")
 @click.option(
-    "--store", default="embedded", type=click.Choice(STORES), show_default=True, help="Where the state is stored."
+    "--store",
+    default="embedded",
+    envvar=STORE_VARIABLE,
+    type=click.Choice(STORES),
+    show_default=True,
+    help="Where the state is stored.",
 )
 @click.option(
     "--tls/--no-tls", default=True, show_default=True, help="Make certificates in pki/ and use TLS on all connections."

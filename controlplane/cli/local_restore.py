@@ -15,11 +15,13 @@ from pathlib import Path
 
 import click
 
+from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import next_folder, save_kept_state
 from controlplane.local.restore import restore_replicas
+from controlplane.recovery.bolt_file import is_bolt_file
 
 __all__ = ["restore_local"]
 
@@ -30,6 +32,9 @@ async def restore_local(
     """Restore a local cluster, for ``qd local restore``, and for ``qd snapshot restore`` if no replica is running.
     ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
     has the data that an earlier restore replaced."""
+    cluster.refuse_if_moved("a restore")
+    if cluster.spec.store and not (await asyncio.to_thread(path.is_dir) or is_bolt_file(path)):
+        raise ConfigError(f"etcd cannot read {said}: restore it into a cluster with the built-in store, and move that")
     if not yes:
         click.confirm(f"Replace the data of {len(cluster.spec.replicas)} replicas with {said}?", abort=True, err=True)
     kept = next_folder(cluster)

@@ -56,6 +56,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     ),
     "member": ("controlplane.cli.member", "member", "List, add, remove and promote replicas"),
     "leader": ("controlplane.cli.member", "leader", "Move the leader to another replica"),
+    "store": ("controlplane.cli.store", "store", "Move the cluster to etcd, or back to the built-in store"),
     "diff": ("controlplane.cli.diff", "diff", "Show how the cluster differs from a snapshot"),
     "backup": ("controlplane.cli.backup", "backup", "Back up the cluster with its volumes, and restore them"),
     "snapshot": ("controlplane.cli.snapshot", "snapshot", "Save, verify and restore snapshots of the whole state"),

@@ -7,8 +7,9 @@ from pathlib import Path
 import click
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import CorruptStateError
+from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.cli.common import coroutine, err
+from controlplane.external.config import REVISION_FILE
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan
 from controlplane.recovery.lost_quorum import recover as carry_out
 
@@ -37,6 +38,10 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool) -> None:
     """
     survivors = []
     for data_dir in data_dirs:
+        if (data_dir / REVISION_FILE).exists():
+            raise ConfigError(
+                f"{data_dir} belongs to a replica on etcd, which needs no majority: start it, or repair etcd"
+            )
         try:
             survivors.append(inspect(data_dir))
         except CorruptStateError as error:

@@ -22,12 +22,14 @@ from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.cli.global_options import is_typed
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
+from controlplane.cli.store_options import CREDENTIALS, access_of, etcd_options
 from controlplane.doctor.checkup import warn_about_machine
 from controlplane.local.cluster import LocalCluster
 from controlplane.machine import life
 from controlplane.machine.backups import BACKUP_KEY, KEYS_FILE, backup_flags
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
+from controlplane.machine.etcd_access import choose_store, etcd_of
 from controlplane.machine.founding import choose_settings, found
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
@@ -44,6 +46,7 @@ from controlplane.machine.settings import (
 )
 from controlplane.machine.tokens import NODE, REPLICA
 from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, is_installed, speaks_to_journal
+from controlplane.server.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 
 __all__ = [
@@ -56,6 +59,7 @@ __all__ = [
     "restore_cluster",
     "run",
     "server",
+    "take_store_options",
     "until_stopped",
 ]
 
@@ -66,6 +70,7 @@ T = TypeVar("T")
 _KEYS: Final[dict[str, type]] = {
     "name": str, "address": str, "port": int, "data-dir": str, "node": bool, "leave-pods": bool, "cluster-cidr": str,
     "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
+    "store": str, **dict.fromkeys(CREDENTIALS, str),
 }  # fmt: skip
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
@@ -103,6 +108,11 @@ def read_machine_settings(config: Path | None, options: dict[str, Any]) -> tuple
         if flag in words:
             words[f"{flag}s"] = words.pop(flag)
     return folder, words
+
+
+def take_store_options(words: dict[str, Any]) -> dict[str, Any]:
+    """Remove the options about the store from a machine's settings, and return them."""
+    return {key: words.pop(key) for key in list(words) if key.startswith("store")}
 
 
 def _data_folder(data_dir: str | Path | None) -> Path:
@@ -177,6 +187,10 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
     default=None,
     help="Whether pods can use the API. Default for a new cluster: yes.",
 )
+@click.option(
+    "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."
+)
+@etcd_options
 @click.option("--restore", "source", metavar="PLACE", help="Create the cluster from these backups, or from a snapshot.")
 @click.option("--key-file", type=_FILE, help="With --restore: a file with the secret of the backups.")
 @click.option("--to-time", metavar="TIME", help="With --restore: the state at this time, not the newest.")
@@ -204,6 +218,9 @@ async def server(
     The command prints how other machines join. Ctrl-C stops the pods, the agent and the replica.
     """
     folder, words = read_machine_settings(config, options)
+    store = take_store_options(words)
+    if source is not None and access_of(store) is not None:
+        raise ConfigError("--restore creates a cluster with the built-in store: afterwards, run `qd store move`")
     if source is None and (key_file or cluster_keys or new_authority):
         raise ConfigError("--key-file, --cluster-keys and --new-authority need --restore")
     if source is None and (to_time or old_cluster or keep_node):
@@ -225,8 +242,12 @@ async def server(
             before, machine = machine, machine.changed(words)
             if machine.cluster != before.cluster:
                 check_machine(machine, HostFacts.inspect())
+            # A configuration file counts only at the first start, or it would undo `qd store move`.
+            if machine.replica and any(take_store_options(options).values()):
+                _change_access(folder, store)
             machine.save(folder)
         elif source is not None:
+            await choose_store(folder, None, is_new_cluster=True)
             chosen = Source(source, to_time=to_time, key_file=key_file, cluster=old_cluster)
             machine = await restore_cluster(
                 chosen,
@@ -238,7 +259,9 @@ async def server(
                 on_missing=missing.append,
             )
         else:
-            machine = found(choose_settings(new, HostFacts.inspect()), folder, rand=SystemRand())
+            machine = choose_settings(new, HostFacts.inspect())
+            await choose_store(folder, access_of(store), is_new_cluster=True)
+            machine = found(machine, folder, rand=SystemRand())
         founded = machine.replica and not machine.started and not machine.endpoints
         greeting = partial(_greet_founder, folder=folder) if founded else greet
         if not installs:
@@ -247,6 +270,14 @@ async def server(
         await _install(machine, folder, founded=founded)
         if missing:
             fail("\n".join(["the machine is installed, but not everything was restored:", *missing]))
+
+
+def _change_access(folder: Path, store: dict[str, Any]) -> None:
+    """The options of the first start may stay in a script after a move, so they must not prevent a start."""
+    if (etcd_of(folder) is None) != (store.get("store") == "embedded"):
+        err.print("warning: --store is ignored, because the cluster uses the other store; see `qd store move --help`")
+    elif (access := access_of(store)) is not None:
+        save_access(folder / "replica", access)
 
 
 async def _install(machine: MachineSettings, folder: Path, *, founded: bool) -> None:

@@ -15,6 +15,7 @@ from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.client.members_client import MembersClient
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.removed import is_removed, mark_removed
 from controlplane.machine.settings import MachineSettings, default_folder, pki_of
 from controlplane.machine.uninstall import delete_data, member_of, own_files, stop_machine
@@ -72,7 +73,9 @@ def _losses(folder: Path, machine: MachineSettings) -> str:
         f"  {volumes} persistent volumes",
         "  the keys and the snapshots of this machine",
     ]
-    if machine.replica and not machine.endpoints:
+    if etcd_of(folder) is not None:
+        lines.append("  one replica; the cluster's objects, including its Secrets, stay in etcd")
+    elif machine.replica and not machine.endpoints:
         lines.append(f"  {_EVERYTHING}")
     elif machine.replica:
         lines.append("  one replica; the others keep the cluster's objects")

@@ -30,7 +30,7 @@ def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tupl
     term = max((answer.term for answer in answers if answer.leader), default=0)
     named = Counter(answer.leader for answer in answers if answer.term == term and answer.leader)
     for name, votes in named.most_common(1):
-        if votes > size // 2:
+        if votes > size // 2 or answers[0].store_members:  # on etcd, replicas need no majority
             return name, term
     return None, max((answer.term for answer in answers), default=0)
 

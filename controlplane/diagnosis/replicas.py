@@ -176,7 +176,8 @@ def _strangers(heard: _Heard) -> Iterator[ClusterFinding]:
     """Describe replicas that belong to another founding of the cluster. They never form a quorum with the others."""
     clusters: defaultdict[int, list[str]] = defaultdict(list)
     for name, status in heard.items():
-        clusters[status.cluster_id].append(name)
+        if status.cluster_id or not status.store_members:  # otherwise, it has not reached etcd yet
+            clusters[status.cluster_id].append(name)
     if len(clusters) < 2:
         return
     most = max(clusters.values(), key=len)

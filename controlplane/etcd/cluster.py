@@ -133,14 +133,18 @@ class ClusterService(rpc_pb2_grpc.ClusterServicer):
         return await self._raft.change_members(change, timeout_ms=timeout_ms_of(context) or DEFAULT_TIMEOUT_MS)
 
     def _wire(self, members: Iterable[Member]) -> list[rpc_pb2.Member]:
-        scheme = "https" if self._tls else "http"
-        return [
-            rpc_pb2.Member(
-                ID=member.id,
-                name=member.name,
-                peerURLs=[f"{scheme}://{member.peer_address}"],
-                clientURLs=[f"{scheme}://{member.client_endpoint}"] if member.client_endpoint else [],
-                isLearner=member.learner,
-            )
-            for member in members
-        ]
+        return wire_members(members, tls=self._tls)
+
+
+def wire_members(members: Iterable[Member], *, tls: bool) -> list[rpc_pb2.Member]:
+    scheme = "https" if tls else "http"
+    return [
+        rpc_pb2.Member(
+            ID=member.id,
+            name=member.name,
+            peerURLs=[f"{scheme}://{member.peer_address}"],
+            clientURLs=[f"{scheme}://{member.client_endpoint}"] if member.client_endpoint else [],
+            isLearner=member.learner,
+        )
+        for member in members
+    ]

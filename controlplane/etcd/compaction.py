@@ -23,6 +23,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.options import Retention
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.store.kv import KVStore
+from controlplane.store.snapshot import LAYOUT_KEY
 
 log = logging.getLogger("quarterdeck.compactor")
 
@@ -32,6 +33,8 @@ INTERVAL_S: Final = 300.0
 _PERIOD_S_MAX: Final = 3_600.0
 #: Number of recorded revisions for each period.
 _NOTES: Final = 10
+#: An etcd with a retention of one hour keeps a revision for up to two.
+_OVERDUE_S: Final = 2.5 * 3_600
 
 
 class AutoCompactor:
@@ -82,13 +85,26 @@ class PeriodicCompactor:
         self._kv = kv
         self._clock = clock
         self._interval_s = interval_s
+        #: Whether etcd refuses the compaction, and has kept history for too long.
+        self.is_overdue = False
 
     async def run(self) -> None:
         """Run until cancelled."""
+        oldest, oldest_s = self._kv.revision, self._clock.monotonic()
         while True:
             revision = self._kv.revision
             await self._clock.sleep(self._interval_s)
-            await compact(self._kv, revision)
+            # Current versions of etcd let only root compact. Then etcd must compact by itself.
+            if await compact(self._kv, revision) or not await self._retains(oldest):
+                oldest, oldest_s = self._kv.revision, self._clock.monotonic()
+            self.is_overdue = self._clock.monotonic() - oldest_s > _OVERDUE_S
+
+    async def _retains(self, revision: int) -> bool:
+        try:
+            found = await self._kv.range(rpc_pb2.RangeRequest(key=LAYOUT_KEY, revision=revision))
+        except StatusError:
+            return False
+        return found.header.revision > revision
 
 
 async def compact(kv: KVStore, revision: int) -> bool:

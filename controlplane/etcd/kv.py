@@ -56,10 +56,11 @@ from controlplane.store.errors import (
     reads_too_much,
     request_too_large,
 )
-from controlplane.store.kv import PatientCaller
+from controlplane.store.kv import Freeze, PatientCaller
 from controlplane.store.leases import LEASE_BYTES
 from controlplane.store.store import Store
 from controlplane.store.txn import (
+    Scan,
     check_count,
     check_range,
     check_request,
@@ -212,6 +213,7 @@ class LocalKV:
         self._request_bytes_max = request_bytes_max
         #: 0 means no limit.
         self.quota_bytes = max(0, quota_bytes or QUOTA_BYTES_DEFAULT)
+        self.freeze = Freeze()
         self.lessor = Lessor(raft, store.leases, self._clock, self._rand)
         # Every change gets its own request id, made of a random prefix of this object and a number. So not every write
         # needs random bytes from the system.
@@ -326,6 +328,7 @@ class LocalKV:
         needs = peer_revision_of(kind)
         if needs and (old := self._raft.members_below(needs)):
             raise outdated(old)
+        self.freeze.before_write()
         term = self._raft.term
         outcome = await self._raft.propose(
             command,
@@ -336,6 +339,7 @@ class LocalKV:
         )
         if not isinstance(outcome, Applied):
             raise self._failure(outcome, term)
+        self.freeze.after_write()
         reply, tag = outcome.reply, _REPLY_TAGS[kind]
         if reply.startswith(tag):
             return self._response(reply, len(tag))
@@ -489,10 +493,10 @@ class LocalKV:
                 self._waiting -= waits
             return rpc_pb2.TxnResponse.FromString(response)
         check_txn(request)
-        user = await self._may_read(_is_serializable(request), timeout_ms, caller)
+        user = await self._may_read(is_serializable(request), timeout_ms, caller)
         if user is not None:
             check_txn_permissions(self._store.auth, self._store.leases, user, request)
-        answer = await _finish(self._store.read_txn(request))
+        answer = await finish_txn(self._store.read_txn(request))
         self._stamp(answer.header)
         return answer
 
@@ -601,17 +605,7 @@ class LocalKV:
             response = self._store.range(request)
             self._stamp(response.header)
             return response
-        response = rpc_pb2.RangeResponse(header=self.header(scan.revision))
-        try:
-            for fields in scan.steps():
-                if fields and rest is not None:
-                    rest.append(fields)
-                elif fields:
-                    response.MergeFromString(fields)
-                await asyncio.sleep(0)
-        finally:
-            scan.close()
-        return response
+        return await finish_scan(scan, self.header(scan.revision), rest)
 
     async def _may_read(self, serializable: bool, timeout_ms: int | None, caller: Caller | None) -> str | None:
         """Wait until the state may be read. The caller must read it in the same turn of the event loop. Returns the
@@ -632,6 +626,8 @@ class LocalKV:
         """
         check_sound(self._store, self._raft)
         await self._raft.read_barrier(timeout_ms=timeout_ms or self._default_timeout_ms)
+        if self.freeze.confirm is not None:
+            await self.freeze.confirm()
 
     def watch(
         self, request: rpc_pb2.WatchCreateRequest, *, caller: Caller | None = None
@@ -812,7 +808,22 @@ def _branch_cost(ops: Iterable[e.RequestOp]) -> int:
     return cost
 
 
-async def _finish(steps: Generator[None, None, rpc_pb2.TxnResponse]) -> rpc_pb2.TxnResponse:
+async def finish_scan(scan: Scan, header: e.ResponseHeader, rest: list[bytes] | None = None) -> e.RangeResponse:
+    """Read a long range in steps, and close the scan. See :meth:`LocalKV.range` for ``rest``."""
+    response = rpc_pb2.RangeResponse(header=header)
+    try:
+        for fields in scan.steps():
+            if fields and rest is not None:
+                rest.append(fields)
+            elif fields:
+                response.MergeFromString(fields)
+            await asyncio.sleep(0)
+    finally:
+        scan.close()
+    return response
+
+
+async def finish_txn(steps: Generator[None, None, rpc_pb2.TxnResponse]) -> rpc_pb2.TxnResponse:
     """Run a read in steps, and return its result. The event loop runs between two steps."""
     try:
         while True:
@@ -826,7 +837,7 @@ async def _finish(steps: Generator[None, None, rpc_pb2.TxnResponse]) -> rpc_pb2.
         steps.close()
 
 
-def _is_serializable(request: rpc_pb2.TxnRequest) -> bool:
+def is_serializable(request: rpc_pb2.TxnRequest) -> bool:
     """Whether a read-only transaction may read the local state. This needs every range to be serializable, and no
     compares, because compares need the newest state."""
     ops = (*request.success, *request.failure)

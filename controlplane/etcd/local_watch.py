@@ -15,7 +15,7 @@ from controlplane.pb.etcd import rpc_pb2
 from controlplane.store.auth import check_read
 from controlplane.store.errors import CompactedError
 from controlplane.store.store import Store
-from controlplane.store.watch import Watcher
+from controlplane.store.watch import Watcher, Watchers
 
 #: The time that an in-process watch needs to pass on an event, in microseconds.
 _EVENT_US: Final = 80
@@ -43,8 +43,21 @@ async def local_watch(
     """
     if caller is not None and (user := await caller.user()) is not None:
         check_read(store.auth, user, request.key, request.range_end)
+    async with watch_keyspace(request, store.watches, header, clock, progress_every_s) as responses:
+        yield responses
+
+
+@asynccontextmanager
+async def watch_keyspace(
+    request: rpc_pb2.WatchCreateRequest,
+    watches: Watchers,
+    header: Callable[[int], rpc_pb2.ResponseHeader],
+    clock: Clock,
+    progress_every_s: float,
+) -> AsyncIterator[AsyncIterator[rpc_pb2.WatchResponse]]:
+    """Like :func:`local_watch`, for any keyspace and without permissions."""
     work = asyncio.Event()
-    watcher = store.watches.create(
+    watcher = watches.create(
         request.key,
         request.range_end,
         request.start_revision,

@@ -6,19 +6,21 @@ Secrets come from a file or the environment, never from the command line, which 
 from __future__ import annotations
 
 import os
+import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-import grpc
-
 from controlplane.base.errors import ConfigError
 from controlplane.base.text import TextError, read_text
+from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 
 SCHEME: Final = "etcd://"
 #: The environment variable with the password of ``--store-user``.
 PASSWORD_VARIABLE: Final = "QD_STORE_PASSWORD"  # noqa: S105 - a name, not a secret
 LEASE_TTL_S: Final = 3
+#: The file in a replica's data directory with the newest revision that it has seen.
+REVISION_FILE: Final = "etcd-revision"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,17 +29,17 @@ class StoreConfig:
 
     Attributes:
         endpoints: ``host:port`` of its members.
-        ca, cert, key: PEM files. ``ca`` turns TLS on. ``cert`` and ``key`` are this client's certificate, and must be
-            given together.
+        ca, cert, key: PEM files, or their contents. ``ca`` turns TLS on. ``cert`` and ``key`` are this client's
+            certificate, and must be given together.
         user, password: credentials for etcd's own authentication. Empty: no authentication.
-        lease_ttl_s: how long a failed control-plane process keeps its leadership. If this is shorter than a failover of
-            etcd itself, then a new etcd leader also costs the control plane its leader.
+        lease_ttl_s: how long a replica that hangs or is cut off keeps its leadership. If this is shorter than a
+            failover of etcd itself, then a new etcd leader also costs the control plane its leader.
     """
 
     endpoints: tuple[str, ...]
-    ca: Path | None = None
-    cert: Path | None = None
-    key: Path | None = None
+    ca: Path | bytes | None = None
+    cert: Path | bytes | None = None
+    key: Path | bytes | None = field(default=None, repr=False)
     user: str = ""
     password: str = field(default="", repr=False)
     lease_ttl_s: int = LEASE_TTL_S
@@ -95,19 +97,36 @@ class StoreConfig:
         if not 1 <= self.lease_ttl_s <= 60:
             raise ConfigError(f"--store-lease-s {self.lease_ttl_s}: want 1 to 60")
 
-    def credentials(self) -> grpc.ChannelCredentials | None:
-        """Return the credentials for gRPC channels, or None without TLS.
+    @classmethod
+    def of_access(cls, access: EtcdAccess, lease_ttl_s: int = LEASE_TTL_S) -> StoreConfig:
+        files = (access.ca or None, access.cert or None, access.key or None)
+        return cls(tuple(access.endpoints), *files, access.user, access.password, lease_ttl_s)
 
-        Raises:
-            ConfigError: a file cannot be read.
-        """
+    def access(self) -> EtcdAccess:
+        """Return the settings with the contents of their files, for other machines. Raises ConfigError."""
+        return EtcdAccess(
+            endpoints=self.endpoints, ca=_read(self.ca, "--store-ca"), cert=_read(self.cert, "--store-cert"),
+            key=_read(self.key, "--store-key"), user=self.user, password=self.password,
+        )  # fmt: skip
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Read the files for a new connection. Return None without TLS. Raises ConfigError."""
         if self.ca is None:
             return None
-        return grpc.ssl_channel_credentials(
-            root_certificates=_read(self.ca, "--store-ca"),
-            private_key=_read(self.key, "--store-key") if self.key is not None else None,
-            certificate_chain=_read(self.cert, "--store-cert") if self.cert is not None else None,
-        )
+        access, context = self.access(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.set_alpn_protocols(["h2"])
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        problem = "--store-ca has no valid certificate"
+        try:
+            context.load_verify_locations(cadata=access.ca.decode())
+            problem = "--store-cert and --store-key must be a certificate and its key, without a passphrase"
+            if access.cert:
+                with open(os.memfd_create("store-key"), "wb", buffering=0) as file:  # OpenSSL reads only files
+                    file.write(access.cert + access.key)
+                    context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=b"")
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"{problem}: {error}") from error
+        return context
 
 
 def read_password(path: Path | None) -> str:
@@ -125,8 +144,14 @@ def read_password(path: Path | None) -> str:
         raise ConfigError(f"--store-password-file: {error}") from error
 
 
-def _read(path: Path, option: str) -> bytes:
+def _read(source: Path | bytes | None, option: str) -> bytes:
+    """Return the ASCII text of a PEM file, in whichever encoding an editor has saved it."""
+    if not isinstance(source, Path):
+        return source or b""
     try:
-        return path.read_bytes()
-    except OSError as error:
-        raise ConfigError(f"{option} {path}: {error.strerror or error}") from error
+        text = read_text(source)
+    except TextError as error:
+        raise ConfigError(f"{option}: {error}") from error
+    if "-----BEGIN " not in text:
+        raise ConfigError(f"{option} {source}: this is not a PEM file")
+    return "".join(f"{line.strip()}\n" for line in text.splitlines()).encode("ascii", "ignore")

@@ -14,46 +14,33 @@ The answer to a request can be lost, so a repeated request must not take effect 
   failure sets this flag.
 
 Reads are linearizable unless the request says otherwise, whichever member answers.
-
-A watch continues when a member or connection fails. :func:`follow` stores the revision at which the next stream must
-start. This revision only increases. It moves past delivered events, and past revisions for which etcd has reported that
-there are no events. Older events are never delivered. So no event is lost or delivered twice, however many streams the
-watch uses.
-
-etcd sends each new revision in a message of its own, and grpcio needs several iterations of the event loop for each
-message. So a busy process would fall further and further behind. But a new stream gets up to 1,000 past revisions in
-one message. Therefore a watch that is behind continues on a new stream.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import aclosing, asynccontextmanager
-from functools import partial
 from typing import Any, Final
-
-import grpc
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client.backoff import Backoff
-from controlplane.external import metrics
-from controlplane.external.connection import RETRIED, EtcdConnection, StubFactory
+from controlplane.external.connection import RETRIED, EtcdConnection
+from controlplane.external.keys import MARKER_PREFIX, RECORD_KEY
+from controlplane.external.watch import follow
 from controlplane.pb.etcd import rpc_pb2 as e
-from controlplane.pb.etcd.rpc_pb2_grpc import KVStub, LeaseStub, MaintenanceStub, WatchStub
+from controlplane.pb.etcd.kv_pb2 import KeyValue
+from controlplane.store.errors import no_space
 from controlplane.store.kv import PatientCaller
+from controlplane.store.txn import is_read_only
 
-#: Prefix of the marker keys. There is one for each request id that took effect recently.
-MARKER_PREFIX: Final = b"/quarterdeck/requests/"
 _OPS_MAX: Final = 100  # etcd allows 128 per transaction, including the nested transaction and the marker
 _BRANCHES: Final = {True: b"success", False: b"failure"}
 _PLAIN: Final = frozenset({"request_put", "request_delete_range"})
 #: The default timeout of a request.
 DEFAULT_TIMEOUT_MS: Final = 5_000
-#: Time limit of one attempt, if the request may be repeated. It is longer than an election in etcd.
+#: A request that may be repeated gives each attempt a quarter of its time, but more than an election in etcd takes.
 _ATTEMPT_S: Final = 1.5
 #: If less time than this is left, no further attempt is started. It would be interrupted, and the outcome of a write
 #: that was never sent would be reported as unknown.
@@ -62,9 +49,8 @@ _LAST_ATTEMPT_S: Final = 0.05
 #: So a request id is remembered for 240 to 300 seconds.
 _MARKER_TTL_S: Final = 300
 _MARKER_LEASE_S: Final = 60.0
-#: A watch that is behind for this time continues on a new stream. etcd serves past revisions at this interval.
-_BEHIND_S_MAX: Final = 0.1
 _LEASE_ID_MAX: Final = (1 << 63) - 1
+_NO_SPACE: Final = no_space().message
 _LEASE_EXISTS: Final = "etcdserver: lease already exists"
 _LEASE_MISSING: Final = "etcdserver: requested lease not found"
 
@@ -94,65 +80,70 @@ class RemoteKV:
         self._default_timeout_ms = default_timeout_ms
         self._progress_every_s = progress_every_s
         self._marker_lease: tuple[int, float] = (0, 0.0)  # id, and the time after which it gets no new markers
-        self._revision = 0
-        #: The cluster id in the last answer, or 0 before the first answer.
-        self.cluster_id = 0
-        #: Number of requests that wait for an answer.
+        #: Whether etcd is known to have raised its alarm NOSPACE.
+        self.is_full = False
+        #: Number of writes that wait for an answer.
         self.pending = 0
 
     @property
     def revision(self) -> int:
         """The newest revision in any answer."""
-        return self._revision
+        return self._connection.revision
 
     # -- reads
 
     async def range(self, request: e.RangeRequest, *, timeout_ms: int | None = None) -> e.RangeResponse:
-        response: e.RangeResponse = await self._call(KVStub, "Range", request, timeout_ms)
+        response: e.RangeResponse = await self._call("Range", request, timeout_ms)
         return response
+
+    async def current_revision(self) -> int:
+        """Return a revision that includes every write that was acknowledged before the call."""
+        known = self.revision
+        revision = (await self.range(e.RangeRequest(key=RECORD_KEY, count_only=True))).header.revision
+        if revision < known:  # a proxy has kept the connection open during a restore
+            self._connection.disconnect()
+            raise StatusError(Code.UNAVAILABLE, "etcd's revision has gone back")
+        return revision
 
     async def lease_time_to_live(
         self, request: e.LeaseTimeToLiveRequest, *, timeout_ms: int | None = None
     ) -> e.LeaseTimeToLiveResponse:
         """Return the remaining TTL of a lease. The TTL is -1 if the lease does not exist."""
-        response: e.LeaseTimeToLiveResponse = await self._call(LeaseStub, "LeaseTimeToLive", request, timeout_ms)
+        response: e.LeaseTimeToLiveResponse = await self._call("LeaseTimeToLive", request, timeout_ms)
         return response
 
     async def status(self, endpoint: str, *, timeout_ms: int = 1_000) -> e.StatusResponse:
         """Return the status of one member, with a single attempt."""
         response: e.StatusResponse = await self._connection.call(
-            MaintenanceStub, "Status", e.StatusRequest(),
+            "Status", e.StatusRequest(),
             timeout_s=timeout_ms / 1000, write=False, endpoint=endpoint,
         )  # fmt: skip
         return response
 
     @asynccontextmanager
-    async def watch(self, request: e.WatchCreateRequest) -> AsyncIterator[AsyncIterator[e.WatchResponse]]:
+    async def watch(
+        self, request: e.WatchCreateRequest, *, starts_early: bool = False
+    ) -> AsyncIterator[AsyncIterator[e.WatchResponse]]:
         """See :meth:`KVStore.watch`. If a member or connection fails, the watch continues after the last delivered
         revision, without lost or repeated events."""
         responses = follow(
             self._connection, request, clock=self._clock, rand=self._rand, progress_every_s=self._progress_every_s,
-            progress_is_sound=self.progress_is_sound, newest_revision=lambda: self._revision,
+            progress_is_sound=self.progress_is_sound, starts_early=starts_early,
         )  # fmt: skip
         async with aclosing(responses):
-            yield self._seen(responses)
-
-    async def _seen(self, responses: AsyncIterator[e.WatchResponse]) -> AsyncIterator[e.WatchResponse]:
-        async for response in responses:
-            self._note(response.header)
-            yield response
+            yield responses
 
     async def progress_is_sound(self, endpoint: str) -> bool | None:
         """Whether a member sends its answers to progress requests in order with the events.
 
-        Before versions 3.4.25 and 3.5.8, an answer could overtake events (etcd issue 15220), and a watch that resumed
-        from it would have missed these events. Returns None if the member does not report its version now.
+        Before versions 3.4.31 and 3.5.13, an answer could overtake events or never come (etcd issues 15220 and 17507).
+        Returns None if the member does not report its version now.
         """
         try:
-            version = (await self.status(endpoint)).version
-        except StatusError:
-            return None
-        return _version(version) >= (3, 5, 8) or (3, 4, 25) <= _version(version) < (3, 5)
+            version = _version((await self.status(endpoint)).version)
+        except StatusError as error:
+            return error.code is Code.PERMISSION_DENIED or None  # only later versions reserve the status for root
+        return version >= (3, 5, 13) or (3, 4, 31) <= version < (3, 5)
 
     # -- writes
 
@@ -161,7 +152,7 @@ class RemoteKV:
     ) -> e.PutResponse:
         """Write a key. If the write was repeated, the answer does not contain the previous value."""
         if not request_id:
-            response: e.PutResponse = await self._call(KVStub, "Put", request, timeout_ms, write=True)
+            response: e.PutResponse = await self._call("Put", request, timeout_ms, write=True)
             return response
         done = await self.txn(
             e.TxnRequest(success=[e.RequestOp(request_put=request)]),
@@ -177,7 +168,7 @@ class RemoteKV:
         """Delete keys. If the request was repeated, the answer contains neither the number of deleted keys nor their
         values."""
         if not request_id:
-            response: e.DeleteRangeResponse = await self._call(KVStub, "DeleteRange", request, timeout_ms, write=True)
+            response: e.DeleteRangeResponse = await self._call("DeleteRange", request, timeout_ms, write=True)
             return response
         done = await self.txn(
             e.TxnRequest(success=[e.RequestOp(request_delete_range=request)]),
@@ -197,10 +188,10 @@ class RemoteKV:
         patient: PatientCaller | None = None,
     ) -> e.TxnResponse:
         response: e.TxnResponse
-        if _is_read(request):
-            response = await self._call(KVStub, "Txn", request, timeout_ms)
+        if is_read_only(request):
+            response = await self._call("Txn", request, timeout_ms)
         elif not request_id or not repeatable(request):
-            response = await self._call(KVStub, "Txn", request, timeout_ms, write=True)
+            response = await self._call("Txn", request, timeout_ms, write=True)
         else:
             response = await self._txn_once(request, request_id, timeout_ms)
         return response
@@ -209,9 +200,7 @@ class RemoteKV:
         """Compact the store. A repeated attempt may find that the first one succeeded, which also gives
         OUT_OF_RANGE.
         """
-        response: e.CompactionResponse = await self._call(
-            KVStub, "Compact", request, timeout_ms, write=True, repeat=True
-        )
+        response: e.CompactionResponse = await self._call("Compact", request, timeout_ms, write=True, repeat=True)
         return response
 
     # -- leases
@@ -224,7 +213,7 @@ class RemoteKV:
         picked = e.LeaseGrantRequest(ID=request.ID or self._new_lease_id(), TTL=request.TTL)
         try:
             response: e.LeaseGrantResponse = await self._call(
-                LeaseStub, "LeaseGrant", picked, timeout_ms, write=True, repeat=not request.ID
+                "LeaseGrant", picked, timeout_ms, write=True, repeat=not request.ID
             )
         except StatusError as error:
             if request.ID or error.message != _LEASE_EXISTS:
@@ -240,49 +229,56 @@ class RemoteKV:
         the first attempt has succeeded."""
         try:
             response: e.LeaseRevokeResponse = await self._call(
-                LeaseStub, "LeaseRevoke", request, timeout_ms, write=True, repeat=bool(request_id)
+                "LeaseRevoke", request, timeout_ms, write=True, repeat=bool(request_id)
             )
         except StatusError as error:
             if not (error.unknown_outcome and error.code is Code.NOT_FOUND):
                 raise
-            return e.LeaseRevokeResponse(header=e.ResponseHeader(cluster_id=self.cluster_id, revision=self._revision))
+            return e.LeaseRevokeResponse(header=e.ResponseHeader(revision=self.revision))
         return response
 
     async def lease_keep_alive(
         self, request: e.LeaseKeepAliveRequest, *, timeout_ms: int | None = None
     ) -> e.LeaseKeepAliveResponse:
         """Renew a lease. The TTL in the answer is 0 if the lease does not exist."""
-
-        async def attempt(timeout_s: float) -> Any:
-            endpoint, call, token = await self._connection.stream(LeaseStub, "LeaseKeepAlive", timeout_s=timeout_s)
-            try:
-                await call.write(request)
-                response = await call.read()
-            except grpc.aio.AioRpcError as error:
-                raise self._connection.failure(endpoint, error, write=False, token=token) from error
-            finally:
-                call.cancel()
-            if response is grpc.aio.EOF:
-                raise StatusError(Code.UNAVAILABLE, f"etcd member {endpoint} ended the keep-alive stream")
-            return response
-
-        response: e.LeaseKeepAliveResponse = await self._repeated(attempt, timeout_ms, repeat=True)
+        response: e.LeaseKeepAliveResponse = await self._call("LeaseKeepAlive", request, timeout_ms)
         return response
 
     # -- internals
 
     async def _txn_once(self, request: e.TxnRequest, request_id: bytes, timeout_ms: int | None) -> e.TxnResponse:
-        while True:
+        lease = 0
+        try:
             lease = await self._lease_of_markers(timeout_ms)
             wrapped = wrap(request, request_id, lease)
+            return unwrap(request, await self._call("Txn", wrapped, timeout_ms, write=True, repeat=True))
+        except StatusError as error:
+            error.unknown_outcome &= bool(lease)
             try:
-                response = await self._call(KVStub, "Txn", wrapped, timeout_ms, write=True, repeat=True)
-            except StatusError as error:
-                if error.message != _LEASE_MISSING or lease != self._marker_lease[0]:
-                    raise
-                self._marker_lease = (0, 0.0)  # the lease had expired: nothing was written
-                continue
-            return unwrap(request, response)
+                if error.message == _NO_SPACE:
+                    return await self._txn_while_full(request, request_id, timeout_ms, error)
+                if error.message == _LEASE_MISSING and not await self._exists(lease, timeout_ms):
+                    self._marker_lease = (0, 0.0)
+                    return await self._txn_once(request, request_id, timeout_ms)
+            except StatusError as later:
+                later.unknown_outcome |= error.unknown_outcome
+                raise
+            raise
+
+    async def _exists(self, lease: int, timeout_ms: int | None) -> bool:
+        return (await self.lease_time_to_live(e.LeaseTimeToLiveRequest(ID=lease), timeout_ms=timeout_ms)).TTL >= 0
+
+    async def _txn_while_full(
+        self, request: e.TxnRequest, request_id: bytes, timeout_ms: int | None, refusal: StatusError
+    ) -> e.TxnResponse:
+        """A full etcd refuses markers. Look for the marker of an earlier attempt, and send a deletion without one."""
+        found = await self.range(e.RangeRequest(key=_marker_key(request_id)), timeout_ms=timeout_ms)
+        if found.kvs:
+            return _first_answer(request, found.kvs[0], found.header)
+        if any(op.HasField("request_put") for op in (*request.success, *request.failure)):
+            raise refusal
+        response: e.TxnResponse = await self._call("Txn", request, timeout_ms, write=True)
+        return response
 
     async def _lease_of_markers(self, timeout_ms: int | None) -> int:
         lease, until_s = self._marker_lease
@@ -293,77 +289,45 @@ class RemoteKV:
         return granted.ID
 
     async def _call(
-        self,
-        factory: StubFactory,
-        method: str,
-        request: Any,
-        timeout_ms: int | None,
-        *,
-        write: bool = False,
-        repeat: bool = False,
+        self, method: str, request: Any, timeout_ms: int | None, *, write: bool = False, repeat: bool = False
     ) -> Any:
-        """Send a unary request until it is answered or the time is up. ``repeat`` allows a write to be sent twice."""
-
-        async def attempt(timeout_s: float) -> Any:
-            return await self._connection.call(factory, method, request, timeout_s=timeout_s, write=write)
-
-        return await self._repeated(attempt, timeout_ms, repeat=repeat or not write)
-
-    async def _repeated(
-        self, attempt: Callable[[float], Awaitable[Any]], timeout_ms: int | None, *, repeat: bool
-    ) -> Any:
-        """Repeat an attempt until it succeeds, must not be repeated, or the time is up.
+        """Send a request until it is answered or the time is up. ``repeat`` allows a write to be sent twice.
 
         Raises:
             StatusError: the error of the last attempt. ``unknown_outcome`` is set if any attempt may have taken effect.
         """
-        deadline_s = self._clock.monotonic() + (timeout_ms or self._default_timeout_ms) / 1000
+        left_s = (timeout_ms or self._default_timeout_ms) / 1000
+        deadline_s = self._clock.monotonic() + left_s
+        repeat = repeat or not write
+        attempt_s = max(_ATTEMPT_S, left_s / 4) if repeat else left_s
         backoff = Backoff(self._rand, base_s=0.01, cap_s=0.25)
-        unknown = False
-        self.pending += 1
+        unknown, was_full = False, self.is_full
+        self.pending += write
         try:
             while True:
-                left_s = deadline_s - self._clock.monotonic()
                 try:
-                    response = await attempt(min(left_s, _ATTEMPT_S) if repeat else left_s)
+                    return await self._connection.call(method, request, timeout_s=min(left_s, attempt_s), write=write)
                 except StatusError as error:
-                    unknown = error.unknown_outcome = unknown or error.unknown_outcome
+                    # etcd applies the write that fills it, and then reports the same error as for a refused one.
+                    has_filled = write and error.message == _NO_SPACE and not was_full
+                    unknown = error.unknown_outcome = unknown or error.unknown_outcome or has_filled
                     pause_s = backoff.next_s()
                     again = error.code in RETRIED and (repeat or not unknown)
-                    last_s = deadline_s - _LAST_ATTEMPT_S
-                    if not again or self._clock.monotonic() + pause_s >= last_s:
+                    if not again or deadline_s - self._clock.monotonic() - pause_s <= _LAST_ATTEMPT_S:
                         raise
                     await self._clock.sleep(pause_s)
-                    if self._clock.monotonic() >= last_s:  # on a busy machine, a sleep takes longer
+                    # On a busy machine, a sleep takes longer.
+                    if (left_s := deadline_s - self._clock.monotonic()) <= _LAST_ATTEMPT_S:
                         raise
-                else:
-                    self._note(response.header)
-                    return response
         finally:
-            self.pending -= 1
-
-    def _note(self, header: e.ResponseHeader) -> None:
-        if header.revision > self._revision:
-            self._revision = header.revision
-            metrics.REVISION.set(header.revision)
-        self.cluster_id = header.cluster_id or self.cluster_id
+            self.pending -= write
 
     def _new_lease_id(self) -> int:
         return int.from_bytes(self._rand.token(8), "big") & _LEASE_ID_MAX or 1
 
 
-def _is_read(request: e.TxnRequest) -> bool:
-    return all(
-        op.HasField("request_range") or (op.HasField("request_txn") and _is_read(op.request_txn))
-        for op in (*request.success, *request.failure)
-    )
-
-
 def _version(text: str) -> tuple[int, ...]:
     return tuple(int(part) for part in text.partition("-")[0].split(".") if part.isdecimal())
-
-
-_log = logging.getLogger("quarterdeck.store")
 
 
 # -- writes that take effect once
@@ -371,33 +335,40 @@ _log = logging.getLogger("quarterdeck.store")
 
 def wrap(request: e.TxnRequest, request_id: bytes, lease: int) -> e.TxnRequest:
     """Return a transaction that performs ``request`` only once."""
-    marker = MARKER_PREFIX + request_id.hex().encode()
-    marked = e.TxnRequest()
-    marked.CopyFrom(request)
-    for succeeded, branch in ((True, marked.success), (False, marked.failure)):
-        if _writes(branch):
-            put = e.PutRequest(key=marker, value=_BRANCHES[succeeded], lease=lease)
-            branch.append(e.RequestOp(request_put=put))
+    marker = _marker_key(request_id)
     absent = e.Compare(key=marker, target=e.Compare.CREATE, result=e.Compare.EQUAL, create_revision=0)
-    return e.TxnRequest(
-        compare=[absent],
-        success=[e.RequestOp(request_txn=marked)],
-        failure=[e.RequestOp(request_range=e.RangeRequest(key=marker))],
-    )
+    wrapped = e.TxnRequest()
+    wrapped.CopyFrom(request)
+    wrapped.compare.append(absent)
+    if _writes(request.success):
+        wrapped.success.add(request_put=e.PutRequest(key=marker, value=_BRANCHES[True], lease=lease))
+    if _writes(request.failure):
+        del wrapped.failure[:]
+    wrapped.failure.add().request_range.key = marker
+    if _writes(request.failure):
+        mark = e.RequestOp(request_put=e.PutRequest(key=marker, value=_BRANCHES[False], lease=lease))
+        wrapped.failure.add(request_txn=e.TxnRequest(compare=[absent], success=[*request.failure, mark]))
+    return wrapped
 
 
 def unwrap(request: e.TxnRequest, response: e.TxnResponse) -> e.TxnResponse:
     """Return the answer to ``request``, given the answer to the transaction of :func:`wrap`."""
-    answer = e.TxnResponse()
     if response.succeeded:
-        answer.CopyFrom(response.responses[0].response_txn)
-        answer.header.CopyFrom(response.header)
-        branch = request.success if answer.succeeded else request.failure
-        del answer.responses[len(branch) :]
-        return answer
-    marker = response.responses[0].response_range.kvs[0]
-    answer.succeeded = marker.value == _BRANCHES[True]
-    answer.header.CopyFrom(response.header)
+        del response.responses[len(request.success) :]
+        return response
+    is_nested = _writes(request.failure)
+    if markers := response.responses[0 if is_nested else -1].response_range.kvs:
+        return _first_answer(request, markers[0], response.header)
+    answers = response.responses[1].response_txn.responses if is_nested else response.responses
+    return e.TxnResponse(header=response.header, responses=answers[:-1])
+
+
+def _marker_key(request_id: bytes) -> bytes:
+    return MARKER_PREFIX + request_id.hex().encode()
+
+
+def _first_answer(request: e.TxnRequest, marker: KeyValue, header: e.ResponseHeader) -> e.TxnResponse:
+    answer = e.TxnResponse(header=header, succeeded=marker.value == _BRANCHES[True])
     answer.header.revision = marker.mod_revision
     for op in request.success if answer.succeeded else request.failure:
         done = answer.responses.add()
@@ -418,116 +389,3 @@ def repeatable(request: e.TxnRequest) -> bool:
 
 def _writes(branch: Iterable[e.RequestOp]) -> bool:
     return any(op.WhichOneof("request") != "request_range" for op in branch)
-
-
-# -- a watch over many streams
-
-
-async def follow(
-    connection: EtcdConnection,
-    request: e.WatchCreateRequest,
-    *,
-    clock: Clock,
-    rand: Rand,
-    progress_every_s: float,
-    progress_is_sound: Callable[[str], Awaitable[bool | None]],
-    newest_revision: Callable[[], int],
-) -> AsyncGenerator[e.WatchResponse, None]:
-    """Yield the responses of one watch, and continue it on a new stream when one ends. The revision in a response's
-    header is the revision up to which the watch is complete.
-
-    Args:
-        progress_is_sound: returns whether a member's answers to progress requests are reliable.
-        newest_revision: returns the newest revision that this process has heard of.
-
-    Raises:
-        StatusError: etcd refuses, for a reason that would also apply to another attempt.
-    """
-    create = e.WatchCreateRequest()
-    create.CopyFrom(request)
-    backoff = Backoff(rand, base_s=0.02, cap_s=0.5)
-    opened = False
-    while True:
-        endpoint, token, asking = "", "", None
-        call: Any = None
-        try:
-            endpoint, call, token = await connection.stream(WatchStub, "Watch")
-            await call.write(e.WatchRequest(create_request=create))
-            if request.progress_notify:
-                is_sound = partial(progress_is_sound, endpoint)
-                asking = asyncio.create_task(_ask_for_progress(call, clock, progress_every_s, is_sound))
-            goal, goal_s = 0, 0.0  # a revision that the watch must reach, and since when
-            async for response in call:
-                if response.canceled and connection.forget_stale(response.cancel_reason, token):
-                    raise StatusError(Code.UNAVAILABLE, response.cancel_reason)
-                backoff.reset()
-                handed = _advance(create, response)
-                if handed is not None:
-                    yield handed
-                    if handed.canceled:
-                        return
-                if create.start_revision > goal or len({event.kv.mod_revision for event in response.events}) != 1:
-                    goal, goal_s = newest_revision(), clock.monotonic()
-                elif clock.monotonic() - goal_s > _BEHIND_S_MAX:
-                    break
-            else:
-                raise StatusError(Code.UNAVAILABLE, f"etcd member {endpoint} ended the watch")
-            continue
-        except (grpc.aio.AioRpcError, StatusError) as error:
-            failure = error
-            if isinstance(error, grpc.aio.AioRpcError):
-                failure = connection.failure(endpoint, error, write=False, token=token)
-            if failure.code not in RETRIED:
-                raise failure from error
-            level = logging.INFO if opened else logging.DEBUG
-            _log.log(
-                level, "event=watch-resumes key=%r revision=%d reason=%s", create.key, create.start_revision, failure
-            )
-        finally:
-            if asking is not None:
-                asking.cancel()
-            if call is not None:
-                call.cancel()
-        opened = True
-        metrics.WATCH_RESUMES.inc()
-        await clock.sleep(backoff.next_s())
-
-
-def _advance(create: e.WatchCreateRequest, response: e.WatchResponse) -> e.WatchResponse | None:
-    """Move ``create.start_revision`` past a response. Return the part of the response to deliver, or None."""
-    revision = response.header.revision
-    if response.canceled:
-        return response
-    if response.created:
-        # A watch without a start revision begins at the next revision. Keep that revision for the next stream, in case
-        # this stream ends before its first event.
-        create.start_revision = create.start_revision or revision + 1
-        return None
-    if not response.events:
-        if revision < create.start_revision:
-            return None
-        create.start_revision = revision + 1
-        return response if create.progress_notify else None
-    fresh = [event for event in response.events if event.kv.mod_revision >= create.start_revision]
-    if not fresh:
-        return None
-    create.start_revision = fresh[-1].kv.mod_revision + 1
-    handed = e.WatchResponse(header=response.header, watch_id=response.watch_id, events=fresh)
-    handed.header.revision = create.start_revision - 1
-    return handed
-
-
-async def _ask_for_progress(
-    call: Any, clock: Clock, every_s: float, is_sound: Callable[[], Awaitable[bool | None]]
-) -> None:
-    """Request progress notifications regularly, unless the member's answers are unreliable. Ends when the stream ends.
-    The reader of the stream handles its failure."""
-    sound: bool | None = None
-    while sound is not False:
-        await clock.sleep(every_s)
-        sound = sound or await is_sound()
-        if sound:
-            try:
-                await call.write(e.WatchRequest(progress_request=e.WatchProgressRequest()))
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                return

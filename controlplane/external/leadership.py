@@ -14,21 +14,22 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+from controlplane.api.stored.objects import mod_compare
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external import metrics
 from controlplane.external.connection import RETRIED
+from controlplane.external.keys import REPLICAS_PREFIX, TERM_KEY
 from controlplane.external.replicas import Leader, ReplicaList, leader_of_key, leader_value
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.raft.types import LeadershipListener
 from controlplane.store.kv import KVStore
 
-_RENEWALS_PER_TTL: Final = 3
+_RENEWALS_PER_TTL: Final = 6
 _KEPT_BACK: Final = 0.1
 _RETRY_S: Final = 0.2
 _REVOKE_TIMEOUT_MS: Final = 1_000
-TERM_KEY: Final = b"/quarterdeck/term"
 _CAMPAIGN_RETRY_S: Final = 0.1
 
 
@@ -126,9 +127,9 @@ class Election:
             StatusError: the store refuses for a reason that waiting does not fix.
         """
         while True:
-            if not self._replicas.revision or (
-                self._replicas.leader is not None and self._replicas.leader.lease != lease
-            ):
+            leader = self._replicas.leader
+            # A key without a lease comes from a snapshot of the built-in store, and would never expire.
+            if not self._replicas.revision or (leader is not None and leader.lease not in (0, lease)):
                 await self._replicas.change()
                 continue
             try:
@@ -148,26 +149,35 @@ class Election:
 
     async def _campaign(self, lease: int) -> Leader | None:
         """Attempt to take the leader key once. Return None if another process holds it or was faster."""
-        read = await self._kv.txn(e.TxnRequest(success=[_get(LEADER_KEY), _get(TERM_KEY)]))
-        leaders, terms = (answer.response_range.kvs for answer in read.responses)
-        if leaders:
-            found = leader_of_key(leaders[0])
-            return found if found.lease == lease else None  # if ours, an earlier attempt won
+        found = next(map(leader_of_key, (await self._kv.range(e.RangeRequest(key=LEADER_KEY))).kvs), None)
+        if found is not None and found.lease:
+            return found if found.lease == lease else None  # if ours, an earlier attempt won, or it was handed over
+        return await self._replace(found, self._name, lease)
+
+    async def hand_over(self, name: str) -> None:
+        """Make another running replica the leader. Raises StatusError."""
+        held = self.held
+        running = (await self._kv.range(e.RangeRequest(key=REPLICAS_PREFIX + name.encode()))).kvs
+        if not running:
+            raise StatusError(Code.FAILED_PRECONDITION, f"replica {name} does not run, so it cannot lead")
+        if held is None or await self._replace(held, name, running[0].lease) is None:
+            raise StatusError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
+
+    async def _replace(self, former: Leader | None, name: str, lease: int) -> Leader | None:
+        """Begin a term, unless the leader key has changed since it was read."""
+        terms = (await self._kv.range(e.RangeRequest(key=TERM_KEY))).kvs
         counted = terms[0].version if terms else 0
         term = counted + 1
         written = await self._kv.txn(
             e.TxnRequest(
                 compare=[
-                    e.Compare(key=LEADER_KEY, target=e.Compare.CREATE, result=e.Compare.EQUAL, create_revision=0),
+                    mod_compare(LEADER_KEY, former.mod_revision if former else 0),
                     e.Compare(key=TERM_KEY, target=e.Compare.VERSION, result=e.Compare.EQUAL, version=counted),
                 ],
-                success=[
-                    _put(LEADER_KEY, leader_value(self._name, term), lease),
-                    _put(TERM_KEY, str(term).encode(), 0),
-                ],
+                success=[_put(LEADER_KEY, leader_value(name, term), lease), _put(TERM_KEY, str(term).encode(), 0)],
             )
         )
-        return Leader(self._name, term, written.header.revision, lease) if written.succeeded else None
+        return Leader(name, term, written.header.revision, lease) if written.succeeded else None
 
     async def _lead(self, won: Leader) -> None:
         """Lead until another process holds the key, the key is gone, or the task is cancelled."""
@@ -195,10 +205,6 @@ class Election:
 
 
 _log = logging.getLogger("quarterdeck.store")
-
-
-def _get(key: bytes) -> e.RequestOp:
-    return e.RequestOp(request_range=e.RangeRequest(key=key))
 
 
 def _put(key: bytes, value: bytes, lease: int) -> e.RequestOp:

@@ -22,3 +22,18 @@ REVISION: Final = Gauge("quarterdeck_store_revision", "Newest revision in a resp
 LEADING: Final = Gauge(
     "quarterdeck_store_leading", "1 while etcd names this process as the leader. It does not change while etcd is down."
 )
+MIRROR_BYTES: Final = Gauge("quarterdeck_store_mirror_bytes", "Memory of this replica's copy of the external etcd.")
+MIRROR_MISSES: Final = Counter(
+    "quarterdeck_store_mirror_misses_total", "Requests that did not find their revision in that copy within a second."
+)
+
+
+def count_request(method: str, seconds: float) -> None:
+    REQUESTS.labels(method).inc()
+    REQUEST_SECONDS.labels(method).observe(seconds)
+
+
+def reset() -> None:
+    """Call this when the replica closes its store, because it may continue with the built-in one."""
+    REQUESTS.clear()
+    MIRROR_BYTES.set(0)

@@ -1,6 +1,6 @@
 """The other control-plane processes that share an etcd cluster: which exist, which one leads, and how to call them.
 
-:class:`ReplicaList` watches two kinds of keys: the leader key, and one key for each process, attached to its lease. The
+:class:`ReplicaList` watches the leader key, a key for each running process, and a lasting key for each member. The
 list may be out of date. Where an outdated list could do harm, comparisons in the store's transactions prevent this.
 
 :class:`ReplicaCalls` sends calls on named channels, like Raft's connections between replicas. A caller proves that it
@@ -23,15 +23,13 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.fenced import LEADER_KEY
-from controlplane.external.connection import RETRIED
+from controlplane.external.keys import MEMBERS_PREFIX, REPLICAS_PREFIX
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.quarterdeck.internal.v1 import peers_pb2, peers_pb2_grpc
 from controlplane.raft.types import PeerHandler
 from controlplane.store.kv import KVStore
 from controlplane.transport.channel import ChannelCache, Credentials
 
-#: Keys of the form ``/quarterdeck/replicas/NAME``, whose values are RosterEntry messages.
-REPLICAS_PREFIX: Final = b"/quarterdeck/replicas/"
 #: One range covers the leader key and all processes. Other keys in between are ignored.
 _END: Final = REPLICAS_PREFIX[:-1] + b"0"
 _RETRY_S: Final = 0.2
@@ -66,47 +64,51 @@ class ReplicaList:
     def __init__(self, kv: KVStore, clock: Clock) -> None:
         self._kv = kv
         self._clock = clock
-        self._members: dict[str, peers_pb2.RosterEntry] = {}
+        self._running: dict[str, peers_pb2.RosterEntry] = {}
         self._changed = asyncio.Event()
+        #: Every replica that has run, including stopped and removed ones. Releases up to 0.6 do not write these keys.
+        self.registered: dict[str, peers_pb2.RosterEntry] = {}
         #: The current leader, or None.
         self.leader: Leader | None = None
-        #: The newest term seen so far.
+        #: The term of the last leader.
         self.term = 0
         #: The revision of the store that this list shows. 0 before the first listing.
         self.revision = 0
 
     @property
-    def members(self) -> dict[str, peers_pb2.RosterEntry]:
+    def running(self) -> dict[str, peers_pb2.RosterEntry]:
         """The processes whose leases are valid, by name."""
-        return dict(sorted(self._members.items()))
+        return dict(sorted(self._running.items()))
+
+    @property
+    def members(self) -> list[peers_pb2.RosterEntry]:
+        """The members of the cluster, whether they run or not."""
+        # A replica of release 0.6 continues after its removal.
+        of_old_release = {name: entry for name, entry in self._running.items() if not entry.instance}
+        return [entry for _, entry in sorted((self.registered | of_old_release).items()) if not entry.is_removed]
 
     def member(self, name: str) -> peers_pb2.RosterEntry | None:
         """Return the entry of a process, or None if it is not listed."""
-        return self._members.get(name)
+        return self._running.get(name)
 
     async def change(self) -> None:
         """Wait for the next change of the list."""
         await self._changed.wait()
 
     async def run(self) -> None:
-        """List and watch the keys forever.
-
-        Raises:
-            StatusError: the store refuses for a reason that waiting does not fix, such as missing permission.
-        """
+        """List and watch the keys forever."""
         while True:
             try:
                 await self._list_and_watch()
             except StatusError as error:
-                if error.code not in RETRIED and error.code is not Code.OUT_OF_RANGE:
-                    raise
                 _log.warning("event=roster-failed reason=%s", error.message)
                 await self._clock.sleep(_RETRY_S)
 
     async def _list_and_watch(self) -> None:
         listed = await self._kv.range(rpc_pb2.RangeRequest(key=LEADER_KEY, range_end=_END))
         self.leader = None
-        self._members.clear()
+        self._running.clear()
+        self.registered.clear()
         for kv in listed.kvs:
             self._put(kv)
         self._notify(listed.header.revision)
@@ -126,19 +128,22 @@ class ReplicaList:
     def _put(self, kv: kv_pb2.KeyValue) -> None:
         if kv.key == LEADER_KEY:
             self.leader = leader_of_key(kv)
-            self.term = max(self.term, self.leader.term)
-        elif kv.key.startswith(REPLICAS_PREFIX):
+            self.term = self.leader.term
+        elif kv.key.startswith((REPLICAS_PREFIX, MEMBERS_PREFIX)):
             try:
-                self._members[_name(kv.key)] = peers_pb2.RosterEntry.FromString(kv.value)
+                self._table_of(kv.key)[_name(kv.key)] = peers_pb2.RosterEntry.FromString(kv.value)
             except DecodeError as error:  # not written by a control-plane process
-                self._members.pop(_name(kv.key), None)
+                self._delete(kv.key)
                 _log.warning("event=unreadable_value key=%r reason=%s", kv.key, error)
 
     def _delete(self, key: bytes) -> None:
         if key == LEADER_KEY:
             self.leader = None
-        else:
-            self._members.pop(_name(key), None)
+        elif key.startswith((REPLICAS_PREFIX, MEMBERS_PREFIX)):
+            self._table_of(key).pop(_name(key), None)
+
+    def _table_of(self, key: bytes) -> dict[str, peers_pb2.RosterEntry]:
+        return self._running if key.startswith(REPLICAS_PREFIX) else self.registered
 
     def _notify(self, revision: int) -> None:
         self.revision = revision
@@ -147,7 +152,7 @@ class ReplicaList:
 
 
 def _name(key: bytes) -> str:
-    return key.removeprefix(REPLICAS_PREFIX).decode(errors="replace")
+    return key.rpartition(b"/")[2].decode(errors="replace")
 
 
 class ReplicaCalls(peers_pb2_grpc.PeersServicer):

@@ -232,6 +232,16 @@ class LocalCluster:
         archive = self.spec.archive
         return archive if not archive or "://" in archive else str((self.root / archive).resolve())
 
+    def refuse_if_moved(self, what: str) -> None:
+        """Raise ConfigError if ``qd store move`` has taken the cluster to a store that this folder does not manage."""
+        from controlplane.server.moving.saved import load_store  # a slow import that most commands do not need
+
+        saved, own = load_store(self.replica_dir(self.spec.replicas[0].name)), {one.client for one in self.spec.store}
+        if (saved.built_in and own) or (saved.HasField("etcd") and own.isdisjoint(saved.etcd.endpoints)):
+            raise ConfigError(
+                f"{what} needs the store with which this local cluster was created: first go back with `qd store move`"
+            )
+
     def store_dir(self, name: str) -> Path:
         """Return the data directory of a store member."""
         return self.root / "etcd" / name
@@ -347,7 +357,12 @@ class LocalCluster:
         me = self.replica(name)
         tls = self.certificate(identity.member(name), me.client, me.peer, me.metrics, names=spec.api_names)
         return programs.replica_argv(
-            self.python, me, spec, data_dir=self.replica_dir(name).resolve(), archive=self.archive_location, tls=tls
+            self.python,
+            me,
+            spec,
+            data_dir=self.replica_dir(name).resolve(),
+            tls=tls,
+            archive="" if spec.store and name in self.sources else self.archive_location,  # 0.6 cannot archive on etcd
         )
 
     def _environment(self, name: str) -> dict[str, str]:

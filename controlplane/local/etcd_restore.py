@@ -31,6 +31,7 @@ from controlplane.base.errors import StatusError
 from controlplane.base.rand import SystemRand
 from controlplane.external.config import StoreConfig
 from controlplane.external.connection import EtcdConnection
+from controlplane.external.continuity import forget_cluster
 from controlplane.external.kv import RemoteKV
 from controlplane.local import etcd, etcdctl
 from controlplane.local.cluster import LocalCluster
@@ -105,6 +106,7 @@ def restore_store(cluster: LocalCluster, path: Path) -> Restored:
     for member in cluster.spec.store:
         cluster.start(member.name)
     for replica in cluster.spec.replicas:
+        forget_cluster(cluster.replica_dir(replica.name))
         cluster.start(replica.name)
     return restored
 

@@ -57,7 +57,8 @@ def replica_argv(
     return [
         python, "-m", "controlplane",
         "--name", me.name,
-        *(_store_flags(spec, tls) if spec.store else ["--data-dir", str(data_dir)]),
+        "--data-dir", str(data_dir),
+        *(_store_flags(spec, tls) if spec.store else []),
         "--initial-cluster", spec.initial_cluster,
         *(["--initial-cluster-state", "existing"] if me.name in spec.joined else []),
         "--cluster-token", spec.token,

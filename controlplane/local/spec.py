@@ -67,6 +67,8 @@ NODES_MAX = 200
 ARCHIVE = "archive"
 #: Kinds of stores: in the replicas, or in a separate etcd cluster.
 STORES = ("embedded", "etcd")
+#: The variable that chooses the store of new local clusters and test machines.
+STORE_VARIABLE = "QD_STORE"
 #: Kinds of networks on which the processes run.
 HOSTS = ("loopback", "links", "netns")
 #: Kinds of containers on the nodes: processes of this machine, or images.
@@ -306,7 +308,7 @@ def plan(
     """Plan a new cluster of that size.
 
     Args:
-        store: ``embedded`` (in the replicas) or ``etcd`` (a separate cluster, which is not backed up).
+        store: ``embedded`` (in the replicas) or ``etcd`` (a separate cluster).
         archive, runtime: see ClusterSpec.
 
     Raises:
@@ -351,7 +353,7 @@ def plan(
         store=tuple(_store_member(port_base, i, hosts) for i in range(1, STORE_MEMBERS + 1)) if store == "etcd" else (),
         tls=tls,
         hosts=hosts,
-        archive="" if store == "etcd" else archive,
+        archive=archive,
         runtime=runtime,
     )
 

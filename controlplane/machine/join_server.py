@@ -33,6 +33,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from aiohttp import web
+from google.protobuf.json_format import MessageToDict
 
 from controlplane.base import identity
 from controlplane.base.clock import Clock
@@ -44,6 +45,7 @@ from controlplane.base.pki import Authority, read_certificate
 from controlplane.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
@@ -79,6 +81,7 @@ class JoinRequest:
     token: JoinToken
     word: str
     follows: object = None
+    knows_etcd: bool = False
 
     @classmethod
     def read(cls, raw: Any) -> Self:
@@ -96,7 +99,7 @@ class JoinRequest:
             raise RefusedError(f"invalid request; `qd join` must be of the same release: {error!r}", 400) from error
         if not machine.serving or not 0 < len(word) <= _WORD_CHARS_MAX:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
-        return cls(machine, token, word, raw.get("follows"))
+        return cls(machine, token, word, raw.get("follows"), bool(raw.get("knows_etcd")))
 
     @property
     def role(self) -> str:
@@ -209,6 +212,8 @@ class JoinServer:
 
     def _follows_settings(self, newcomer: JoinRequest) -> bool:
         """Whether the new machine has checked the cluster's settings. Raises RefusedError if its release cannot."""
+        if newcomer.machine.replica and not newcomer.knows_etcd and etcd_of(self._folder):
+            raise RefusedError("this release of `qd join` cannot use the cluster's etcd: install the cluster's release")
         if newcomer.follows is not None:
             return newcomer.follows == self._settings()
         # A replica of such a release still gets the shared flags of replicas, as ``cluster_flags``.
@@ -276,16 +281,18 @@ class JoinServer:
                 409,
             )
         await self._check_api_address(machine)
-        async with self._changing:
-            if there is not None:  # an interrupted request has added it, perhaps in the other role
-                await self._cluster.remove_unstarted(machine.peer)
-            await self._add(machine.peer, votes=not machine.non_voting)
+        if (etcd := etcd_of(self._folder)) is None:  # on etcd, a replica registers itself
+            async with self._changing:
+                if there is not None:  # an interrupted request has added it, perhaps in the other role
+                    await self._cluster.remove_unstarted(machine.peer)
+                await self._add(machine.peer, votes=not machine.non_voting)
         # The operator's copy of this key must still open the backups when the new replica is the only one.
         backup_key = self._ca.with_name(BACKUP_KEY)
         return {
             "ca_key": self._ca.with_suffix(".key").read_text(),
             "backup_key": backup_key.read_text() if backup_key.is_file() else "",
             "cluster_flags": without_default_backups(await self._cluster.flags(), self._folder),
+            "etcd": etcd and MessageToDict(etcd),
         }
 
     async def _check_api_address(self, machine: MachineSettings) -> None:

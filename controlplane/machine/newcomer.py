@@ -20,6 +20,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from google.protobuf.json_format import ParseDict
+
 from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
@@ -29,11 +31,13 @@ from controlplane.base.pki import KeyPair, write_private, write_public
 from controlplane.base.rand import Rand
 from controlplane.machine.backups import BACKUP_KEY
 from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.etcd_access import choose_store
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
+from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 from controlplane.transport.tls import TlsFiles, client_context, identity_of
 
 __all__ = ["JoinError", "TrustedMachine", "ask_replicas", "entrance_at", "identify", "join", "renew", "verify_machine"]
@@ -115,6 +119,7 @@ async def join(
     request = {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
+        "knows_etcd": True,
     }  # fmt: skip
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
@@ -130,6 +135,8 @@ async def join(
             _with_settings(machine, answer), cluster_token=answer["cluster_token"],
             endpoints=tuple(answer["endpoints"]), cluster_flags=tuple(answer.get("cluster_flags", ())),
         )  # fmt: skip
+        access = ParseDict(answer["etcd"], EtcdAccess(), ignore_unknown_fields=True) if answer.get("etcd") else None
+        await choose_store(folder, access, is_new_cluster=False)
         write_public(pki.ca, answer["ca"].encode())
         if answer["revoked"]:
             write_public(pki.revoked, answer["revoked"].encode())

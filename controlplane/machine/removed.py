@@ -8,7 +8,9 @@ from typing import Final
 from controlplane.base.pki import write_private
 from controlplane.local.processes import ProcessError
 from controlplane.machine.backups import KEYS_FILE
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.settings import backups_of, pki_of
+from controlplane.server.moving.saved import STORE_FILE
 
 __all__ = ["MachineRemovedError", "delete_keys", "is_removed", "mark_removed"]
 
@@ -36,6 +38,8 @@ def delete_keys(folder: Path) -> None:
     """Delete every private key of the machine, and record the removal. The replica's data and its snapshots stay."""
     for path in (*pki_of(folder).folder.rglob("*.key"), folder / "kubeconfig", backups_of(folder) / KEYS_FILE):
         path.unlink(missing_ok=True)
+    if etcd_of(folder) is not None:
+        (folder / "replica" / STORE_FILE).unlink()  # it has the credentials for etcd
     mark_removed(folder)
 
 

@@ -42,6 +42,7 @@ from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
 from controlplane.network.serving import ServingReport, report_path
+from controlplane.server.moving.saved import load_store
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [
@@ -210,7 +211,7 @@ class MachineProcesses:
         """
         if is_removed(self.folder):
             raise MachineRemovedError.of(self.folder)
-        if machine.replica and machine.started and not (self.folder / REPLICA / "wal").is_dir():
+        if machine.replica and machine.started and not _has_store(self.folder / REPLICA):
             raise ConfigError(
                 f"the data of this machine's replica is missing from {self.folder / REPLICA}. Without it, the "
                 "replica must not rejoin under its old identity. On another machine, run `qd member remove "
@@ -399,6 +400,11 @@ class MachineProcesses:
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
                 self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")
+
+
+def _has_store(data_dir: Path) -> bool:
+    saved = load_store(data_dir)
+    return saved.HasField("etcd") or saved.move.is_committed or (data_dir / "wal").is_dir()
 
 
 def _child_runs(pid: int | None) -> bool:

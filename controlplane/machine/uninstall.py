@@ -16,6 +16,7 @@ from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.local.programs import environment
 from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.movable.standing import remove_addresses
 from controlplane.machine.routes import remove_network
 from controlplane.machine.running import AGENT, COMMAND, REPLICA, MachineProcesses, processes_of
@@ -52,6 +53,8 @@ def member_of(folder: Path, machine: MachineSettings, members: Sequence[Member])
     here = [one for one in members if JoinedReplica.of(one).peer == machine.peer]
     if processes_of(folder).pid(REPLICA) is not None:  # it listens at that address, and has locked its log
         return next(iter(here), None)
+    if etcd_of(folder) is not None:
+        return next((one for one in here if one.name == machine.name), None)
     if (folder / REPLICA / WAL_DIR).is_dir():
         with closing(RealDisk(folder / REPLICA)) as disk:
             if (owner := identity_on_disk(disk)) is not None:

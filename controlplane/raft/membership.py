@@ -288,10 +288,12 @@ class Memberships:
 
 FORMAT_VERSION = 2
 
-_NAME = "founding"
+FOUNDING_FILE = "founding"
 _TEMP = "founding.tmp"
 _MAGIC = b"QDFOUND\n"
 _VERSION = struct.Struct("<I")
+#: The founding file of a replica whose state is in etcd. No release starts a new, empty cluster in such a directory.
+FOUNDING_ON_ETCD = _MAGIC + _VERSION.pack(0xE7CD)
 _CRC = struct.Struct("<I")
 _IDS = struct.Struct("<QQ")
 
@@ -319,7 +321,7 @@ def write_founding(disk: Disk, founding: Founding) -> None:
     finally:
         file.close()
     failpoints.hit("founding.sync.after")
-    disk.rename(_TEMP, _NAME)
+    disk.rename(_TEMP, FOUNDING_FILE)
     failpoints.hit("founding.rename.after")
     disk.fsync_dir("")
     failpoints.hit("founding.dirsync.after")
@@ -332,15 +334,15 @@ def read_founding(disk: Disk) -> Founding | None:
         CorruptStateError: the file is damaged.
         ConfigError: a newer version wrote the file.
     """
-    if not disk.exists(_NAME):
+    if not disk.exists(FOUNDING_FILE):
         return None
-    return _decode(read_all(disk, _NAME), disk.locate(_NAME))
+    return _decode(read_all(disk, FOUNDING_FILE), disk.locate(FOUNDING_FILE))
 
 
 def peek_founding(data_dir: Path) -> Founding | None:
     """Read the founding file of a directory that is not opened as a :class:`Disk`, and may not exist. Raises the errors
     of :func:`read_founding`, and StorageError."""
-    path = data_dir / _NAME
+    path = data_dir / FOUNDING_FILE
     try:
         whole = path.read_bytes()
     except FileNotFoundError:
@@ -351,6 +353,8 @@ def peek_founding(data_dir: Path) -> Founding | None:
 
 
 def _decode(whole: bytes, where: str) -> Founding:
+    if whole == FOUNDING_ON_ETCD:
+        raise ConfigError(f"{where} says that the state is in etcd, so this replica needs its store.json, or --store")
     at = 0
     if whole.startswith(_MAGIC) and len(whole) >= len(_MAGIC) + _VERSION.size:
         at = len(_MAGIC) + _VERSION.size

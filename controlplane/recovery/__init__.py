@@ -24,5 +24,6 @@ tells related clusters from unrelated ones, and ``bucket`` has the settings for 
 ``etcd_snapshot`` and ``bolt_file`` convert a snapshot of etcd. ``volume_catalog`` lists the backups of volumes.
 
 ``recording`` notes the revision and the state hash after each log entry. ``delay`` is the wait between two attempts of
-``archiver`` and ``backups``. ``config`` has the settings, and ``metrics`` the metrics.
+``archiver`` and ``backups``. ``config`` has the settings, and ``metrics`` the metrics. On etcd, ``mirror_log`` takes
+the place of the log.
 """

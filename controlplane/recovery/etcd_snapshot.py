@@ -6,7 +6,6 @@ addresses and finds its peers are replaced by ours. etcd's history, users and ro
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -17,15 +16,17 @@ from controlplane.api.admission.addresses import keys_held_by
 from controlplane.api.registry import BUILT_IN, Kind, kind_of_resource
 from controlplane.api.stored import places, storage
 from controlplane.base.errors import ConfigError
+from controlplane.external.keys import RECORD_KEY, is_portable
 from controlplane.kube.errors import UnreadableError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import LeaseRecord
+from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdRecord
 from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.recovery.bolt_file import BoltReader, open_bolt_file
+from controlplane.recovery.snapshot_file import FIRST_SNAPSHOT_INDEX, state_of_keys
 from controlplane.store import snapshot
-from controlplane.store.leases import Leases
-from controlplane.store.store import Store
+from controlplane.store.auth import OWN_PREFIXES
 
 __all__ = ["convert_etcd_snapshot"]
 
@@ -59,12 +60,15 @@ def convert_etcd_snapshot(source: Path, target: Path) -> list[str]:
             for key, value in list(_our_keys(keys)):
                 revision += 1
                 keys[key] = KeyValue(key=key, value=value, create_revision=revision, mod_revision=revision, version=1)
+        elif RECORD_KEY in keys:
+            revision += _offset_in(keys[RECORD_KEY])
+            keys = {key: kv for key, kv in keys.items() if is_portable(key) or not key.startswith(OWN_PREFIXES)}
     header = SnapshotHeader(
-        index=1, term=1, revision=revision + 1, created_at_ms=int(source.stat().st_mtime * 1000),
+        index=FIRST_SNAPSHOT_INDEX, term=1, revision=revision + 1, created_at_ms=int(source.stat().st_mtime * 1000),
         state_format_version=snapshot.FORMAT_VERSION,
     )  # fmt: skip
     with target.open("wb") as file:
-        file.writelines(encode_snapshot_file(header, _state(keys, ttls, header)))
+        file.writelines(encode_snapshot_file(header, state_of_keys(keys.values(), ttls, header)))
     return [*([] if database.has_checksum else [_NO_CHECKSUM]), *_warnings(keys)]
 
 
@@ -90,6 +94,14 @@ def _newest_state(database: BoltReader) -> tuple[dict[bytes, KeyValue], dict[int
     return {key: kv for key, kv in keys.items() if not kv.lease or kv.lease in ttls}, ttls, revision
 
 
+def _offset_in(record: KeyValue) -> int:
+    """The clients of our replicas have seen revisions that are higher than etcd's by this number."""
+    try:
+        return EtcdRecord.FromString(record.value).revision_offset
+    except DecodeError as error:
+        raise ValueError(f"{RECORD_KEY.decode()} does not decode") from error
+
+
 def _our_keys(keys: Mapping[bytes, KeyValue]) -> Iterator[tuple[bytes, bytes]]:
     """The keys that our replicas expect beside the objects. Raises ValueError for a Service with a damaged address."""
     yield places.LAYOUT_KEY, places.MOVED
@@ -100,22 +112,6 @@ def _our_keys(keys: Mapping[bytes, KeyValue]) -> Iterator[tuple[bytes, bytes]]:
             if not isinstance(service.spec.clusterIP, str):  # protobuf returns bytes for text that is not UTF-8
                 raise ValueError(f"the clusterIP in {key.decode(errors='replace')} is not text")
             yield from keys_held_by(service).items()
-
-
-def _state(keys: Mapping[bytes, KeyValue], ttls: Mapping[int, int], file: SnapshotHeader) -> Iterator[bytes]:
-    """The stream of a store that has these keys and no history."""
-    state = snapshot.load(Store().snapshot())
-    state.header.applied_index, state.header.term = file.index, file.term
-    state.header.revision = state.header.compact_revision = file.revision
-    state.keyspace.move_to(file.revision)
-    subs: Counter[int] = Counter()
-    for _, kv in sorted(keys.items()):
-        state.keyspace.load_key(*snapshot.version_of(kv.SerializeToString(), subs[kv.mod_revision]))
-        subs[kv.mod_revision] += 1
-    leases = Leases()
-    for lease_id, ttl_s in ttls.items():
-        leases.grant(lease_id, ttl_s)
-    return snapshot.cut(state.header, state.keyspace, state.auth, leases, state.dedup)
 
 
 def _warnings(keys: Mapping[bytes, KeyValue]) -> list[str]:

@@ -37,7 +37,7 @@ from controlplane.recovery.backups import FoundingKey, SnapshotSchedule
 from controlplane.recovery.config import INTERVAL_MS, SNAPSHOT_EVERY, KeepRules, parse_age_s
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.place import BackupPlace, keys_of
-from controlplane.recovery.recording import RecordingStore
+from controlplane.recovery.recording import Recording
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.saver import Saver, Worker
 from controlplane.store.kv import KVStore
@@ -61,7 +61,7 @@ class ArchivedReplica:
     name: str
     cluster_id: int
     log: RaftLogReader
-    recording: RecordingStore
+    recording: Recording
     kv: KVStore
     scratch: Path
     encryption_config: Path | None = None
@@ -239,9 +239,11 @@ class PlaceArchive:
         # The cluster may have forgotten that hash by now. The replay has compared the hashes in the archive anyway.
         if replica.recording.state_hash(found["revision"]) not in ("", found["hash"]):
             return False, f"the state hash at revision {found['revision']} differs from that of the cluster"
+        has_hashes = bool(replica.recording.state_hash(0))  # on etcd, there are none
+        compared = f", with the cluster's state hash {found['hash'][:12]}" if has_hashes else ""
         return True, (
             f"a temporary control plane served {found['keys']} keys of revision {found['revision']} "
-            f"({moment_text(found['time_ms'])}), with the cluster's state hash {found['hash'][:12]}"
+            f"({moment_text(found['time_ms'])}){compared}"
         )
 
 

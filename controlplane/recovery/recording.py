@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from controlplane.base.clock import Clock
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Proposal
@@ -22,6 +22,16 @@ class AppliedEntryNote(NamedTuple):
     applied_at_ms: int
     revision: int
     state_hash: bytes
+
+
+class Recording(Protocol):
+    """The results of applied entries, as the archive reads them. See :class:`RecordingStore`."""
+
+    @property
+    def revision(self) -> int: ...
+    def start(self) -> None: ...
+    def state_hash(self, revision: int) -> str: ...
+    def note(self, index: int) -> AppliedEntryNote | None: ...
 
 
 class RecordingStore:

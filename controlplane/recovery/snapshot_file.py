@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,8 +19,13 @@ from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft.snapshots import SnapshotInfo, encode_snapshot_file, read_snapshot_file
+from controlplane.store import snapshot
+from controlplane.store.leases import Leases
 from controlplane.store.snapshot import read_header
 from controlplane.store.store import Store
+
+#: The log index for a state from another store. The log of a replica that joins already has its own entry 1.
+FIRST_SNAPSHOT_INDEX = 2
 
 
 def verify(path: Path) -> tuple[SnapshotInfo, VerifiedState]:
@@ -60,6 +65,22 @@ def contents(path: Path) -> Sequence[KeyValue]:
     store = Store()
     store.restore(chunks)
     return store.range(RangeRequest(key=b"\0", range_end=b"\0")).kvs
+
+
+def state_of_keys(keys: Iterable[KeyValue], ttls: Mapping[int, int], file: SnapshotHeader) -> Iterator[bytes]:
+    """The stream of a store that has these keys and no history."""
+    state = snapshot.load(Store(cluster_id=file.cluster_id).snapshot())
+    state.header.applied_index, state.header.term = file.index, file.term
+    state.header.revision = state.header.compact_revision = file.revision
+    state.keyspace.move_to(file.revision)
+    subs: Counter[int] = Counter()
+    for kv in sorted(keys, key=lambda one: one.key):
+        state.keyspace.load_key(*snapshot.version_of(kv.SerializeToString(), subs[kv.mod_revision]))
+        subs[kv.mod_revision] += 1
+    leases = Leases()
+    for lease_id, ttl_s in ttls.items():
+        leases.grant(lease_id, ttl_s)
+    return snapshot.cut(state.header, state.keyspace, state.auth, leases, state.dedup)
 
 
 def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:

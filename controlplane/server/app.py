@@ -3,7 +3,7 @@
 A replica is one process with one event loop. It starts in the order of this module:
 
 1. :func:`run` installs signal handlers and finds out which member of the cluster this replica is (``member``). Then it
-   runs an :class:`App`. If a disk error made the App stop, it runs a new App (``supervision``).
+   runs an :class:`App`. It runs a new App after a disk error (``supervision``), and on another store (``moving``).
 2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port. A replica that
    returns to its cluster serves that port only after the next step, or when it leads.
 3. :meth:`App._start_later` runs when the replica takes part in the cluster. It starts the HTTP port, the informers, the
@@ -53,7 +53,7 @@ from controlplane.base import failpoints
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
-from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError, StoreChangedError
 from controlplane.base.exposition import merged
 from controlplane.base.identity import Identity, member
 from controlplane.base.limits import MIB
@@ -73,7 +73,7 @@ from controlplane.etcd import metrics as etcd_metrics
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc
+from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc, stores_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
@@ -82,7 +82,10 @@ from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.member import find_founding
-from controlplane.server.object_counts import BUILT_IN_STORE_PERIOD_S, ETCD_PERIOD_S, ObjectCounts
+from controlplane.server.moving.participant import MoveParticipant
+from controlplane.server.moving.saved import with_saved_store
+from controlplane.server.moving.service import StoresService
+from controlplane.server.object_counts import ObjectCounts
 from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
@@ -154,6 +157,16 @@ async def _run(config: ReplicaConfig) -> None:
     on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S)
     if failpoints.FILE_VARIABLE in os.environ:
         loop.add_signal_handler(signal.SIGUSR2, failpoints.arm_from_file)
+    while not stop.is_set():
+        try:
+            await _run_on_store(with_saved_store(config), stop)
+        except StoreChangedError as error:
+            log.warning("event=store_reopens reason=%s", error)
+    log.info("event=stopped name=%s", config.name)
+
+
+async def _run_on_store(config: ReplicaConfig, stop: asyncio.Event) -> None:
+    loop = asyncio.get_running_loop()
     credentials = Reloader(config.tls) if config.tls is not None else None
     finding = loop.create_task(find_founding(config, clock=SystemClock(), credentials=credentials))
     stopped = loop.create_task(stop.wait())
@@ -172,7 +185,6 @@ async def _run(config: ReplicaConfig) -> None:
         free_bytes=lambda: shutil.disk_usage(config.data_dir).free,
         clock=SystemClock(),
     )
-    log.info("event=stopped name=%s", config.name)
 
 
 def _outage_tls(files: TlsFiles) -> Callable[[], ssl.SSLContext]:
@@ -240,7 +252,7 @@ class App:
             disabled_plugins=parse_plugins(config.disable_admission_plugins),
             flow=self.flow,
         )
-        # With an etcd cluster, only running replicas are known. An old replica may be restarting at the moment.
+        # On etcd, a replica of release 0.6 is known only while it runs, and it may be restarting at the moment.
         raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None
         settling_s = 0.0 if raft is not None else _SETTLING_S
         self._token_algorithm = TokenAlgorithm(self.kv, self.group, machine_clock, settling_s=settling_s)
@@ -284,10 +296,10 @@ class App:
             heartbeat_s=config.heartbeat_ms / 1000, clock=machine_clock, api_clock=clock,
         )  # fmt: skip
         self.backend.describe = self.diagnosis.add_to
-        self._object_counts = ObjectCounts(
-            self.backend.kv, self.api.served_kinds, machine_clock,
-            period_s=ETCD_PERIOD_S if raft is None else BUILT_IN_STORE_PERIOD_S,
-        )  # fmt: skip
+        self._moves = MoveParticipant(config, self.backend, machine_clock, rand)
+        self._stores = StoresService(self.backend, self._moves, machine_clock, rand)
+        self.diagnosis.sources.append(self._moves.findings)
+        self._object_counts = ObjectCounts(self.backend.kv, self.api.served_kinds, machine_clock)
         self._scrape_targets: ScrapeTargets | None = None
         self._rand = rand
         #: The term in which this replica leads, according to Raft. None: another replica leads.
@@ -312,9 +324,8 @@ class App:
         self._forwarding: Forwarding | None = None
         self._early = PendingConnections()
         guard = [AuthorizationInterceptor()] if self.tls is not None else []
-        if isinstance(self.backend, EmbeddedBackend):
-            for interceptor in (*guard, *self.backend.guard):
-                interceptor.may_use_etcd = self._may_use_etcd
+        for interceptor in (*guard, *(self.backend.guard if isinstance(self.backend, EmbeddedBackend) else ())):
+            interceptor.may_use_etcd = self._may_use_etcd
         self._audit: AuditRecorder | None = None
         recording: list[WrappingInterceptor] = []
         if config.audit is not None:
@@ -352,6 +363,8 @@ class App:
         self._service = api_service.add_services(self._server, self.api, log_index=self.backend.log_index)
         node_pb2_grpc.add_NodesServicer_to_server(self.sessions, self._server)
         manager_pb2_grpc.add_ManagersServicer_to_server(self._remote_managers, self._server)
+        if self._alone:  # only :func:`run` can open another store
+            stores_pb2_grpc.add_StoresServicer_to_server(self._stores, self._server)
         grpc_server.add_reflection(self._server, self._services)
         self.group.on_leadership(self._on_leadership)
         # Bind both ports before recovering the state, so that an address in use is detected at once.
@@ -375,6 +388,7 @@ class App:
             self._garbage.start()
             self._spawn(watch_loop(self._clock), "loop-lag")
             self._spawn(self._garbage.run(lambda: self._led_term is not None), "garbage")
+        self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
         self._spawn(self.recorder.run(), "events")
         self._spawn(self.caller_loads.run(), "caller-loads")
@@ -633,8 +647,8 @@ class App:
     async def _may_use_etcd(self, caller: Identity, local: bool) -> bool:
         """Whether a caller may use the etcd API. If etcd's own users and roles are off, the API gives access to every
         object, so the caller needs permission for everything."""
-        assert isinstance(self.backend, EmbeddedBackend)
-        return self.backend.store.auth.enabled or await self.api.access.may_everything(caller, local=local)
+        has_roles = isinstance(self.backend, EmbeddedBackend) and self.backend.store.auth.enabled
+        return has_roles or await self.api.access.may_everything(caller, local=local)
 
     def _http_connection(self) -> asyncio.BaseProtocol:
         return self._early.connection() if self._http is None else self._http.connection()
@@ -746,7 +760,8 @@ class App:
         error = task.exception()
         if error is not None and self._broken is not None and not self._broken.done():
             traceback = None if isinstance(error, QuarterdeckError) else error
-            log.critical("event=part-failed part=%s error=%r", task.get_name(), error, exc_info=traceback)
+            if not isinstance(error, StoreChangedError):
+                log.critical("event=part-failed part=%s error=%r", task.get_name(), error, exc_info=traceback)
             self._broken.set_result(error)
 
     # -- leadership ------------------------------------------------------------------------------------------------

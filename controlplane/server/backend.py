@@ -1,14 +1,13 @@
 """The store below a replica's API: either the built-in store, which Raft replicates, or an existing etcd cluster.
 
 The API, sessions, controllers and scheduler are the same with both (:class:`Backend`). This module connects the parts
-of the built-in store. ``controlplane.external.backend`` does the same for etcd.
+of the built-in store. ``etcd_backend`` does the same for etcd.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import shutil
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -36,18 +35,20 @@ from controlplane.etcd.integrity import CorruptMemberError, Integrity
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.metrics import StateMetrics
 from controlplane.etcd.restore import LiveRestore
+from controlplane.external.config import StoreConfig
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2, operator_pb2_grpc
 from controlplane.raft.config import RaftConfig, make_members
 from controlplane.raft.membership import Founding
 from controlplane.raft.replica import Replica
 from controlplane.raft.spacing import runnable_s
-from controlplane.raft.types import RaftHandle
+from controlplane.raft.types import RaftHandle, RaftLogReader
 from controlplane.recovery import quarantine
-from controlplane.recovery.recording import RecordingStore
+from controlplane.recovery.recording import Recording, RecordingStore
+from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.member import is_here, keep_published
 from controlplane.server.slow_leader import SlowLeader
-from controlplane.store.kv import KVStore
+from controlplane.store.kv import Freeze, KVStore
 from controlplane.store.store import Alarms, Store
 from controlplane.transport.authorization import AuthorizationInterceptor
 from controlplane.transport.handlers import FanOutRegistrar, HandlerTable
@@ -70,6 +71,15 @@ class Backend(Protocol):
 
     @property
     def group(self) -> ReplicaGroup: ...
+
+    @property
+    def log(self) -> RaftLogReader: ...
+
+    @property
+    def recording(self) -> Recording: ...
+
+    @property
+    def freeze(self) -> Freeze: ...
 
     @property
     def services(self) -> Sequence[str]:
@@ -121,6 +131,8 @@ class Backend(Protocol):
         """Completed when the backend had to stop by itself."""
         ...
 
+    #: How this replica reaches its etcd, or None with the built-in store. New settings apply at once.
+    etcd: StoreConfig | None
     #: Adds information about the surrounding process to the status of this replica.
     describe: Callable[[operator_pb2.StatusResponse], None]
     #: Returns the status of this replica.
@@ -170,12 +182,9 @@ def make_backend(
     """
     if config.store is None:
         return EmbeddedBackend(config, had_data=had_data, founding=founding, clock=clock, rand=rand, tls=tls)
-    from controlplane.external.backend import ExternalBackend
+    from controlplane.server.etcd_backend import ExternalBackend
 
-    me = config.me
-    return ExternalBackend(
-        config.store, name=me.name, client=me.client, metrics=me.metrics, clock=clock, rand=rand, tls=tls
-    )
+    return ExternalBackend(config, config.store, clock=clock, rand=rand, tls=tls)
 
 
 class EmbeddedBackend:
@@ -234,11 +243,13 @@ class EmbeddedBackend:
             reserve_bytes=config.disk_reserve_bytes,
             busy_s=runnable_s,
         )
-        self.group = self.raft
+        self.group = self.log = self.raft
         self.kv = LocalKV(
             self.raft, self.store, clock=clock, rand=rand, election_timeout_ms=config.election_ms_max,
             quota_bytes=config.quota_backend_bytes, request_bytes_max=config.max_request_bytes,
         )  # fmt: skip
+        self.freeze = self.kv.freeze
+        self.etcd: StoreConfig | None = None
         self.integrity = Integrity(self.kv, self.raft, self.store, clock)
         self.restoring = LiveRestore(
             self.kv, self.raft, self.store, clock, rand, lambda: shutil.disk_usage(config.data_dir).free
@@ -304,7 +315,9 @@ class EmbeddedBackend:
     async def start(self) -> None:
         """Recover the state, and take part in the cluster. Raises CorruptStateError, StorageError."""
         quarantine.check(self._config.data_dir)
-        self._backups = self._prepare_backups()
+        self._backups = open_archive(
+            self._config, self.raft, self.recording, self.kv, self._cluster_id, self._clock, self._rand
+        )
         self.kv.start()
         await self.raft.start()
         loop = asyncio.get_running_loop()
@@ -326,20 +339,10 @@ class EmbeddedBackend:
             task.add_done_callback(self._note_ended)
 
     def _describe(self, status: operator_pb2.StatusResponse) -> None:
-        backup = self._config.backup
         status.problems.extend(filter(None, (self._check_space(), self._check_sound())))
         status.join_flags.extend(self._config.join_flags())
         status.non_voting = self._config.non_voting and self.raft.is_learner
-        has_log = backup is not None and backup.interval_ms > 0
-        # A replica's own archive does not depend on the leader. `qd upgrade` of release 0.4 would refuse to continue
-        # if a replica reported one while the leader has none.
-        status.archives = has_log and backup is not None and backup.is_shared
-        if has_log and self._leads():
-            from controlplane.recovery.metrics import ARCHIVE_LAG_S
-
-            lag_s = next(iter(ARCHIVE_LAG_S.collect())).samples[0].value
-            if not math.isnan(lag_s):  # the archiver has not started yet
-                status.archive_lag_seconds = lag_s
+        describe_archive(self._config.backup, status)
         self.describe(status)
         unreached = self.raft.unreached
         for member in status.members:
@@ -364,19 +367,6 @@ class EmbeddedBackend:
         except StatusError as error:
             return error.message
         return None
-
-    def _prepare_backups(self) -> Backups | None:
-        """Raises ConfigError if the location or the keys are invalid."""
-        config = self._config
-        if config.backup is None:
-            return None
-        from controlplane.recovery.backups import Backups
-
-        note = self.recording.note
-        return Backups(
-            config.backup, self.raft, note, self.kv, cluster_id=self._cluster_id, name=config.name,
-            data_dir=config.data_dir, clock=self._clock, rand=self._rand,
-        )  # fmt: skip
 
     def _leads(self) -> bool:
         status = self.raft.status()

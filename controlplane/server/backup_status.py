@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import logging
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -22,18 +23,16 @@ from controlplane.client.backup_objects import read_settings, write_status
 from controlplane.client.interface import ApiClient, ApiError, NotFoundError
 from controlplane.config import ReplicaConfig
 from controlplane.diagnosis.finding import ClusterFinding
-from controlplane.kube.backup_health import OBJECTS_REPORT_S, problems_of
+from controlplane.kube.backup_health import problems_of
 from controlplane.kube.backups import (
     NAME,
     NAMESPACE,
     BackupPlan,
     BackupReport,
     BackupStatus,
-    RestoreTrial,
-    is_trial_due,
 )
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
-from controlplane.server.backend import Backend, EmbeddedBackend
+from controlplane.server.backend import Backend
 
 __all__ = ["BackupFollower"]
 
@@ -45,7 +44,6 @@ _OTHER_S: Final = 2.0
 #: For a second after each change, the leader reads more often, because ``qd backup`` may send its next request.
 _LIVELY_S: Final = 0.025
 _LIVELY_READS: Final = 40
-_ON_ETCD: Final = "etcd stores the objects, so back them up with etcdctl"
 
 _POINT = Gauge("quarterdeck_backup_recovery_point_timestamp_seconds", "Time of the last write in a backup.", ["part"])
 _TRIAL_END = Gauge("quarterdeck_backup_trial_timestamp_seconds", "End of the last restore trial.", ["part"])
@@ -74,6 +72,8 @@ class BackupFollower:
         self._clock = clock
         self._rand = rand
         self._status = BackupStatus.of({})
+        #: Takes the place of the data directory for a replica that has none.
+        self._temporary: tempfile.TemporaryDirectory[str] | None = None
 
     def findings(self) -> Iterator[ClusterFinding]:
         for problem in problems_of(self._status, self._clock.wall_ms()):
@@ -136,16 +136,15 @@ class BackupFollower:
         cluster_id = backend.group.status().cluster_id
         if settings is None or not settings.is_active_in(f"{cluster_id:016x}"):
             return
-        if not isinstance(backend, EmbeddedBackend):
-            await self._report_etcd()
-            return
         # Most replicas never need this module, and importing it would block the event loop.
         module = await asyncio.to_thread(importlib.import_module, "controlplane.recovery.place_archive")
-        scratch = Path(config.data_dir, "backup.tmp", "place")
+        if config.own_dir is None and self._temporary is None:
+            self._temporary = tempfile.TemporaryDirectory(prefix="quarterdeck-")
+        scratch = Path(self._temporary.name if self._temporary else config.data_dir, "backup.tmp", "place")
         replica = module.ArchivedReplica(
             config.name,
             cluster_id,
-            backend.raft,
+            backend.log,
             backend.recording,
             backend.kv,
             scratch,
@@ -154,18 +153,6 @@ class BackupFollower:
         await module.PlaceArchive(
             settings, replica, self._client, lambda: self._status, clock=self._clock, rand=self._rand
         ).run()
-
-    async def _report_etcd(self) -> None:
-        """Answer requests, so that ``qd backup`` does not wait for an archive that cannot exist."""
-        status, now_ms = self._status, self._clock.wall_ms()
-        if (
-            now_ms - status.objects.checked_ms >= 1000 * OBJECTS_REPORT_S
-            or status.requests.objects > status.objects.request
-        ):
-            await self._write(BackupReport(now_ms, request=status.requests.objects, notes={"objects": _ON_ETCD}))
-        if is_trial_due(status.plan, status.objects_trial, status.requests, now_ms):
-            trial = RestoreTrial(now_ms, passed=True, result=_ON_ETCD, request=status.requests.trial, skipped=True)
-            await write_status(self._client, "objects-trial", trial)
 
 
 async def _cancel(task: asyncio.Task[None] | None) -> None:

@@ -17,41 +17,35 @@ from controlplane.base.errors import StatusError
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.store.kv import KVStore
 
-__all__ = ["BUILT_IN_STORE_PERIOD_S", "ETCD_PERIOD_S", "ObjectCounts"]
+__all__ = ["ObjectCounts"]
 
 log = logging.getLogger("quarterdeck.app")
 
-#: The built-in store counts keys in logarithmic time. etcd visits each key, so kube-apiserver asks it once a minute.
-BUILT_IN_STORE_PERIOD_S: Final = 0.0
-ETCD_PERIOD_S: Final = 30.0
 #: A scrape waits this long for new counts, and then shows the previous ones.
 _WAIT_S: Final = 0.25
 _TIMEOUT_MS: Final = 2_000
 
 
 class ObjectCounts:
-    """A metrics collector. It counts only when :meth:`refresh` is called, and at most once in ``period_s``.
+    """A metrics collector. It counts only when :meth:`refresh` is called.
 
     Attributes:
         counts: the number of objects by resource, such as ``pods`` or ``deployments.apps``.
     """
 
-    def __init__(self, kv: KVStore, kinds: Iterable[Kind], clock: Clock, *, period_s: float) -> None:
+    def __init__(self, kv: KVStore, kinds: Iterable[Kind], clock: Clock) -> None:
         self._kv = kv
         self._kinds = kinds
         self._clock = clock
-        self._period_s = period_s
-        self._next_s = float("-inf")
         self._counting: asyncio.Task[None] | None = None
         self.counts: dict[str, int] = {}
 
     async def refresh(self) -> None:
-        """Count again if that is due. A slow store delays the caller only briefly."""
+        """Count again. A slow store delays the caller only briefly."""
         if self._counting is not None and self._counting.done():
             ended, self._counting = self._counting, None
             ended.result()
-        if self._counting is None and self._clock.monotonic() >= self._next_s:
-            self._next_s = self._clock.monotonic() + self._period_s
+        if self._counting is None:
             self._counting = asyncio.create_task(self._count())
             await asyncio.wait({self._counting}, timeout=_WAIT_S)
 

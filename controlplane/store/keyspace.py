@@ -419,7 +419,7 @@ class Keyspace:
             self._dead.remove(key)
         return gone
 
-    # -- restore (only for snapshot.py)
+    # -- loading a snapshot, or the changes of another store
 
     def load_start(self, compact_revision: int) -> None:
         """Start at the compact revision. The keys that existed then must be loaded next, then the events of this
@@ -436,6 +436,12 @@ class Keyspace:
         without history."""
         self.revision = self.compact_revision = self._swept = self._log_first = revision
         self._log = [()]
+
+    def skip_to(self, revision: int) -> None:
+        """Move to a later revision without a change, and keep the history."""
+        while self.revision < revision:
+            self.revision += 1
+            self._log.append(())
 
     def dismantle(self, keys_max: int) -> bool:
         """Free a replaced keyspace in steps of ``keys_max`` keys, because freeing a large one at once would block the

@@ -1,17 +1,22 @@
 """KVStore: the protocol by which the API layer uses the store, with etcd's own messages and semantics.
 
 There are two implementations: this project's own replica (``etcd.kv``, with Raft and the store), and an existing etcd
-cluster (``external.kv``). Every method raises :class:`controlplane.base.errors.StatusError` with etcd's code and text.
+cluster (``external.mirrored_kv``). Every method raises StatusError with etcd's code and text.
 If the outcome of a write is unknown, the error has ``unknown_outcome=True``.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
+from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd import rpc_pb2 as e
+
+#: The cause and the text of the finding that a replica reports during a :class:`Freeze`.
+MOVING_CAUSE: Final = "store_moving"
+MOVING_TEXT: Final = "the cluster is moving to another store, and accepts writes again afterwards"
 
 
 class PatientCaller(NamedTuple):
@@ -20,6 +25,28 @@ class PatientCaller(NamedTuple):
 
     names: tuple[str, ...]
     on_wait: Callable[[], None]
+
+
+class Freeze:
+    """Keeps one replica's clients from changing the store while the cluster moves to another one.
+
+    Attributes:
+        confirm: set while new writes are refused. It returns if the cluster has not switched yet, and raises
+            StatusError otherwise. Every linearizable read calls it, because the other store may have newer writes.
+        is_sealed: whether the copy may have begun. A write that ends then may be missing from it.
+    """
+
+    def __init__(self) -> None:
+        self.confirm: Callable[[], Awaitable[None]] | None = None
+        self.is_sealed = False
+
+    def before_write(self) -> None:
+        if self.confirm is not None:
+            raise StatusError(Code.UNAVAILABLE, MOVING_TEXT)
+
+    def after_write(self) -> None:
+        if self.is_sealed:
+            raise StatusError(Code.UNAVAILABLE, MOVING_TEXT, unknown_outcome=True)
 
 
 class KVStore(Protocol):
@@ -69,6 +96,10 @@ class KVStore(Protocol):
     async def lease_keep_alive(
         self, request: e.LeaseKeepAliveRequest, *, timeout_ms: int | None = None
     ) -> e.LeaseKeepAliveResponse: ...
+
+    async def lease_time_to_live(
+        self, request: e.LeaseTimeToLiveRequest, *, timeout_ms: int | None = None
+    ) -> e.LeaseTimeToLiveResponse: ...
 
     def watch(self, request: e.WatchCreateRequest) -> AbstractAsyncContextManager[AsyncIterator[e.WatchResponse]]:
         """Open a watch. The iterator yields responses with events, and never splits a revision. With

@@ -9,115 +9,24 @@ import sys
 import time
 import urllib.error
 import urllib.request
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.base.identity import member
-from controlplane.base.pki import Authority
-from controlplane.base.rand import SystemRand
-from controlplane.external.config import StoreConfig
-from controlplane.external.connection import EtcdConnection
-from controlplane.external.kv import RemoteKV
 from controlplane.pb.etcd import rpc_pb2 as e
-from tests.conftest import find_program
 from tests.integration.etcd_rig import free_port
+from tests.integration.guarded_etcd import PASSWORD, Guarded, connected, guarded_etcd
 
 pytestmark = [pytest.mark.needs("etcd", "etcd-server"), pytest.mark.needs("etcdctl", "etcd-client")]
-
-PASSWORD = "correct horse"
-
-
-class Guarded:
-    """An etcd member that serves only TLS, and only clients with a certificate of its authority."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        now_ms = SystemClock().wall_ms()
-        authority = Authority.create("test", now_ms=now_ms)
-        authority.pair.save(folder / "ca.pem", folder / "ca.key")
-        Authority.create("other", now_ms=now_ms).pair.save(folder / "other.pem", folder / "other.key")
-        who = member("solo")
-        authority.issue(who, names=["127.0.0.1"], now_ms=now_ms).save(folder / "member.pem", folder / "member.key")
-        self.endpoint = f"127.0.0.1:{free_port()}"
-        peer = f"http://127.0.0.1:{free_port()}"
-        program = find_program("etcd")
-        assert program is not None
-        self.process = subprocess.Popen(
-            [
-                program, "--name", "solo", "--data-dir", str(folder / "data"), "--log-level", "error",
-                "--listen-client-urls", f"https://{self.endpoint}",
-                "--advertise-client-urls", f"https://{self.endpoint}",
-                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"solo={peer}",
-                "--cert-file", str(folder / "member.pem"), "--key-file", str(folder / "member.key"),
-                "--trusted-ca-file", str(folder / "ca.pem"), "--client-cert-auth", "--auth-token-ttl", "1",
-            ],
-            stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
-
-    def etcdctl(self, *arguments: str, user: str = "") -> None:
-        """Run etcdctl as an administrator."""
-        program = find_program("etcdctl")
-        assert program is not None
-        tls = {"--cacert": "ca.pem", "--cert": "member.pem", "--key": "member.key"}
-        flags = [word for flag, name in tls.items() for word in (flag, str(self.folder / name))]
-        as_user = ["--user", user] if user else []
-        environment = {**os.environ, "ETCDCTL_API": "3"}
-        subprocess.run(
-            [program, "--endpoints", f"https://{self.endpoint}", *flags, *as_user, *arguments],
-            check=True, capture_output=True, env=environment,
-        )  # fmt: skip
-
-    def config(
-        self, *, ca: str = "ca.pem", certificate: bool = True, user: str = "", password: str = ""
-    ) -> StoreConfig:
-        cert, key = (self.folder / "member.pem", self.folder / "member.key") if certificate else (None, None)
-        return StoreConfig((self.endpoint,), self.folder / ca, cert, key, user, password)
-
-    def close(self) -> None:
-        self.process.kill()
-        self.process.wait()
 
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
-    made = Guarded(tmp_path_factory.mktemp("guarded"))
-    try:
-        end = time.monotonic() + 60
-        while True:
-            try:
-                made.etcdctl("endpoint", "health")
-                break
-            except subprocess.CalledProcessError:
-                assert time.monotonic() < end
-        made.etcdctl("user", "add", f"root:{PASSWORD}")
-        made.etcdctl("user", "add", f"qd:{PASSWORD}")
-        made.etcdctl("role", "add", "qd")
-        made.etcdctl("role", "grant-permission", "--prefix=true", "qd", "readwrite", "/quarterdeck/")
-        made.etcdctl("user", "grant-role", "qd", "qd")
-        made.etcdctl("user", "add", f"control:{PASSWORD}")
-        made.etcdctl("role", "add", "control")
-        for prefix in ("/quarterdeck/", "/registry/"):
-            made.etcdctl("role", "grant-permission", "--prefix=true", "control", "readwrite", prefix)
-        made.etcdctl("user", "grant-role", "control", "control")
-        made.etcdctl("user", "grant-role", "root", "root")
-        made.etcdctl("auth", "enable")
+    with guarded_etcd(tmp_path_factory.mktemp("guarded"), "--auth-token-ttl=1") as made:
+        made.add_user("qd", "/quarterdeck/")
         yield made
-    finally:
-        made.close()
-
-
-@asynccontextmanager
-async def connected(config: StoreConfig) -> AsyncIterator[RemoteKV]:
-    connection = EtcdConnection(config, clock=SystemClock(), rand=SystemRand())
-    try:
-        yield RemoteKV(connection, clock=SystemClock(), rand=SystemRand(), default_timeout_ms=60_000)
-    finally:
-        await connection.close()
 
 
 async def test_a_user_does_what_it_may_and_no_more(guarded: Guarded) -> None:

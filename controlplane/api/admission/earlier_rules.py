@@ -27,10 +27,10 @@ from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.validation import forgive_stored
 from controlplane.pb.etcd import rpc_pb2 as etcd
 
-__all__ = ["EarlierRules"]
+__all__ = ["SINCE_KEY", "EarlierRules"]
 
 #: The first leader with today's rules creates this key. Objects with older keys were stored under earlier rules.
-_SINCE_KEY: Final = b"/quarterdeck/rules/2"
+SINCE_KEY: Final = b"/quarterdeck/rules/2"
 #: The longest chain of owners: a claim's pod, its Job, and the Job's CronJob.
 _OWNERS_MAX: Final = 3
 #: For each kind of owner that is itself made from a template, the kinds that can hold that template.
@@ -51,7 +51,7 @@ class EarlierRules:
     async def end(self) -> None:
         """Record that objects follow today's rules from now on. Idempotent; the leader calls it."""
         if await self._since() is None:
-            await self._store.commit({_SINCE_KEY: 0}, [put_op(_SINCE_KEY, b"1")])
+            await self._store.commit({SINCE_KEY: 0}, [put_op(SINCE_KEY, b"1")])
 
     async def apply_to(self, write: Write) -> bool:
         """Return whether a new object is exempt. This reads its owners, so call it only before a refusal."""
@@ -91,7 +91,7 @@ class EarlierRules:
 
     async def _since(self) -> int | None:
         with kv_errors():
-            found = (await self._store.kv.range(etcd.RangeRequest(key=_SINCE_KEY))).kvs
+            found = (await self._store.kv.range(etcd.RangeRequest(key=SINCE_KEY))).kvs
         return found[0].create_revision if found else None
 
     async def _owner(self, kind: Kind, obj: Any) -> tuple[Kind, Any, int] | None:

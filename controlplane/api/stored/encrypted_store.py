@@ -47,7 +47,7 @@ class EncryptedStore:
         # These calls carry no values.
         self.compact = inner.compact
         self.lease_grant, self.lease_revoke = inner.lease_grant, inner.lease_revoke
-        self.lease_keep_alive = inner.lease_keep_alive
+        self.lease_keep_alive, self.lease_time_to_live = inner.lease_keep_alive, inner.lease_time_to_live
 
     @property
     def revision(self) -> int:

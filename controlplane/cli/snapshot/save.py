@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.system import sync_to_disk
+from controlplane.base.system import sync_directory, sync_to_disk
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.client import EtcdClient, OperatorClient
@@ -57,20 +57,12 @@ async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:
             size = file.tell()
         verify(temporary)
         os.replace(temporary, path)
-        _sync_directory(path.parent)  # otherwise the new name may be lost in a power failure
+        sync_directory(path.parent)  # otherwise the new name may be lost in a power failure
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from error
     finally:
         temporary.unlink(missing_ok=True)
     return revision, size
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_to_disk(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 @click.command()

@@ -12,6 +12,7 @@ time of a write. Start with ``server``.
     shares.py      divides calls and memory among the callers
     headers.py     decodes requests from header blocks, and encodes responses
     frames.py      frame layout, settings, error codes
+    client.py      the client with which replicas call an external etcd
 
 Sources: RFC 9113 (HTTP/2), RFC 7541 (HPACK), and the document "gRPC over HTTP2" of the gRPC project.
 

@@ -46,6 +46,7 @@ MACHINE_COMMANDS = ("server", "join", "upgrade", "uninstall")
 
 #: The arguments of commands that need some. Each further entry takes another branch of the command's rules.
 ARGUMENTS = {
+    "store move": ("embedded",),
     **dict.fromkeys(("get", "describe", "delete"), ("pod a",)),
     **{f"rollout {verb}": ("deployment/a",) for verb in ("status", "history", "undo", "restart", "pause", "resume")},
     **dict.fromkeys(("cordon", "uncordon", "drain", "logs", "backup move", "backup adopt", "token revoke"), ("a",)),

@@ -89,10 +89,8 @@ class Member(
 
     async def Txn(self, request: Any, context: Context) -> Any:
         done = e.TxnResponse(header=_header(), succeeded=True)
-        if request.success and request.success[0].HasField("request_txn"):
-            done.responses.add().response_txn.succeeded = True
-            for _ in request.success[0].request_txn.success:
-                done.responses[0].response_txn.responses.add().response_put.SetInParent()
+        for _ in request.success:
+            done.responses.add().response_put.SetInParent()
         return await self._answer(request, context, done)
 
     async def LeaseGrant(self, request: Any, context: Context) -> Any:
@@ -188,8 +186,7 @@ async def connected(
         patient.setattr(kv_module, "_ATTEMPT_S", 60.0)
         patient.setattr(connection_module, "_AUTHENTICATE_TIMEOUT_S", 60.0)
         connection = EtcdConnection(StoreConfig(endpoints, user=user, password=password), clock=clock, rand=rand)
-        while connection.pool.current != endpoints[0]:
-            connection.pool.failed(connection.pool.current)
+        connection.current = endpoints[0]
         kv = RemoteKV(
             connection, clock=clock, rand=rand, default_timeout_ms=timeout_ms, progress_every_s=progress_every_s
         )

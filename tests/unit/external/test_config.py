@@ -13,7 +13,7 @@ from controlplane.external.config import PASSWORD_VARIABLE, StoreConfig, read_pa
 def test_several_members() -> None:
     config = StoreConfig.parse("etcd://a:2379,b:2380")
     assert config.endpoints == ("a:2379", "b:2380")
-    assert config.credentials() is None
+    assert config.tls_context() is None
 
 
 @pytest.mark.parametrize("address", ["a:2379", "http://a:2379", "etcd://", "etcd://a", "etcd://a:99999"])
@@ -51,8 +51,8 @@ def test_settings_that_do_not_fit_together_are_refused(settings: dict[str, objec
 
 def test_a_certificate_that_is_not_there_is_named(tmp_path: Path) -> None:
     config = StoreConfig.parse("etcd://a:2379", ca=tmp_path / "ca.pem")
-    with pytest.raises(ConfigError, match=r"--store-ca .*ca\.pem"):
-        config.credentials()
+    with pytest.raises(ConfigError, match=r"--store-ca: .*ca\.pem"):
+        config.tls_context()
 
 
 def test_the_password_comes_from_a_file_or_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

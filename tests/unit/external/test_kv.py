@@ -100,13 +100,16 @@ async def test_a_repeated_write_that_stays_unanswered_is_in_doubt_though_the_las
     assert failed.value.unknown_outcome
 
 
-async def test_a_refusal_keeps_etcds_code_and_words_and_is_certain() -> None:
+@pytest.mark.parametrize("was_full", [True, False])
+async def test_no_space_is_a_certain_refusal_only_after_the_alarm(was_full: bool) -> None:
+    """etcd applies the write that fills it, and still answers with this error."""
     full = Failure(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     async with member(full) as only, connected(only.endpoint) as kv:
+        kv.is_full = was_full
         with pytest.raises(StatusError) as failed:
             await kv.put(e.PutRequest(key=b"k"))
     assert (failed.value.code, failed.value.message) == (Code.RESOURCE_EXHAUSTED, full.text)
-    assert not failed.value.unknown_outcome
+    assert failed.value.unknown_outcome is not was_full
     assert len(only.requests) == 1
 
 
@@ -116,7 +119,10 @@ async def test_markers_share_a_lease_and_a_lost_one_is_replaced() -> None:
         await kv.put(e.PutRequest(key=b"b"), request_id=b"b" * 16)
         grants = [r for r in only.requests if isinstance(r, e.LeaseGrantRequest)]
         assert len(grants) == 1
-        only.answers = [Failure(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")]
+        only.answers = [
+            Failure(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found"),
+            e.LeaseTimeToLiveResponse(TTL=-1),
+        ]
         await kv.put(e.PutRequest(key=b"c"), request_id=b"c" * 16)
         grants = [r for r in only.requests if isinstance(r, e.LeaseGrantRequest)]
     assert len(grants) == 2
@@ -205,7 +211,7 @@ async def test_a_late_failure_of_an_old_token_does_not_cost_the_new_one() -> Non
     async with member() as only:
         only.password = "secret"
         async with connected(only.endpoint, user="root", password="secret") as kv:
-            connection = kv._connection
+            connection = kv._connection._link(only.endpoint)
             await kv.put(e.PutRequest(key=b"k"))
             assert connection.forget_stale("etcdserver: invalid auth token", "token-1")
             await kv.put(e.PutRequest(key=b"k"))

@@ -265,13 +265,13 @@ async def test_the_roster_follows_the_leases_of_processes() -> None:
     key = REPLICAS_PREFIX + b"a"
     await replica.kv.put(e.PutRequest(key=key, value=entry.SerializeToString(), lease=7))
     await settle()
-    assert replicas.members == {"a": entry}
+    assert replicas.running == {"a": entry}
     # any client may write such a value
     await replica.kv.put(e.PutRequest(key=REPLICAS_PREFIX + b"odd", value=b"hello"))
     await settle()
-    assert replicas.members == {"a": entry}
+    assert replicas.running == {"a": entry}
     await replica.kv.lease_revoke(e.LeaseRevokeRequest(ID=7))
     await settle()
-    assert replicas.members == {}
+    assert replicas.running == {}
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)

@@ -7,7 +7,6 @@ import asyncio
 import grpc
 import pytest
 
-from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -130,9 +129,10 @@ async def test_an_idle_watch_asks_how_far_it_has_come() -> None:
     ("version", "sound"),
     [
         ("3.4.23", False),
-        ("3.4.25", True),
-        ("3.5.7", False),
-        ("3.5.8", True),
+        ("3.4.30", False),
+        ("3.4.31", True),
+        ("3.5.12", False),
+        ("3.5.13", True),
         ("3.6.0", True),
         ("3.4.0-rc.1", False),
         ("", False),
@@ -142,29 +142,3 @@ async def test_progress_is_asked_only_of_versions_that_answer_in_order(version: 
     async with member() as only, connected(only.endpoint) as kv:
         only.version = version
         assert await kv.progress_is_sound(only.endpoint) is sound
-
-
-@pytest.mark.parametrize(
-    ("newest", "responses", "expected"),
-    [
-        pytest.param(50, [events(4), events(5), events(6)], [4, 6], id="behind"),
-        pytest.param(5, [events(4), events(5), events(6)], [4], id="up-to-date"),
-        pytest.param(50, [events(4), events(5, 6), events(7, 8)], [4], id="already-gets-batches"),
-    ],
-)
-async def test_a_watch_that_falls_behind_continues_on_a_new_stream(
-    newest: int, responses: list[e.WatchResponse], expected: list[int]
-) -> None:
-    """Regression: a busy replica read fewer revisions than etcd sent, and its scheduler saw new pods minutes late."""
-    clock, answer = ManualClock(), e.RangeResponse(header=e.ResponseHeader(revision=newest))
-    async with member(answer) as only, connected(only.endpoint, clock=clock) as kv:
-        await kv.range(e.RangeRequest(key=b"k"))
-        only.requests.clear()
-        only.streams = [[created(3), *responses], [created(newest), events(6, 7)]]
-        async with kv.watch(e.WatchCreateRequest(key=b"k", start_revision=4)) as watch:
-            got = [await anext(watch), await anext(watch)]
-            clock.advance(1)
-            got.append(await anext(watch))
-    revisions = [event.kv.mod_revision for response in got for event in response.events]
-    assert starts(only) == expected
-    assert revisions == list(range(4, revisions[-1] + 1))

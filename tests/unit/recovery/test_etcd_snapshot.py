@@ -76,7 +76,8 @@ async def test_a_moved_cluster_keeps_its_addresses_and_gets_no_open_binding_or_c
     source = etcd_snapshot(tmp_path, stored(service("web", "127.96.0.9", 30_080)))
     assert convert_etcd_snapshot(source, tmp_path / "out") == []
     cluster = Cluster()
-    await cluster.kv.txn(TxnRequest(success=[put_op(b"/replaced", b"1")]))  # the log reaches the index of the snapshot
+    for _ in range(2):  # the log reaches the index of the snapshot
+        await cluster.kv.txn(TxnRequest(success=[put_op(b"/replaced", b"1")]))
     cluster.store.restore(read_snapshot_file(tmp_path / "out")[1])
     await cluster.start()
     assert await cluster.names("services") == ["web"]

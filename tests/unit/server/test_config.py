@@ -45,7 +45,7 @@ def test_the_defaults_are_valid() -> None:
         ({"backup": BackupConfig("x", interval_ms=99)}, "archive interval 99 ms"),
         ({"backup": BackupConfig("x", snapshot_every_s=4)}, "snapshots every 4 s"),
         ({"backup": BackupConfig("x", keep=KeepRules())}, "no retention rule is set"),
-        ({"backup": BackupConfig("x"), "store": StoreConfig.parse("etcd://h:1")}, "--archive"),
+        ({"backup": BackupConfig("x"), "store": StoreConfig.parse("etcd://h:1"), "data_dir": Path()}, "--archive"),
         ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:2")}, "address appears twice"),
         ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:3,r1=h:4@h:5@h:6")}, "name appears twice"),
         ({"initial_cluster": parse_initial_cluster("r1=h:1@h:2@h:3,R_2=h:4@h:5@h:6")}, "R_2"),

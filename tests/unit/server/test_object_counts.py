@@ -31,7 +31,7 @@ async def test_custom_kinds_are_counted_while_they_are_served() -> None:
     jobs = kinds.of_resource("jobs")
     boats = replace(jobs, api_version="x.io/v1", kind="Boat", resource="boats", prefix="x.io/boats")
     kinds.set_custom([boats])
-    counts = ObjectCounts(store(), kinds, SystemClock(), period_s=0)
+    counts = ObjectCounts(store(), kinds, SystemClock())
     await counts.refresh()
     shown = {sample.labels["resource"]: sample.value for sample in next(counts.collect()).samples}
     assert (shown["pods"], shown["deployments.apps"], shown["boats.x.io"]) == (2, 0, 1)
@@ -40,19 +40,11 @@ async def test_custom_kinds_are_counted_while_they_are_served() -> None:
     assert "boats.x.io" not in counts.counts
 
 
-async def test_the_store_is_asked_once_in_a_period() -> None:
-    counts = ObjectCounts(kv := store(), ServedKinds(), SystemClock(), period_s=3600)
-    await counts.refresh()
-    kv.range.reset_mock()
-    await counts.refresh()
-    kv.range.assert_not_called()
-
-
 async def test_a_failing_or_hung_store_leaves_the_previous_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hang(*_arguments: object, **_options: object) -> None:
         await asyncio.Event().wait()
 
-    counts = ObjectCounts(kv := store(), ServedKinds(), SystemClock(), period_s=0)
+    counts = ObjectCounts(kv := store(), ServedKinds(), SystemClock())
     await counts.refresh()
     monkeypatch.setattr(object_counts, "_WAIT_S", 0.01)
     for fault in (StatusError(Code.UNAVAILABLE, "no etcd"), hang):
@@ -60,12 +52,3 @@ async def test_a_failing_or_hung_store_leaves_the_previous_counts(monkeypatch: p
         await counts.refresh()
         assert counts.counts["pods"] == 2
     await counts.stop()
-
-
-async def test_a_failing_store_is_also_asked_once_in_a_period() -> None:
-    """Regression: if a count timed out in a large etcd, every scrape made etcd visit all keys again."""
-    counts = ObjectCounts(kv := store(), ServedKinds(), SystemClock(), period_s=3600)
-    kv.range.side_effect = StatusError(Code.DEADLINE_EXCEEDED, "too many keys")
-    await counts.refresh()
-    await counts.refresh()
-    kv.range.assert_called_once()

@@ -13,7 +13,7 @@ _WAITS = (
     "controlplane.recovery.backups",
     "controlplane.base.pki",
     "controlplane.controllers",
-    "controlplane.external.backend",
+    "controlplane.server.etcd_backend",
     "controlplane.scheduler",
     "controlplane.server.leader_tasks",
     "fsspec",

@@ -67,7 +67,9 @@ Global___PeerAnswer: _TypeAlias = PeerAnswer  # noqa: Y015
 
 @_typing.final
 class RosterEntry(_message.Message):
-    """RosterEntry is the value of /quarterdeck/replicas/NAME, a key that goes with its process's lease."""
+    """RosterEntry is the value of /quarterdeck/replicas/NAME, a key that goes with its process's lease. Without the token, it
+    is also the value of /quarterdeck/members/NAME, which stays while the process is down.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -75,11 +77,22 @@ class RosterEntry(_message.Message):
     CLIENT_ENDPOINT_FIELD_NUMBER: _builtins.int
     METRICS_ENDPOINT_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    NON_VOTING_FIELD_NUMBER: _builtins.int
+    IS_REMOVED_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     client_endpoint: _builtins.str
     metrics_endpoint: _builtins.str
     token: _builtins.bytes
     """Random per process: who presents it has read the roster."""
+    peer_address: _builtins.str
+    """The address and the role that the replica would have with the built-in store."""
+    non_voting: _builtins.bool
+    is_removed: _builtins.bool
+    """Whether `qd member remove` has removed the replica."""
+    instance: _builtins.str
+    """Tells the replica from earlier ones with the same name. Releases up to 0.6 leave it empty."""
     def __init__(
         self,
         *,
@@ -87,10 +100,14 @@ class RosterEntry(_message.Message):
         client_endpoint: _builtins.str = ...,
         metrics_endpoint: _builtins.str = ...,
         token: _builtins.bytes = ...,
+        peer_address: _builtins.str = ...,
+        non_voting: _builtins.bool = ...,
+        is_removed: _builtins.bool = ...,
+        instance: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_endpoint", b"client_endpoint", "metrics_endpoint", b"metrics_endpoint", "name", b"name", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_endpoint", b"client_endpoint", "instance", b"instance", "is_removed", b"is_removed", "metrics_endpoint", b"metrics_endpoint", "name", b"name", "non_voting", b"non_voting", "peer_address", b"peer_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,46 @@
+"""The options with the credentials for an etcd, which ``qd server`` and ``qd store move`` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import click
+
+from controlplane.base.errors import ConfigError
+from controlplane.external.config import PASSWORD_VARIABLE, StoreConfig, read_password
+from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+CREDENTIALS: Final = {
+    "store-ca": "CA certificate of that etcd (PEM); turns TLS on.",
+    "store-cert": "Client certificate for that etcd.",
+    "store-key": "Private key of --store-cert.",
+    "store-user": "User name for that etcd.",
+    "store-password-file": f"File with the user's password; or set the variable {PASSWORD_VARIABLE}.",
+}
+
+
+def etcd_options(function: F) -> F:
+    for name, text in reversed(CREDENTIALS.items()):
+        function = click.option(f"--{name}", metavar="NAME" if name == "store-user" else "FILE", help=text)(function)
+    return function
+
+
+def access_of(options: Mapping[str, Any]) -> EtcdAccess | None:
+    """Read the files that the options name. Return None for the built-in store. Raises ConfigError."""
+    given = {name.removeprefix("store_"): value for name, value in options.items() if value}
+    if (address := given.pop("store", "embedded")) == "embedded":
+        if given:
+            raise ConfigError("the options --store-* are for an etcd: also give its address, etcd://HOST:PORT")
+        return None
+    user = given.pop("user", "")
+    files = {name: Path(value) for name, value in given.items()}
+    password = read_password(files.get("password_file")) if user or "password_file" in files else ""
+    store = StoreConfig.parse(
+        address, ca=files.get("ca"), cert=files.get("cert"), key=files.get("key"), user=user, password=password
+    )
+    store.tls_context()
+    return store.access()

@@ -1,0 +1,79 @@
+"""The keys that a cluster uses in etcd."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from typing import Final
+
+from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
+from controlplane.pb.etcd import rpc_pb2 as e
+from controlplane.store.auth import OWN_PREFIXES
+from controlplane.store.keyspace import KeyRange, key_range, prefix_end
+from controlplane.store.kv import KVStore
+
+#: The ranges of all keys of the cluster. Other programs may use the rest of etcd.
+OWN_RANGES: Final = tuple((prefix, prefix_end(prefix)) for prefix in OWN_PREFIXES)
+#: One key for each request id that took effect recently.
+MARKER_PREFIX: Final = b"/quarterdeck/requests/"
+#: One RosterEntry for each running replica, and one for each replica that has ever run.
+REPLICAS_PREFIX: Final = b"/quarterdeck/replicas/"
+MEMBERS_PREFIX: Final = b"/quarterdeck/members/"
+TERM_KEY: Final = b"/quarterdeck/term"
+STORE_PREFIX: Final = b"/quarterdeck/store/"
+#: The cluster's EtcdRecord.
+RECORD_KEY: Final = STORE_PREFIX + b"record"
+#: The id of the move that is in progress. The key has the lease of the move's coordinator.
+MOVE_KEY: Final = STORE_PREFIX + b"move"
+#: One key in each own range, which is written only to cause an event.
+TICK_KEYS: Final = (STORE_PREFIX + b"tick", b"/registry/quarterdeck.tick")
+
+_UNMIRRORED: Final = (MARKER_PREFIX, *TICK_KEYS)
+_PAGE_KEYS: Final = 500
+_PAGE_TIMEOUT_MS: Final = 60_000
+
+
+def is_mirrored(key: bytes) -> bool:
+    return key.startswith(OWN_PREFIXES) and not key.startswith(_UNMIRRORED)
+
+
+def is_portable(key: bytes) -> bool:
+    """Whether a key belongs in a copy of the cluster. The others describe the present store and its processes."""
+    return (
+        is_mirrored(key)
+        and not key.startswith((REPLICAS_PREFIX, MEMBERS_PREFIX, STORE_PREFIX))
+        and key not in (LEADER_KEY, MANAGER_KEY, TERM_KEY)
+    )
+
+
+def is_own(keys: KeyRange) -> bool:
+    return keys.high is not None and any(low <= keys.low < high and keys.high <= high for low, high in OWN_RANGES)
+
+
+def is_own_txn(request: e.TxnRequest) -> bool:
+    """Whether a transaction compares, reads and writes only keys of the cluster."""
+    ops = (*request.success, *request.failure)
+    return all(
+        is_own_txn(part)
+        if isinstance(part, e.TxnRequest)
+        else is_own(key_range(part.key, getattr(part, "range_end", b"")))
+        for part in (*request.compare, *(getattr(op, op.WhichOneof("request") or "request_range") for op in ops))
+    )
+
+
+async def count_keys(kv: KVStore, ranges: Iterable[tuple[bytes, bytes]]) -> int:
+    return sum(
+        [(await kv.range(e.RangeRequest(key=low, range_end=high, count_only=True))).count for low, high in ranges]
+    )
+
+
+async def own_pages(kv: KVStore, revision: int = 0) -> AsyncIterator[e.RangeResponse]:
+    """Read all keys of the cluster in order, at one revision. For the newest one, the first page's header has it."""
+    for low, high in OWN_RANGES:
+        request = e.RangeRequest(key=low, range_end=high, limit=_PAGE_KEYS, revision=revision)
+        while True:
+            page = await kv.range(request, timeout_ms=_PAGE_TIMEOUT_MS)
+            request.revision = revision = revision or page.header.revision
+            yield page
+            if not page.more:
+                break
+            request.key = page.kvs[-1].key + b"\0"
