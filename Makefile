@@ -7,6 +7,10 @@ NODES ?= 3
 PORT_BASE ?= 7400
 TLS ?= on
 STORE ?= embedded
+# The clusters and machines that tests and experiments create use this store, too.
+ifeq ($(STORE),etcd)
+export QD_STORE = etcd
+endif
 HOSTS ?= loopback
 CLUSTER_FILE := $(or $(QD_FOLDER),.quarterdeck)/cluster.json
 # That of the cluster that is there.
@@ -39,7 +43,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -224,6 +228,13 @@ test-promises: setup-dev ## Run the README's four experiments; needs an idle mac
 
 test-clusters: setup-dev ## Run the tests that start processes and clusters
 	@$(PYTEST) -m "slow and not long and not promise" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS))
+
+test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7 (needs Go)
+	@current=$$($(BIN)/python -c 'from tools.bench.go_programs import current_etcd; print(current_etcd(None, str))') && \
+	for path in "$$PATH" "$${current%/*}:$$PATH"; do \
+	  PATH=$$path $(PYTEST) -o faulthandler_timeout=0 tests/integration/test_etcd_mirror.py \
+	    tests/integration/test_etcd_bad_days.py tests/e2e/test_store_move.py tests/e2e/test_store_etcd.py || exit; \
+	done
 
 # Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
 test-long: setup-dev ## Run all long tests; takes hours (root)

@@ -62,7 +62,7 @@ from controlplane.cli.tables import table
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
 from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.spec import HOSTS, STORES
+from controlplane.local.spec import HOSTS, STORE_VARIABLE, STORES
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.testing.operators.capacity import usable_cores
 
@@ -153,7 +153,7 @@ def _if_started(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--nodes", default=3, show_default=True, help="Number of nodes of a new cluster."),
         click.option("--port-base", default=7400, show_default=True, help="First port of a new cluster."),
         click.option(
-            "--store", default="embedded", type=click.Choice(STORES), show_default=True,
+            "--store", default="embedded", envvar=STORE_VARIABLE, type=click.Choice(STORES), show_default=True,
             help="Store of a new cluster.",
         ),
         click.option("--tls/--no-tls", default=True, show_default=True, help="Use TLS in a new cluster."),
@@ -600,12 +600,13 @@ async def soak_command(
     With --machines, it creates its own cluster and load, and saves each failure as an experiment file.
     """
     if machines:
+        store = wanted.pop("store")
         if given := [
             name for name in ("rate", *wanted) if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
         ]:
             raise click.UsageError(f"--machines has its own cluster and load: leave out --{given[0].replace('_', '-')}")
         machine_cluster.check_possible("--machines")
-        search = FaultSearch(_machines_root(settings_of(context)), release or "", catalogue())
+        search = FaultSearch(_machines_root(settings_of(context)), release or "", catalogue(), store=store)
         searching = search.run(_chosen(seed), hours=hours, minutes=minutes, keep_going=keep_going)
         context.exit(EXIT_CODES[await interruptible(searching)])
     if keep_going or release:

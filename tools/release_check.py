@@ -111,6 +111,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
     "controller-diff": partial(_make, "controller-diff"),
+    "test-etcd": partial(_make, "test-etcd"),
     "dr-drill": partial(_make, "dr-drill"),
     "test-long": _long_tests,
 }

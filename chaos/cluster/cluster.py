@@ -28,7 +28,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["NAMESPACE", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
+__all__ = ["NAMESPACE", "OWN_KEYS", "WORKLOAD", "TestCluster", "await_to_end", "run_in_thread"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -36,6 +36,8 @@ T = TypeVar("T")
 NAMESPACE: Final = "default"
 #: Name of the Deployment and the Service of the default target.
 WORKLOAD: Final = "web"
+#: Replicas on etcd serve only keys of the cluster, such as those below this prefix.
+OWN_KEYS: Final = b"/quarterdeck"
 _PATIENCE_S: Final = 30.0
 _ASK_AGAIN_S: Final = 0.2
 _LOOK_S: Final = 0.5
@@ -69,6 +71,11 @@ class TestCluster:
     target: Target = DEFAULT_TARGET
     #: The value of the label ``app`` that chooses the observed pods instead of ``target``, or an empty string.
     app: str = ""
+
+    @property
+    def key_root(self) -> bytes:
+        """The prefix for the keys of an experiment that ``kv`` accepts."""
+        return OWN_KEYS if isinstance(self.local, MachineCluster) and self.local.machines.store == "etcd" else b""
 
     @classmethod
     @asynccontextmanager

@@ -101,13 +101,13 @@ class MachineCluster(LocalCluster):
         ConfigError: all networks are in use.
     """
 
-    def __init__(self, root: Path, count: int, release: str = "", *, is_fleet: bool = False) -> None:
+    def __init__(self, root: Path, count: int, release: str = "", *, is_fleet: bool = False, store: str = "") -> None:
         root = root.resolve()
         names = [f"m{number}" for number in range(1, count + 1)]
         self._network = _free_network(root)
         self.is_fleet = is_fleet
         hosts = Hosts([*names, GUEST] if is_fleet else names, network=self._network, owner=str(root))
-        self.machines = Machines(root / "hosts", hosts)
+        self.machines = Machines(root / "hosts", hosts, store)
         settings = [MachineSettings(name, self.machines.hosts.address(name)) for name in names]
         replicas = tuple(ReplicaSpec(one.name, one.client, one.http, one.peer) for one in settings)
         nodes = tuple(NodeSpec(one.name, one.agent, "") for one in settings)
@@ -233,6 +233,7 @@ def remove_machines(root: Path) -> bool:
     if existed := has_machines(root):
         network, names = json.loads(record.read_text())
         hosts = Hosts(names, network=network, owner=str(root))
+        Machines(folder, hosts).stop_etcd()
         if hosts.mine():
             for name in names:
                 MachineDisk(Machines(folder, hosts), name).thaw()

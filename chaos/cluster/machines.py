@@ -27,8 +27,12 @@ import psutil
 
 from chaos.cluster.undo import FaultError
 from controlplane.base.directories import unmount_below
+from controlplane.local import etcd
 from controlplane.local.hosts import OUTSIDE, Hosts
+from controlplane.local.ports import free_port
+from controlplane.local.processes import Processes
 from controlplane.local.procfs import boot_id
+from controlplane.local.spec import STORE_VARIABLE
 from node.runtime import procs
 
 __all__ = ["PATIENCE_S", "Machines", "machines_on", "own_environment", "qd_program"]
@@ -57,7 +61,9 @@ class Machines:
     """Hosts that run only this program, or another release that is installed on them. Nobody sets up routes or
     certificates by hand. The methods raise FaultError if a command fails or hangs."""
 
-    def __init__(self, folder: Path, hosts: Hosts) -> None:
+    def __init__(self, folder: Path, hosts: Hosts, store: str = "") -> None:
+        #: With ``etcd``, each new cluster gets an etcd of one member, which runs outside the machines.
+        self.store = store or os.environ.get(STORE_VARIABLE, "embedded")
         self.folder = folder
         self.hosts = hosts
         #: Whether the machines use the mounts and control groups of the real host, where they outlive processes. Such
@@ -105,7 +111,29 @@ class Machines:
         """Start ``qd WORDS`` on a machine, and leave it running."""
         self._boot[name] = partial(self.type, name, "server")
         place = ("--name", name, "--data-dir", str(self.folder / name))
-        self._start(name, [*self._enter(name), str(qd_program()), *words, *place])
+        is_founder = (
+            self.store == "etcd"
+            and words[0] == "server"
+            and "--restore" not in words
+            and not (self.folder / name / "machine.json").exists()
+        )
+        store = ("--store", self.start_etcd()) if is_founder else ()
+        self._start(name, [*self._enter(name), str(qd_program()), *words, *place, *store])
+
+    def start_etcd(self) -> str:
+        """Start an empty etcd, and return its address. :meth:`stop_etcd` ends it."""
+        client, peer = f"{self.hosts.address(OUTSIDE)}:{free_port()}", f"http://127.0.0.1:{free_port()}"
+        name = f"etcd-{client.rpartition(':')[2]}"
+        argv = [
+            etcd.program("etcd"), f"--data-dir={self.folder / name}", f"--listen-client-urls=http://{client}",
+            f"--advertise-client-urls=http://{client}", f"--listen-peer-urls={peer}", "--log-level=warn",
+        ]  # fmt: skip
+        Processes(self.folder, self.folder).start(name, argv, env=etcd.environment(), cwd=self.folder)
+        return f"etcd://{client}"
+
+    def stop_etcd(self) -> None:
+        names = [record.stem for record in self.folder.glob("etcd-*.json")]
+        Processes(self.folder, self.folder).stop(names, signum=signal.SIGKILL)
 
     def type_line(self, name: str, line: str) -> None:
         """Start a line of a manual on a machine, and leave it running. See :meth:`as_own_host`."""
@@ -161,7 +189,11 @@ class Machines:
     def join(self, name: str, founder: str, *options: str) -> None:
         """Join a machine with the command that the founder has printed, and wait until its replica votes."""
         self.type(name, *self.join_commands(founder)[0], *options)
-        self.wait_said(name, "the replica votes")
+        self.wait_joined(name)
+
+    def wait_joined(self, name: str) -> str:
+        """Wait until a new replica takes part, and return the output of its command."""
+        return self.wait_said(name, "runs: " if self.store == "etcd" else "the replica votes")
 
     def wait_ended(self, name: str) -> tuple[int, str]:
         """Wait until a machine's command ends by itself. Return its exit code and its output."""
@@ -347,4 +379,5 @@ def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator
         finally:
             for name in names:
                 made.die(name)
+            made.stop_etcd()
             unmount_below(folder)

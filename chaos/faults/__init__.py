@@ -4,7 +4,7 @@ Start with ``fault``, which has their base class.
 
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
 - Test machines: ``machines``, ``machine_pods``, ``half_dead``, ``owner``.
-- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``.
+- Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``, ``etcd``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
 
 ``cloud_settings`` changes and restores ``cloud.yaml`` for ``autoscaling``.
@@ -23,6 +23,7 @@ from chaos.faults import (
     autoscaling,
     clocks,
     disks,
+    etcd,
     floods,
     half_dead,
     kubelets,
@@ -59,6 +60,7 @@ REGISTRY: Final[Mapping[str, Fault]] = {
         objects,
         poison,
         state,
+        etcd,
         kubelets,
         floods,
         machines,

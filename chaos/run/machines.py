@@ -27,7 +27,7 @@ _POLL_S: Final = 0.05
 
 @asynccontextmanager
 async def temporary_machines(
-    root: Path, count: int, *, release: str, say: Callable[[str], None], is_fleet: bool = False
+    root: Path, count: int, *, release: str, say: Callable[[str], None], is_fleet: bool = False, store: str = ""
 ) -> AsyncIterator[MachineCluster]:
     """Create a cluster of machines with the application. Remove it at the end, also after an error or Ctrl-C.
 
@@ -38,7 +38,7 @@ async def temporary_machines(
     with only_one(root):
         if await run_in_thread(remove_machines, root):
             say("removed the machines that a killed run had left")
-        cluster = MachineCluster(root, count, release, is_fleet=is_fleet)
+        cluster = MachineCluster(root, count, release, is_fleet=is_fleet, store=store)
         try:
             say(f"setting up {count} machines{f' with release {release}' if release else ''}")
             await run_in_thread(cluster.build)

@@ -142,7 +142,7 @@ async def _service_answers(trial: Trial) -> bool:
 
 async def _write_acknowledged(trial: Trial) -> bool:
     value = trial.cluster.rand.token(8).hex().encode()
-    key = PROBE_KEYS[trial.at_once]
+    key = trial.cluster.key_root + PROBE_KEYS[trial.at_once]
     if not isinstance(await trial.cluster.kv.put(key, value), Acknowledged):
         return False
     found = await trial.cluster.kv.get(key)
@@ -390,7 +390,9 @@ async def _no_write_acknowledged(trial: Trial) -> bool:
     """Report whether a write is refused or stays unanswered for two seconds, as it must without a quorum."""
     try:
         async with asyncio.timeout(2.0):
-            return not isinstance(await trial.cluster.kv.put(PROBE_KEYS[0], b"no quorum"), Acknowledged)
+            return not isinstance(
+                await trial.cluster.kv.put(trial.cluster.key_root + PROBE_KEYS[0], b"no quorum"), Acknowledged
+            )
     except TimeoutError:
         return True
 

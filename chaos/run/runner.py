@@ -23,7 +23,7 @@ from typing import Any, Final
 import psutil
 
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
-from chaos.cluster.cluster import NAMESPACE, WORKLOAD, TestCluster, await_to_end, run_in_thread
+from chaos.cluster.cluster import NAMESPACE, OWN_KEYS, WORKLOAD, TestCluster, await_to_end, run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster, log_paths
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
 from chaos.cluster.undo import FaultError, UndoList, only_one
@@ -101,6 +101,7 @@ def check_runnable(local: LocalCluster, experiments: Sequence[Experiment]) -> No
             f"an earlier run was stopped and has left faults ({'; '.join(entry.injection.says for entry in left)}). "
             "Undo them first: qd chaos heal"
         )
+    local.refuse_if_moved("an experiment")
     spec = local.spec
     for experiment in experiments:
         wants = experiment.settings
@@ -295,14 +296,11 @@ class _Runner:
     async def _under_load(self, cluster: TestCluster, steady_state: SteadyState, address: tuple[str, int]) -> str:
         spec, rand = self._local.spec, SystemRand()
         run = rand.token(4).hex()
-        header = Header(
-            run,
-            f"/chaos/{run}/",
-            self._started_at,
-            spec.kv_endpoints,
-            spec.store_kind,
-            shared_prefix=shared_prefix(f"/chaos/{run}/"),
-        )
+        # Faults of etcd are judged through the replicas, which there serve only keys of the cluster.
+        tests_etcd = all(one.settings.store == "etcd" for one in self._experiments)
+        endpoints = spec.endpoints if tests_etcd else spec.kv_endpoints
+        prefix = f"{(OWN_KEYS if tests_etcd else cluster.key_root).decode()}/chaos/{run}/"
+        header = Header(run, prefix, self._started_at, endpoints, spec.store_kind, shared_prefix=shared_prefix(prefix))
         web = TargetUrl(f"http://{WORKLOAD}/", address, f"{NAMESPACE}/{WORKLOAD}")
         urls = (web,) if self._target.is_default else self._target.urls
         cut_short = not_healed = ""
@@ -321,7 +319,7 @@ class _Runner:
                     await stack.enter_async_context(StallDetector(recorder, self._clock))
                     load_ = await stack.enter_async_context(
                         Load(
-                            spec.kv_endpoints, address, prefix=header.prefix, recorder=recorder, rates=self._rates,
+                            endpoints, address, prefix=header.prefix, recorder=recorder, rates=self._rates,
                             clock=self._clock, rand=rand, foreign=bool(spec.store),
                             credentials=self._local.credentials(),
                             parts={part for e in self._experiments for part in e.settings.workload},
@@ -358,7 +356,7 @@ class _Runner:
             await put_back(cluster)
             await steady_state.wait()
             ends = {prefix.encode(): prefix_end(prefix.encode()) for prefix in (header.prefix, header.shared_prefix)}
-            for key, end in (ends | dict.fromkeys((*PROBE_KEYS, AWAY_KEY), b"")).items():
+            for key, end in (ends | {cluster.key_root + one: b"" for one in (*PROBE_KEYS, AWAY_KEY)}).items():
                 removed = await cluster.kv.delete(key, range_end=end)
                 if not isinstance(removed, Acknowledged):
                     self._say(f"some keys may be left at {key.decode()}: {removed}")

@@ -27,6 +27,7 @@ from chaos.run.steady_state import NotSteadyError, SteadyState
 from chaos.workload.load import Rates
 from controlplane.base.clock import SystemClock
 from controlplane.cli.common import err
+from controlplane.local.spec import STORE_VARIABLE
 
 __all__ = ["FaultSearch", "shrink"]
 
@@ -53,6 +54,7 @@ class FaultSearch:
     root: Path
     release: str
     catalogue: Catalogue
+    store: str = ""
 
     async def run(self, first_seed: int, *, hours: float, minutes: float, keep_going: bool) -> Verdict:
         """Play one trial for each seed, with new machines and a verdict after every ``minutes``. Save each failed
@@ -118,7 +120,8 @@ class FaultSearch:
         path = self.root / f"seed-{seed}.yaml"
         path.write_text(yaml.safe_dump(experiment_of(steps, seed), sort_keys=False))
         release = f" --release {self.release}" if self.release else ""
-        click.echo(f"  replay: qd chaos run {path} --seed {run_seed}{release}")
+        store = f"{STORE_VARIABLE}=etcd " if self.store == "etcd" else ""
+        click.echo(f"  replay: {store}qd chaos run {path} --seed {run_seed}{release}")
 
     def _experiment(self, steps: Sequence[DrawnStep], seed: int) -> Experiment:
         return parse(experiment_of(steps, seed), f"seed-{seed}", f"seed {seed}", self.catalogue)
@@ -143,7 +146,9 @@ class FaultSearch:
                 experiment = next(experiments, None)
             return ""
 
-        async with temporary_machines(self.root, MACHINES, release=self.release, say=say, is_fleet=True) as cluster:
+        async with temporary_machines(
+            self.root, MACHINES, release=self.release, say=say, is_fleet=True, store=self.store
+        ) as cluster:
             return await run(cluster, [first], name="soak", seed=seed, rates=_RATES, say=say, conductor=conduct)
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextvars
 import json
 import operator
+import os
 import random
 from unittest.mock import patch
 
@@ -19,6 +20,7 @@ from controlplane.client.typed import TypedClient
 from controlplane.etcd.kv import LocalKV
 from controlplane.kube.errors import ApiError
 from controlplane.kube.kinds import unwrap_any, wrap
+from controlplane.local.spec import STORE_VARIABLE
 from controlplane.manager import leases
 from controlplane.manager.workers import Workers
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -27,6 +29,7 @@ from controlplane.store.store import Store
 from tests.controller_diff.faults import FaultyCalls
 from tests.controller_diff.player import KINDS, WATCHED, Player, priority_classes
 from tests.controller_diff.rules import Rules
+from tests.fakes.etcd_connection import as_on_etcd
 from tests.fakes.raft import FakeRaft
 from tests.sim.logs import no_logged_traceback
 from tests.sim.loop import SimLoop
@@ -68,6 +71,8 @@ class ControlPlane:
         self.clock, self.chance, self._rand = clock, random.Random(seed), SeededRand(seed)
         self.seed, self.store = seed, Store()
         self.kv = LocalKV(FakeRaft(self.store), self.store, clock=clock, rand=self._rand, progress_every_s=600)
+        if os.environ.get(STORE_VARIABLE) == "etcd":
+            self.kv, self._mirroring = as_on_etcd(self.kv, clock, self._rand)
         self.api = ApiServer(self.kv, clock=clock, rand=self._rand, disabled_plugins=("TaintNodesByCondition",))
         self.calls = FaultyCalls(self.api, self.chance, seed and self.chance.choice([0, 0.01, 0.1]), self.depose)
         self._is_deposed = asyncio.Event()

@@ -96,7 +96,10 @@ class Cluster:
         said = self.machines.qd("m1", "token", "create", *(["--node"] if "--node" in words else []))
         command = next(line for line in said.splitlines() if "--token" in line).split()
         self.machines.type(name, *command[command.index("join") :], *words)
-        self.machines.wait_said(name, "runs: " if "--node" in words else "the replica votes")
+        if "--node" in words:
+            self.machines.wait_said(name, "runs: ")
+        else:
+            self.machines.wait_joined(name)
         if "--no-node" not in words:  # a pod for a node that does not exist yet would be deleted
             wait_until(lambda: name in self.machines.qd("m1", "get", "nodes"), PATIENCE_S)
 

@@ -21,7 +21,7 @@ def test_a_kubelet_follows_the_address_to_the_next_holder(tmp_path: Path) -> Non
         as_replica, _ = machines.join_commands("m1")
         for name in ("m2", "m3"):
             machines.type(name, *as_replica, "--no-node")
-            machines.wait_said(name, "the replica votes")
+            machines.wait_joined(name)
         (tmp_path / "m3" / "pki" / "ca.key").unlink()  # this machine must ask another one for its certificate
         address = machines.hosts.address("m1") + "00"
         machines.qd("m1", "api-address", address)

@@ -53,7 +53,7 @@ def start(machines: Machines, *replicas: str, nodes: tuple[str, ...] = (), more:
     as_replica, as_node = machines.join_commands("m1")
     for name in replicas:
         machines.type(name, *as_replica, *more)
-        machines.wait_said(name, "the replica votes")
+        machines.wait_joined(name)
     for name in nodes:
         machines.type(name, *as_node, *more)
     wait_until(lambda: len(ready_nodes(machines, "m1")) == 1 + len(replicas) + len(nodes), PATIENCE_S)
@@ -73,6 +73,7 @@ def run_client_pod(machines: Machines, node: str) -> None:
 
 
 def test_all_machines_get_new_addresses(machines: Machines) -> None:
+    machines.store = "embedded"  # the new network has no route to an etcd
     start(machines, "m2", "m3", nodes=("m4",))
     run_client_pod(machines, "m4")
     for name in reversed(NAMES):
@@ -130,7 +131,7 @@ def test_a_kubeconfig_survives_a_machine_which_is_then_removed_and_replaced(mach
 
     through = [as_replica[0], machines.hosts.address(other), *as_replica[2:]]
     machines.type_line("m4", " ".join(["qd", *through, "--name", lost]))
-    machines.wait_said("m4", "the replica votes")
+    machines.wait_joined("m4")
 
 
 def test_uninstall_leaves_each_machine_as_it_was(machines: Machines) -> None:
@@ -171,3 +172,24 @@ def test_uninstall_leaves_each_machine_as_it_was(machines: Machines) -> None:
     left = [str(path.relative_to(machines.folder)) for path in machines.folder.glob("m?/**/*")]
     assert left == ["m2/log", "m2/log/mine.txt"]
     assert not (machines.folder / "m1").exists()
+
+
+@pytest.mark.needs("etcd", "etcd-server")
+def test_machines_join_leave_and_keep_their_address_on_either_store(machines: Machines) -> None:
+    machines.store, address = "etcd", machines.hosts.free_address()
+    as_replica = start(machines, "m2", "m3")
+    machines.qd("m2", "address", "add", address)
+    machines.qd("m1", "member", "remove", "m3")
+    assert "removed from the cluster" in machines.wait_ended("m3")[1]
+    assert not (machines.folder / "m3" / "replica" / "store.json").exists()
+    machines.qd("m2", "store", "move", "embedded")
+    machines.store = "embedded"
+    machines.type("m4", *as_replica)  # the token has moved, too
+    machines.wait_joined("m4")
+    machines.qd("m4", "store", "move", machines.start_etcd())
+    machines.pull_plug("m1", "m2", "m4")
+    machines.plug_in("m4")
+    machines.wait_said("m4", "runs: ")
+    assert "qd join" in machines.qd("m4", "token", "create")  # one replica is enough for writes
+    assert address in machines.qd("m4", "address", "list")
+    wait_until(lambda: machines.hosts.holders(address) == ["m4"], PATIENCE_S)

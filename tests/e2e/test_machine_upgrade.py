@@ -50,7 +50,7 @@ def test_machines_are_upgraded_one_after_another_while_a_client_writes(machines:
     for name, installed in (("m2", old), ("m3", new)):
         machines.install(name, installed)
         machines.type(name, *joining.split()[1:], "--no-node")
-        machines.wait_said(name, "the replica votes")
+        machines.wait_joined(name)
     endpoint = f"{machines.hosts.address('m1')}:7410"
     admin = pki_of(machines.folder / "m1").admin
     (machines.folder / "pods.yaml").write_text(_PODS)

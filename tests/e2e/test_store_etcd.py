@@ -49,11 +49,16 @@ def test_nobody_notices_on_an_external_etcd_either(qd: Qd) -> None:
     assert found["pods_ready"] == 6
     assert found["leader"] in {"r1", "r2", "r3"}
 
-    refused = qd.run("snapshot", "save")
-    assert refused.returncode != 0
-    assert "etcdctl --endpoints" in refused.stderr
+    assert "verified" in qd.ok("snapshot", "save").stderr
     assert "stopped 9 processes" in qd.ok("local", "down").stderr
     assert qd.processes() == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["majority-loss", "hang", "full", "compaction", "maintenance", "away-at-start"])
+def test_replicas_stay_linearizable_on_etcds_bad_days(qd: Qd, fault: str) -> None:
+    qd.ok("local", "up", "--nodes=1", f"--port-base={PORT_BASE}", "--store=etcd", f"--apply={WEB}")
+    qd.ok("chaos", "run", f"store-{fault}", *SLACK)
 
 
 def test_the_store_of_a_cluster_is_not_changed_by_starting_it_otherwise(qd: Qd) -> None:

@@ -24,7 +24,7 @@ def no_write_fails(machines: Machines, names: Sequence[str]) -> Iterator[TimedWr
     endpoints = [f"{machines.hosts.address(name)}:7410" for name in names]
     admin = Reloader(pki_of(machines.folder / names[0]).admin)
     client = partial(EtcdClient, endpoints, credentials=admin, timeout_ms=_WRITE_MS_MAX)
-    with TimedWriter([client()], b"upgrade/", pause_s=0.2).in_thread() as writer:
+    with TimedWriter([client()], b"/quarterdeck/upgrade-test/", pause_s=0.2).in_thread() as writer:
         yield writer
     assert writer.unacknowledged == []
     assert asyncio.run(writer.lost(client())) == []

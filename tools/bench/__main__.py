@@ -1,6 +1,6 @@
 """`make bench`: compare Quarterdeck with etcd 3.7 and with Kubernetes' control plane on this machine.
 
-Without options, this measures all sections of the benchmark page in about 45 minutes. Each case starts its own
+Without options, this measures the benchmark page, except `etcd-*`, in about 45 minutes. Each case starts its own
 clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
 sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
 
@@ -42,7 +42,7 @@ from tools.bench.context import BenchContext
 from tools.bench.figures import table
 from tools.bench.go_programs import current_etcd, current_kwok, put_on_path, version_of
 from tools.bench.kwok import find_kwok
-from tools.bench.page import SECTIONS
+from tools.bench.page import BY_DEFAULT, SECTIONS
 from tools.bench.peers import OURS, PEER, RELEASE
 from tools.bench.release import prepare_release
 
@@ -156,7 +156,7 @@ def main(
 
 
 def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings, budget: float | None) -> list[str]:
-    wanted = {_ALIASES.get(name, name) for name in only or SECTIONS} - {_ALIASES.get(name, name) for name in without}
+    wanted = {_ALIASES.get(name, name) for name in only or BY_DEFAULT} - {_ALIASES.get(name, name) for name in without}
     if PEER not in settings.sides:
         if only and (others := sorted(wanted - WITH_RELEASE)):
             raise ConfigError(f"--release cannot run {', '.join(others)}; it runs {', '.join(sorted(WITH_RELEASE))}")

@@ -83,6 +83,8 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "sizes": _sizes,
     "api": lambda s: [14.0] * len(s.sides) + _loads(5, 0.7)(s),
     "pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * s.turns,
+    "etcd-pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * s.turns,
+    "etcd-replicas": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
     "non-voting": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
     "idle": lambda s: [35.0] * s.turns,
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from controlplane.local import etcdctl
@@ -18,7 +19,7 @@ from tools.bench.faults import cut_links, gaps
 from tools.bench.figures import percentile
 from tools.bench.growth import growth
 from tools.bench.idle import idle, idle_disk_writes, idle_kubelets
-from tools.bench.non_voting import non_voting
+from tools.bench.non_voting import non_voting, replicas_on_etcd
 from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
@@ -169,6 +170,8 @@ CASES: Final[Mapping[str, _Case]] = {
     "volumes": volumes,
     "database-pause": database_pause,
     "pods": large.pods,
+    "etcd-pods": partial(large.pods, on_etcd=True),
+    "etcd-replicas": replicas_on_etcd,
     "nodes": large.nodes,
     "kubelets": idle_kubelets,
     "disk-writes": idle_disk_writes,
@@ -178,9 +181,10 @@ CASES: Final[Mapping[str, _Case]] = {
 WITHOUT_ETCD: Final = frozenset(
     {"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets", "disk-writes"}
 )
-WITH_KUBERNETES: Final = frozenset({"api", "pods", "idle", "envtest", "nodes"})
-WITH_KWOK: Final = frozenset({"pods", "nodes"})
+WITH_KUBERNETES: Final = frozenset({"api", "pods", "etcd-pods", "idle", "envtest", "nodes"})
+WITH_KWOK: Final = frozenset({"pods", "etcd-pods", "nodes"})
 #: The cases that can compare with an earlier release.
 WITH_RELEASE: Final = frozenset(CASES) - {
-    "address", "cut-links", "database-pause", "envtest", "growth", "non-voting", "stalls", "volumes",
+    "address", "cut-links", "database-pause", "envtest", "etcd-pods", "etcd-replicas", "growth", "non-voting", "stalls",
+    "volumes",
 }  # fmt: skip

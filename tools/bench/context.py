@@ -56,10 +56,12 @@ class BenchContext:
     cautions: dict[str, None] = field(default_factory=dict, init=False)
     skipped: str = field(default="", init=False)
 
-    def store(self, kind: str, *, tls: bool = False) -> AbstractAsyncContextManager[BenchCluster]:
+    def store(
+        self, kind: str, *, tls: bool = False, on_etcd: bool = False
+    ) -> AbstractAsyncContextManager[BenchCluster]:
         """Start a new cluster of one side. With ``tls`` Quarterdeck also writes backups, as by default."""
         port_base, archive = self.port_base + _PORT_OFFSETS[kind], tls and kind != PEER
-        return started(kind, self.folder, port_base, tls=tls, archive=archive, release=self.release)
+        return started(kind, self.folder, port_base, tls=tls, archive=archive, on_etcd=on_etcd, release=self.release)
 
     @asynccontextmanager
     async def stores(self, *, tls: bool = False) -> AsyncIterator[list[BenchCluster]]:

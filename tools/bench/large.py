@@ -58,7 +58,7 @@ class NodeStep:
         return not self.overloaded and self.slowest_get_s < _GET_S
 
 
-async def pods(context: BenchContext) -> None:
+async def pods(context: BenchContext, *, on_etcd: bool = False) -> None:
     """Measure the time from the creation of Deployments until their pods are ready, on a new cluster in each run.
 
     Raises:
@@ -68,7 +68,7 @@ async def pods(context: BenchContext) -> None:
     what = f"{wanted:,} pods on {nodes:,} nodes"
     for kind in context.turns(_kinds(context)):
         context.step(f"{what}: {_name(kind)}")
-        async with _simulated(context, kind) as (front, observer):
+        async with _simulated(context, kind, on_etcd=on_etcd) as (front, observer):
             if not await _join(observer, range(nodes), 2 * _JOIN_S):
                 raise RuntimeError(f"{_name(kind)}: only {len(observer.ready_nodes):,} of {nodes:,} nodes are ready")
             await observer.hold(_SETTLE_S)
@@ -188,9 +188,11 @@ def _kinds(context: BenchContext) -> list[str]:
 
 
 @asynccontextmanager
-async def _simulated(context: BenchContext, kind: str) -> AsyncIterator[tuple[ApiFront, ClusterObserver]]:
+async def _simulated(
+    context: BenchContext, kind: str, *, on_etcd: bool = False
+) -> AsyncIterator[tuple[ApiFront, ClusterObserver]]:
     """Start a control plane with KWOK, and observe it."""
-    async with control_plane(context, kind) as front:
+    async with control_plane(context, kind, on_etcd=on_etcd) as front:
         kwok.start_kwok(kwok.find_kwok(context.kwok), front, await front.follower_url())
         async with observed(front, *front.peer.cluster.processes.names()) as observer:
             yield front, observer

@@ -23,11 +23,11 @@ from tools.bench.context import PORTS_APART, BenchContext
 from tools.bench.load import Sample
 from tools.bench.peers import OURS, BenchCluster, started
 
-__all__ = ["non_voting"]
+__all__ = ["non_voting", "replicas_on_etcd"]
 
 _PERCENT: Final = 20
 _ADDED: Final = 2
-#: Both clusters get the same clients. The numbers are multiples of three and of five.
+#: Both clusters get the same clients. The numbers are multiples of three, five and six.
 _READERS: Final = 300
 _WATCHES: Final = 900
 _WRITERS: Final = 3
@@ -41,15 +41,24 @@ _CATCH_UP_S: Final = 60.0
 
 async def non_voting(context: BenchContext) -> None:
     """Measure reads and watch events on three replicas, and on three replicas with two non-voting ones."""
+    await _compare(context, _ADDED, on_etcd=False)
+
+
+async def replicas_on_etcd(context: BenchContext) -> None:
+    """Measure reads and watch events on six and on three replicas, each group with an etcd of its own."""
+    await _compare(context, 3, on_etcd=True)
+
+
+async def _compare(context: BenchContext, more: int, *, on_etcd: bool) -> None:
     if (why := CpuGroup.missing()) is not None:
         context.skipped = f"the replicas cannot be limited: {why}"
         return
     async with AsyncExitStack() as stack:
         loads = []
-        for added, port_base in ((_ADDED, context.port_base), (0, context.port_base + PORTS_APART)):
+        for added, port_base in ((more, context.port_base), (0, context.port_base + PORTS_APART)):
             context.step(f"starting {3 + added} replicas")
-            front = await stack.enter_async_context(_cluster(context, added, port_base))
-            loads.append(load := _ReadLoad(front, context.settings.seconds))
+            front = await stack.enter_async_context(_cluster(context, added, port_base, on_etcd))
+            loads.append(load := _ReadLoad(front, context.settings.seconds, _WRITERS * (2 if on_etcd else 1)))
             await stack.enter_async_context(api.watching(front, await load.prepare(), load.count_events))
         for load in context.turns(loads):
             replicas = len(load.front.endpoints)
@@ -64,15 +73,18 @@ async def non_voting(context: BenchContext) -> None:
 
 
 @asynccontextmanager
-async def _cluster(context: BenchContext, added: int, port_base: int) -> AsyncIterator[ApiFront]:
+async def _cluster(context: BenchContext, added: int, port_base: int, on_etcd: bool) -> AsyncIterator[ApiFront]:
     """Start a cluster. Its endpoints are those that the Service ``kubernetes`` gives to pods."""
-    # The flag has no effect on the three replicas that vote.
-    async with started(OURS, context.folder / f"added-{added}", port_base, None, ("--non-voting",), tls=True) as ours:
+    flags = () if on_etcd else ("--non-voting",)  # the flag has no effect on the three replicas that vote
+    async with started(
+        OURS, context.folder / f"added-{added}", port_base, None, flags, tls=True, on_etcd=on_etcd
+    ) as ours:
         front = of_replicas(ours)
         async with MembersClient(ours.clients, credentials=ours.cluster.credentials()) as members:
             for _ in range(added):
                 replica = ours.cluster.add_replica()
-                await members.add(replica.peer, learner=True)
+                if not on_etcd:
+                    await members.add(replica.peer, learner=True)
                 ours.endpoints[replica.name] = replica.client
                 await ours.restart(replica.name)
         await working(of_replicas(ours))
@@ -102,7 +114,8 @@ def _limited(ours: BenchCluster) -> Iterator[None]:
 class _ReadLoad:
     """The clients of one cluster. They read and watch a few pods."""
 
-    def __init__(self, front: ApiFront, seconds: float) -> None:
+    def __init__(self, front: ApiFront, seconds: float, writers: int) -> None:
+        self._writers = writers
         self.front = front
         self._seconds = seconds
         self._events = 0
@@ -124,7 +137,7 @@ class _ReadLoad:
     async def watch(self) -> float:
         """Change the pods again and again. Return the events per second, until every watch has had every change."""
         self._events, began_s = 0, time.monotonic()
-        changes = len((await self._send(_WRITERS, self._changes)).latencies_s)
+        changes = len((await self._send(self._writers, self._changes)).latencies_s)
         end_s = time.monotonic() + _CATCH_UP_S
         while self._events < changes * _WATCHES:
             if time.monotonic() > end_s:

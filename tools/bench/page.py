@@ -10,7 +10,7 @@ from typing import Final, TypedDict
 
 from tools.bench.figures import Result, table
 
-__all__ = ["SECTIONS", "CaseRecord", "PageSection", "page"]
+__all__ = ["BY_DEFAULT", "SECTIONS", "CaseRecord", "PageSection", "page"]
 
 _WIDTH: Final = 140
 
@@ -95,6 +95,17 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "evenly over the endpoints of the Service `kubernetes`, and read or watch 20 pods over TLS.",
         ("five replicas", "three replicas"),
     ),
+    "etcd-pods": PageSection(
+        "Starting pods on etcd",
+        "As in [Starting pods](#starting-pods), but our three replicas also keep their state in three members of etcd.",
+        ("Quarterdeck", "stock"),
+    ),
+    "etcd-replicas": PageSection(
+        "More replicas on etcd",
+        "The load and the limits are those of [Replicas that do not vote](#replicas-that-do-not-vote), but with six "
+        "writers instead of three, so that every replica has one. etcd is not limited.",
+        ("six replicas", "three replicas"),
+    ),
     "idle": PageSection(
         "An idle cluster",
         "The figures are sums over all processes. Quarterdeck is the cluster of `make cluster`, with three replicas, "
@@ -114,6 +125,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         ("Quarterdeck", "restic alone"),
     ),
 }
+#: The cases of a run without --only. Those with etcd as our store would add seven minutes.
+BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith("etcd-"))
 
 _METHOD: Final = (
     "Quarterdeck and its competitor run on the same machine, and take turns. That machine also runs the load "

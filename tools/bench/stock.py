@@ -39,9 +39,9 @@ def control_planes(context: BenchContext) -> list[str]:
 
 
 @asynccontextmanager
-async def control_plane(context: BenchContext, kind: str) -> AsyncIterator[ApiFront]:
+async def control_plane(context: BenchContext, kind: str, *, on_etcd: bool = False) -> AsyncIterator[ApiFront]:
     """Start a new control plane, wait until its controllers work, and delete it at the end."""
-    async with context.store(kind, tls=True) as peer:
+    async with context.store(kind, tls=True, on_etcd=on_etcd and kind != PEER) as peer:
         if kind != PEER:
             await working(front := of_replicas(peer))
             yield front

@@ -28,6 +28,7 @@ from tests.unit.chaos.shop import CART, DB, LABELS, OWN, Shop
 #: These faults hit processes of the cluster, or bring their own objects. A fault without victims must be listed here,
 #: or is injected by the test of the invariant.
 WITHOUT_PODS = {
+    "store-full", "store-defragment",
     "machine-backup", "machine-join",
     "autoscaled-app", "compact", "crowd", "disconnect", "flood", "kubelet-add", "kubelet-cut-off", "kubelet-kill",
     "member-add", "memory-pressure", "node-add", "poison", "tenant",

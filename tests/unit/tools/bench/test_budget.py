@@ -7,11 +7,11 @@ import pytest
 from controlplane.base.errors import ConfigError
 from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, expected
 from tools.bench.cases import CASES
-from tools.bench.page import SECTIONS
+from tools.bench.page import BY_DEFAULT
 
 
 def test_a_complete_run_is_planned_with_a_reserve_below_40_minutes() -> None:
-    assert sum(sum(expected(name, BenchSettings())) for name in SECTIONS) < 36 * 60
+    assert sum(sum(expected(name, BenchSettings())) for name in BY_DEFAULT) < 36 * 60
 
 
 def test_every_case_has_an_expected_duration() -> None:
