@@ -66,7 +66,7 @@ class LoneStart:
         ranges = {"pods": welcome.pod_cidr, "services": welcome.service_cidr}
         try:
             if welcome.pod_cidr and read_json(self._ranges) != ranges:
-                write_json(self._ranges, ranges)
+                write_json(self._ranges, ranges, durable=True)
         except OSError as error:
             log.warning("event=ranges_not_saved reason=%s", error)
 
@@ -93,7 +93,7 @@ class LoneStart:
         node = await self._client.get(Node, self._name, serializable=True)
         if self._welcomed.is_set() or node_is_out_of_service(node) or ranges.get("pods") != node.spec.podCIDR:
             return
-        write_json(self._ranges, ranges | {"alone": True})
+        write_json(self._ranges, ranges | {"alone": True}, durable=True)
         self._network.assign(node.spec.podCIDR, str(ranges.get("services", "")))
         self._set_alone(is_alone=True)
         await self._network.wait_policies()

@@ -47,6 +47,9 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]
@@ -112,7 +115,7 @@ class Layout:
         if {path.name for path in self.root.iterdir()} <= _OWN_NAMES and self.root.stat().st_uid == os.geteuid():
             _hide(self.root)  # do not change the mode of a directory that belongs to another user or has other files
         if marked is None or version != FORMAT_VERSION:
-            write_json(self._format, {"version": FORMAT_VERSION})
+            write_json(self._format, {"version": FORMAT_VERSION}, durable=True)
 
     def make_pod(self, uid: str) -> None:
         """Create a pod's directory, and the agent's directories in it. Raises OSError."""
@@ -200,17 +203,14 @@ def _hide(directory: Path) -> None:
         directory.chmod(_PRIVATE)
 
 
-def write_atomic(path: Path, data: bytes) -> None:
-    """Replace a file atomically. Only its owner can read it. Raises OSError."""
-    temporary = path.with_name(f".{path.name}.tmp")
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as written:
-        written.write(data)
-    os.replace(temporary, path)
+def write_atomic(path: Path, data: bytes, *, durable: bool = False) -> None:
+    """Replace a private file. Records of pods need not be durable, because a reboot ends the pods. Raises OSError."""
+    replace_file(path, data, durable=durable)
 
 
-def write_json(path: Path, value: dict[str, Any]) -> None:
+def write_json(path: Path, value: dict[str, Any], *, durable: bool = False) -> None:
     """Replace a file with a JSON object. Raises OSError."""
-    write_atomic(path, json.dumps(value, sort_keys=True).encode())
+    write_atomic(path, json.dumps(value, sort_keys=True).encode(), durable=durable)
 
 
 def read_json(path: Path) -> dict[str, Any] | None:

@@ -23,6 +23,9 @@ from typing import Any, Final
 from chaos.agent.config import ChaosAgentConfig, ProcessConfig
 from chaos.cluster.undo import FaultError
 from chaos.faults.resources import CpuGroup, MemoryHogs
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.local import damage, pods
@@ -306,9 +309,7 @@ class Orders:
             raise StatusError(
                 Code.FAILED_PRECONDITION, f"{process.name} has no failpoints-file in the agent's configuration"
             )
-        temporary = process.failpoints_file.with_suffix(".tmp")
-        temporary.write_text(spec)
-        os.replace(temporary, process.failpoints_file)
+        replace_file(process.failpoints_file, spec.encode(), mode=0o644, durable=False)
         pid, _ = self.stat(process.name)
         if pid and catches(pid, signal.SIGUSR2):
             _signal(pid, signal.SIGUSR2)
@@ -318,17 +319,8 @@ class Orders:
             )
 
     def _save(self, orders: dict[str, Order]) -> None:
-        temporary = self._path.with_suffix(".tmp")
-        with temporary.open("w", encoding="utf-8") as file:
-            json.dump({"version": _FORMAT, "orders": [asdict(order) for order in orders.values()]}, file)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, self._path)
-        directory = os.open(self._path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        saved = {"version": _FORMAT, "orders": [asdict(order) for order in orders.values()]}
+        replace_file(self._path, json.dumps(saved).encode())
         self.in_force = orders
 
     def _load(self) -> dict[str, Order]:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import heapq
 import json
-import os
 import random
 import select
 import signal
@@ -25,6 +24,10 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 
 __all__ = ["Pacer", "ShaperOrder", "main"]
 
@@ -171,10 +174,7 @@ class _Shaper:
                 "delayed_ms_max": round(self._done.delayed_ms_max, 1),
             }
         )  # fmt: skip
-        path = Path(self._order.stats)
-        temporary = path.with_suffix(".tmp")
-        temporary.write_text(text)
-        os.replace(temporary, path)
+        replace_file(Path(self._order.stats), text.encode(), mode=0o644, durable=False)
 
 
 def _ends_stream(frame: bytes) -> bool:

@@ -17,6 +17,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.private_files import open_private
 
@@ -130,17 +133,8 @@ class UndoList:
 
     def _save(self, entries: list[Entry]) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o711)
-        temporary = self.path.with_suffix(".tmp")
-        with open(temporary, "w", encoding="utf-8", opener=open_private) as file:
-            json.dump({"version": FORMAT_VERSION, "entries": [_written(entry) for entry in entries]}, file, indent=1)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, self.path)
-        directory = os.open(self.path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        saved = {"version": FORMAT_VERSION, "entries": [_written(entry) for entry in entries]}
+        replace_file(self.path, json.dumps(saved, indent=1).encode())
         self._entries = entries
 
     def _load(self) -> list[Entry]:

@@ -14,7 +14,9 @@ from typing import Final
 import yaml
 
 from chaos.cluster.undo import JSON, ImpossibleError
-from controlplane.base.private_files import write_private_text
+from controlplane.base.atomic_files import (
+    replacing,
+)
 from controlplane.base.text import read_text
 from controlplane.kube.encoding.config_file import read_settings_file
 from controlplane.kube.encoding.documents import load_settings
@@ -73,9 +75,7 @@ def _replace(path: Path, text: str) -> None:
     path = path.resolve()
     if path.exists() and _text(path) == text:
         return
-    temporary = path.with_name(f"{path.name}.tmp")
-    write_private_text(temporary, "")
-    temporary.write_bytes(text.encode(errors="surrogateescape"))
-    if path.exists():
-        temporary.chmod(path.stat().st_mode)
-    os.replace(temporary, path)
+    with replacing(path) as file:
+        file.write(text.encode(errors="surrogateescape"))
+        if path.exists():
+            os.fchmod(file.fileno(), path.stat().st_mode)

@@ -8,7 +8,6 @@ deleted.
 from __future__ import annotations
 
 import json
-import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -16,7 +15,10 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.private_files import write_private_text
+from controlplane.base.atomic_files import (
+    remove_temporary_files,
+    replace_file,
+)
 from controlplane.local import programs
 from controlplane.local.processes import Processes
 
@@ -107,18 +109,13 @@ class GeneratorFiles:
     def write(self, value: GeneratorOrder | GeneratorTally) -> None:
         """Replace the order or the tally."""
         path = self._order if isinstance(value, GeneratorOrder) else self._tally
-        write_private_text(_temporary(path), json.dumps(asdict(value)))
-        os.replace(_temporary(path), path)
+        replace_file(path, json.dumps(asdict(value)).encode(), durable=False)
 
     def remove(self) -> None:
         """Delete both files, and the temporary files of a writer that was killed."""
         for path in (self._order, self._tally):
             path.unlink(missing_ok=True)
-            _temporary(path).unlink(missing_ok=True)
-
-
-def _temporary(path: Path) -> Path:
-    return path.with_name(f"{path.name}.new")
+            remove_temporary_files(path)
 
 
 class Generators:

@@ -24,7 +24,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from controlplane.base.atomic_files import write_private, write_public
+from controlplane.base.atomic_files import (
+    write_private,
+    write_public,
+)
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
 
@@ -35,6 +38,7 @@ __all__ = [
     "Certificate",
     "KeyPair",
     "SigningRequest",
+    "complete_pair",
     "issued_by",
     "issuers_of",
     "read_certificate",
@@ -61,14 +65,35 @@ class KeyPair:
     key: bytes
 
     def save(self, certificate: Path, key: Path) -> None:
-        """Write both files atomically. The key is written first, with mode 0600, so it is never older than its
-        certificate.
+        """Write both files. If a crash separates them, :func:`complete_pair` finds the certificate of the new key.
 
         Raises:
             ConfigError: a folder cannot be written.
         """
+        write_public(_pending(certificate), self.certificate)
         write_private(key, self.key)
         write_public(certificate, self.certificate)
+        _pending(certificate).unlink(missing_ok=True)
+
+
+def complete_pair(certificate: Path, key: Path) -> None:
+    """Finish an interrupted :meth:`KeyPair.save` that has already replaced the key. Raises ConfigError."""
+    if _pending(certificate).exists() and key.exists():
+        pending, public = _read(_pending(certificate)), _private_key(_read(key)).public_key()
+        if x509.load_pem_x509_certificate(pending).public_key() == public:
+            write_public(certificate, pending)
+        _pending(certificate).unlink(missing_ok=True)
+
+
+def _pending(certificate: Path) -> Path:
+    return certificate.with_name(f".{certificate.name}.pending")
+
+
+def _private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+    with contextlib.suppress(ValueError, TypeError, UnsupportedAlgorithm):
+        if isinstance(key := serialization.load_pem_private_key(pem, password=None), ec.EllipticCurvePrivateKey):
+            return key
+    raise ConfigError("a private key is damaged, or is not an ECDSA key")
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError
 
 __all__ = ["default_folder", "variables", "write_scripts"]
@@ -59,10 +62,7 @@ def write_scripts(folder: Path) -> None:
                 raise ConfigError(f"{folder / name} is another program, and was not replaced; choose another --dir")
         for name, text in scripts.items():
             if found.get(name) != os.fsencode(text) or not os.access(folder / name, os.X_OK):
-                new = folder / f".{name}.{os.getpid()}"
-                new.write_bytes(os.fsencode(text))
-                new.chmod(0o755)
-                new.replace(folder / name)
+                replace_file(folder / name, os.fsencode(text), mode=0o755)
     except OSError as error:
         raise ConfigError(f"cannot write to {folder}: {error.strerror}; choose another folder with --dir") from error
 

@@ -11,10 +11,13 @@ So it is suitable only for replicas and agents, which use neither.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 
 __all__ = ["Clocks", "library"]
 
@@ -51,10 +54,8 @@ class Clocks:
             marker.touch()
         else:
             marker.unlink(missing_ok=True)
-        temporary = self._folder / f"{name}.tmp"
         # A rate of 1 is written too: if the file names no rate, libfaketime keeps the previous one.
-        temporary.write_text(f"{offset_s:+.3f}s x{rate:g}\n")
-        os.replace(temporary, self._file(name))
+        replace_file(self._file(name), f"{offset_s:+.3f}s x{rate:g}\n".encode(), mode=0o644, durable=False)
         (self._folder / f"{name}{_UNTIL_STARTED}").unlink(missing_ok=True)
 
     def right(self, name: str) -> None:

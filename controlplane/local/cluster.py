@@ -38,6 +38,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from controlplane.base import failpoints, identity
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE
@@ -425,9 +428,7 @@ class LocalCluster:
             ConfigError: there is no such replica.
         """
         path = self._failpoints(self.replica(name).name)
-        temporary = path.with_suffix(".tmp")
-        temporary.write_text(spec)
-        os.replace(temporary, path)
+        replace_file(path, spec.encode(), mode=0o644, durable=False)
         pid = self.processes.pid(name)
         # The signal would kill a process without a handler for it.
         return pid is not None and catches(pid, signal.SIGUSR2) and self.processes.signal(name, signal.SIGUSR2)

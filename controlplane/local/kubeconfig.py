@@ -12,9 +12,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import StatusError
 from controlplane.base.options import split_address
-from controlplane.base.private_files import write_private_text
 from controlplane.client import GrpcClient
 from controlplane.kube.api_service import NAME, NAMESPACE, api_address
 from controlplane.kube.encoding.documents import dump_yaml
@@ -89,7 +91,7 @@ def kubeconfig_of(
 
 def save(path: Path, text: str) -> None:
     """Write a kubeconfig that only its owner can read."""
-    write_private_text(path, text)
+    replace_file(path.resolve(), text.encode())
 
 
 def _chosen(path: Path, names: Sequence[str]) -> str:

@@ -30,6 +30,7 @@ from controlplane.base.pki import (
     Authority,
     Certificate,
     KeyPair,
+    complete_pair,
     issued_by,
     read_certificate,
     split_certificates,
@@ -132,6 +133,11 @@ class Pki:
         write_public(self.revoked, authority.revoke(sorted(known), now_ms=self._clock.wall_ms()))
         path.with_suffix(".key").unlink(missing_ok=True)
         path.unlink()
+
+    def complete_pairs(self) -> None:
+        """Finish the renewals that a crash has interrupted. Raises ConfigError."""
+        for key in self.folder.rglob("*.key"):
+            complete_pair(key.with_suffix(".crt"), key)
 
     def _authority(self) -> Authority:
         return Authority.load(self.ca, self._ca_key)

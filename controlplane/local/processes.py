@@ -25,6 +25,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from signal import SIGTERM, Signals
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.private_files import open_private
 from controlplane.local.procfs import boot_id, stat_of
@@ -116,9 +119,7 @@ class Processes:
             "argv": list(argv),
         }
         self._run_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        temporary = self._record(name).with_suffix(".tmp")
-        temporary.write_text(json.dumps(record))
-        os.replace(temporary, self._record(name))
+        replace_file(self._record(name), json.dumps(record).encode(), mode=0o644, durable=False)
 
     def release(self, name: str) -> None:
         """Let a process that was started with ``held`` continue. Does nothing if it has ended."""

@@ -34,6 +34,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 
@@ -389,9 +392,7 @@ def _reset_socket(writer: asyncio.StreamWriter) -> None:
 
 
 def _write(path: Path, value: Mapping[str, Any]) -> None:
-    temporary = path.with_suffix(f".{os.getpid()}.tmp")
-    temporary.write_text(json.dumps(value))
-    os.replace(temporary, path)
+    replace_file(path, json.dumps(value).encode(), mode=0o644, durable=False)
 
 
 def _read(path: Path) -> dict[str, Any] | None:

@@ -28,14 +28,15 @@ and DNS servers.
 from __future__ import annotations
 
 import json
-import os
 import secrets
 from dataclasses import asdict, dataclass, field, replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.errors import ConfigError
-from controlplane.base.private_files import write_private_text
 from controlplane.local import hints
 
 __all__ = [
@@ -261,9 +262,7 @@ class ClusterSpec:
 
     def save(self, path: Path) -> None:
         """Write the file atomically: a reader sees either the old or the new version."""
-        temporary = path.with_suffix(".tmp")
-        write_private_text(temporary, json.dumps(asdict(self), indent=2) + "\n")
-        os.replace(temporary, path)
+        replace_file(path, json.dumps(asdict(self), indent=2).encode() + b"\n")
 
     @classmethod
     def load(cls, path: Path) -> ClusterSpec:

@@ -25,8 +25,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
 
+from controlplane.base.atomic_files import (
+    TEMPORARY_PREFIX,
+    make_folder,
+    replacing,
+    write_private,
+)
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
-from controlplane.base.pki import write_private
 from controlplane.kube.backups import BackupSettings
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
@@ -284,16 +289,13 @@ def _last_index(names: Iterable[str], cluster: str) -> int:
 
 
 async def _fetch_file(path: Path, name: str, size: int, ask: Callable[[Mapping[str, Any]], Awaitable[Any]]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    partial = path.with_name(".fetching")
-    try:
-        with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            while file.tell() < size:
-                check_reserve(path.parent)
-                if not file.write(base64.b64decode((await ask({"file": name, "offset": file.tell()}))["data"])):
-                    raise StorageError(f"the replica's copy of {name} has changed meanwhile")
-            file.flush()
-            await asyncio.to_thread(os.fsync, file.fileno())
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
+    make_folder(path.parent)
+    for left in path.parent.glob(f"{TEMPORARY_PREFIX}*"):  # only this command writes here
+        left.unlink()
+    with replacing(path) as file:
+        while file.tell() < size:
+            check_reserve(path.parent)
+            if not file.write(base64.b64decode((await ask({"file": name, "offset": file.tell()}))["data"])):
+                raise StorageError(f"the replica's copy of {name} has changed meanwhile")
+        file.flush()
+        await asyncio.to_thread(os.fsync, file.fileno())  # so that the final sync does not block the loop for long

@@ -48,6 +48,7 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
         ConfigError, ProcessError: a process does not start, or ended soon after its start.
     """
     clock = SystemClock()
+    pki_of(running.folder).complete_pairs()
     if not machine.replica:
         machine = await certify_address(running, machine, clock)
     addresses = MachineAddresses(running.folder, machine, clock=clock, rand=SystemRand())

@@ -18,6 +18,9 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.firewall import Firewall
@@ -207,8 +210,7 @@ class MachineNetwork:
         """Save the current problem of the network for another process of this machine; empty: there is none."""
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._problem_record.with_suffix(".new").write_text(problem)
-            self._problem_record.with_suffix(".new").replace(self._problem_record)
+            replace_file(self._problem_record, problem.encode(), durable=False)
         except OSError as error:
             log.warning("event=pod-network-problem-not-saved reason=%s", error)
 
@@ -298,9 +300,7 @@ class MachineNetwork:
         if self._cni_file.is_file() and self._cni_file.read_bytes() == text.encode():
             return
         self._cni_file.parent.mkdir(parents=True, exist_ok=True)
-        unfinished = self._cni_file.with_suffix(".new")  # the runtime must not read a part of the file
-        unfinished.write_text(text)
-        unfinished.replace(self._cni_file)
+        replace_file(self._cni_file, text.encode(), mode=0o644)
 
     # -- commands ----------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,9 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Final, Self
 
+from controlplane.base.atomic_files import (
+    replace_file,
+)
 from controlplane.base.failure_timings import HUNG_S
 
 __all__ = ["ServingReport", "report_path"]
@@ -61,10 +64,9 @@ class ServingReport:
 
     def save(self, path: Path) -> None:
         """Replace the file. Raises OSError, and then leaves no outdated report."""
-        data, new = self.encode(), path.with_suffix(".new")
+        data = self.encode()
         try:
-            new.write_bytes(data)
-            new.replace(path)
+            replace_file(path, data, durable=False)
         except OSError:  # on a full disk, the existing file still has its block
             try:
                 with path.open("r+b") as file:

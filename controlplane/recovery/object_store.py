@@ -26,15 +26,17 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import parse_qsl, urlsplit, urlunsplit
 
+from controlplane.base.atomic_files import (
+    TEMPORARY_PREFIX,
+    make_folder,
+    replacing,
+)
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB
-from controlplane.base.rand import SystemRand
-from controlplane.base.system import sync_to_disk
 from controlplane.recovery import bucket
 
 OPTIONS_VARIABLE: Final = bucket.OPTIONS_VARIABLE
-_TEMP_PREFIX: Final = ".tmp-"
 #: Maximum size of an object that is read into memory: a manifest, a segment or a pack of segments.
 _READ_BYTES_MAX: Final = 96 * MIB
 #: Temporary files older than this were left by a writer that was killed.
@@ -171,21 +173,12 @@ class _Folder:
     @contextmanager
     def writing(self, name: str) -> Iterator[BinaryIO]:
         path = self._root / name
-        temporary = path.with_name(f"{_TEMP_PREFIX}{SystemRand().token(8).hex()}")
         with _refusals("write", str(path)):
-            _make_folder(path.parent)
+            make_folder(path.parent)
             check_reserve(path.parent)
             _sweep(path.parent)
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            try:
-                with os.fdopen(descriptor, "wb") as file:
-                    yield file
-                    file.flush()
-                    sync_to_disk(file.fileno())
-                os.replace(temporary, path)
-                _sync_folder(path.parent)
-            finally:
-                temporary.unlink(missing_ok=True)
+            with replacing(path) as file:
+                yield file
 
     def remove(self, name: str) -> None:
         with _refusals("remove", self.locate(name)):
@@ -201,24 +194,9 @@ def _bounded(data: bytes, where: str) -> bytes:
     return data
 
 
-def _make_folder(folder: Path) -> None:
-    missing = [f for f in (folder, *folder.parents) if not f.exists()]
-    for path in reversed(missing):
-        path.mkdir(mode=0o700, exist_ok=True)
-        _sync_folder(path.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        sync_to_disk(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _sweep(folder: Path) -> None:
     """Remove temporary files of writers that were killed long ago."""
-    for path in folder.glob(f"{_TEMP_PREFIX}*"):
+    for path in folder.glob(f"{TEMPORARY_PREFIX}*"):
         try:
             if SystemClock().wall_ms() / 1000 - path.stat().st_mtime > _TEMP_AGE_S:
                 path.unlink(missing_ok=True)

@@ -7,14 +7,15 @@ store from the file, which takes as much time and memory as the start of a repli
 from __future__ import annotations
 
 import itertools
-import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from controlplane.base.atomic_files import (
+    replacing,
+)
 from controlplane.base.errors import StorageError
-from controlplane.base.system import sync_to_disk
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
@@ -85,18 +86,11 @@ def state_of_keys(keys: Iterable[KeyValue], ttls: Mapping[int, int], file: Snaps
 
 def write_snapshot(path: Path, header: SnapshotHeader, store: Store) -> None:
     """Write a store's state to a file, completely or not at all. Raises StorageError."""
-    temporary = path.with_suffix(".part")
     try:
-        with temporary.open("wb") as file:
-            for piece in encode_snapshot_file(header, store.snapshot()):
-                file.write(piece)
-            file.flush()
-            sync_to_disk(file.fileno())
-        os.replace(temporary, path)
+        with replacing(path) as file:
+            file.writelines(encode_snapshot_file(header, store.snapshot()))
     except OSError as error:
         raise StorageError(f"cannot write {path}: {error.strerror or error}", errno=error.errno or 0) from error
-    finally:
-        temporary.unlink(missing_ok=True)
 
 
 _REGISTRY = "/registry/"

@@ -70,7 +70,7 @@ class VolumeFence:
             self._save(sorted(handles), self._closed)
 
     def _save(self, handles: list[str], closed: list[str]) -> None:
-        write_json(self._path, {"handles": handles, "closed": closed})
+        write_json(self._path, {"handles": handles, "closed": closed}, durable=True)
         self._handles, self._closed = handles, closed
 
     async def run(self) -> None:

@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from controlplane.base.system import sync_directory, sync_to_disk
 from node.images.archive import DIGEST, ArchivedImage, ArchiveError, DiskRoom, get, open_archive
 from node.images.names import without_tag
 from node.images.registry import MANIFEST_BYTES_MAX
@@ -59,7 +60,7 @@ class PulledImages:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         for path in self._partial.glob(".*"):
             path.unlink()
-        write_json(self.folder / "oci-layout", {"imageLayoutVersion": "1.0.0"})
+        write_json(self.folder / "oci-layout", {"imageLayoutVersion": "1.0.0"}, durable=True)
         entries = get(read_json(self.folder / "index.json"), "manifests", list)
         self._entries = {
             get(get(one, "annotations", dict), _NAME, str): one for one in entries if isinstance(one, dict)
@@ -166,7 +167,7 @@ class PulledImages:
 
     def add(self, digest: str, data: bytes) -> None:
         """Store a small blob whose digest is verified already. Raises OSError."""
-        write_atomic(self._place(digest), data)
+        write_atomic(self._place(digest), data, durable=True)
 
     def partial(self, digest: str, size: int, room: DiskRoom, source: str) -> PartialBlob:
         """Return a blob to download. Only one caller at a time may download a blob from the same source."""
@@ -235,7 +236,9 @@ class PulledImages:
         return seen
 
     def _save(self) -> None:
-        write_json(self.folder / "index.json", {"schemaVersion": 2, "manifests": list(self._entries.values())})
+        write_json(
+            self.folder / "index.json", {"schemaVersion": 2, "manifests": list(self._entries.values())}, durable=True
+        )
 
     def _place(self, digest: str) -> Path:
         return self._blobs / digest.removeprefix("sha256:")
@@ -298,7 +301,9 @@ class PartialBlob:
             raise ArchiveError(f"the registry sent a blob with the digest sha256:{found} instead of {self._digest}")
         with _disk_errors(self._path):
             self._file.flush()
+            sync_to_disk(self._file.fileno())
             os.rename(self._path, self._target)
+            sync_directory(self._target.parent)
 
     def close(self) -> None:
         """Close the file. An incomplete file stays, and the next download continues it."""

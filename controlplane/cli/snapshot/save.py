@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import time
 from pathlib import Path
 
 import click
 
+from controlplane.base.atomic_files import (
+    replacing,
+)
 from controlplane.base.errors import Code, ConfigError, StatusError
-from controlplane.base.system import sync_directory, sync_to_disk
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
 from controlplane.client import EtcdClient, OperatorClient
@@ -43,25 +44,17 @@ async def save_snapshot(settings: CliSettings, path: Path) -> tuple[int, int]:
 
 
 async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:
-    temporary = path.with_name(path.name + ".part")
     revision = 0
     try:
-        temporary.unlink(missing_ok=True)  # left by a command that was killed
-        # Only the owner may read the file, because it contains password hashes and the contents of all objects.
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with replacing(path) as file:  # private, because it contains password hashes and all objects
             async for chunk in client.snapshot():
                 revision = chunk.revision or revision
                 file.write(chunk.data)
             file.flush()
-            sync_to_disk(file.fileno())
             size = file.tell()
-        verify(temporary)
-        os.replace(temporary, path)
-        sync_directory(path.parent)  # otherwise the new name may be lost in a power failure
+            verify(Path(file.name))
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from error
-    finally:
-        temporary.unlink(missing_ok=True)
     return revision, size
 
 

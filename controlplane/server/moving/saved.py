@@ -50,10 +50,6 @@ def save_store(data_dir: Path, saved: SavedStore) -> None:
     """Replace the file durably. Raises ConfigError."""
     saved.version = _FORMAT
     write_private(data_dir / STORE_FILE, json_format.MessageToJson(saved).encode())
-    try:
-        sync_directory(data_dir)
-    except OSError as error:
-        raise ConfigError(f"cannot write {data_dir}: {error.strerror}") from error
 
 
 def save_access(data_dir: Path, access: EtcdAccess) -> None:
