@@ -24,6 +24,9 @@ _ROOT: Final = Path(__file__).resolve().parent.parent
 _RUN_S: Final = 42 * 60
 _SLICE_MIN_S, _SLICE_MAX_S = 60, 300
 _FAILED_TEST: Final = re.compile(r"^(?:FAILED|ERROR) (tests/\S+?\.py(?:::\w+)*)", re.MULTILINE)
+#: The lines in which pytest gives the cause of a failure. Hosts often keep only the end of a long output.
+_CAUSE: Final = re.compile(r"^(?:E  |unexpected error in a log|tests/\S+\.py:\d+: \w).*", re.MULTILINE)
+_CAUSES_MAX: Final = 20
 _FAILED_SEED: Final = re.compile(r"^ *replay: (.+)$", re.MULTILINE)
 #: A test prints a line with this prefix if the report should mention something although the test passes.
 _REMARK: Final = re.compile(r"REMARK: (.+)$", re.MULTILINE)
@@ -186,6 +189,7 @@ def report(results: Sequence[StepResult]) -> Iterator[str]:
             yield f"    repeat the step: CI=true PYTHONHASHSEED=0 {result.command}"
             for command in dict.fromkeys([*tests, *_FAILED_SEED.findall(result.output)]):
                 yield f"    repeat a failure: {command}"
+            yield from (f"    {line[:300]}" for line in _CAUSE.findall(result.output)[:_CAUSES_MAX])
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

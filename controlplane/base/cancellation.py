@@ -14,7 +14,9 @@ from collections.abc import Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-__all__ = ["TaskGroup", "keep_cancellation"]
+from controlplane.base.errors import StatusError
+
+__all__ = ["TaskGroup", "keep_cancellation", "shared_task"]
 
 log = logging.getLogger("quarterdeck.cancellation")
 
@@ -64,6 +66,19 @@ def _cancel_requests() -> int:
     except RuntimeError:  # the garbage collector closes a coroutine whose loop has ended
         return 0
     return 0 if task is None else task.cancelling()
+
+
+def shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a request that several callers await through ``asyncio.shield``. If they are all cancelled, nobody needs
+    its refusal, which asyncio would log as a bug."""
+
+    def ended(task: asyncio.Task[T]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None and not isinstance(error, StatusError):
+            log.error("event=shared_task_failed error=%r", error, exc_info=error)
+
+    task = asyncio.create_task(work)
+    task.add_done_callback(ended)
+    return task
 
 
 class TaskGroup(asyncio.TaskGroup):

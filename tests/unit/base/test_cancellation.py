@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from controlplane.base.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.cancellation import TaskGroup, keep_cancellation, shared_task
 from controlplane.base.clock import ManualClock
+from controlplane.base.errors import Code, StatusError
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.workqueue import WorkQueue
 
@@ -160,3 +161,18 @@ async def test_a_work_queue_does_not_continue_with_fewer_workers():
     running = asyncio.create_task(queue.run_workers(work, 2))
     await settle()
     assert "dies-worker-0 was cancelled" in repr(running.exception())
+
+
+@pytest.mark.provokes("shared_task_failed")
+@pytest.mark.parametrize(
+    ("error", "is_logged"), [(StatusError(Code.UNAVAILABLE, "stopped"), False), (KeyError(), True)]
+)
+async def test_a_shared_task_without_callers_logs_a_bug_but_no_refusal(caplog, error, is_logged):
+    """Regression: a stopping replica logged "Task exception was never retrieved"."""
+
+    async def fail():
+        raise error
+
+    await asyncio.wait({shared_task(fail())})
+    await asyncio.sleep(0)
+    assert bool(caplog.records) == is_logged
