@@ -65,6 +65,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--service-cidr", help="Address range of Services.")
 @_setting("--cluster-cidr", help="Pod addresses; each node gets a /24.")
 @_setting("--node-heartbeat-ms", help="Interval of the agents' heartbeats.")
+@click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
 @_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
 @_setting("--snapshot-entries", help="Log entries between two snapshots of a small state.")
 @click.option(
@@ -161,6 +162,7 @@ def main(
     cluster_cidr: str,
     node_heartbeat_ms: int,
     shutdown_delay_ms: int,
+    private_metrics: bool,
     snapshot_entries: int,
     disk_reserve_bytes: int,
     quota_backend_bytes: int,
@@ -239,6 +241,7 @@ def main(
             cluster_cidr=cluster_cidr,
             node_heartbeat_ms=node_heartbeat_ms,
             shutdown_delay_ms=shutdown_delay_ms,
+            private_metrics=private_metrics,
             snapshot_entries=snapshot_entries,
             disk_reserve_bytes=disk_reserve_bytes,
             quota_backend_bytes=quota_backend_bytes,

@@ -166,6 +166,7 @@ class ReplicaConfig:
     pod_autoscaler: AutoscalerSettings = AutoscalerSettings()  # noqa: RUF009 - it is frozen
     disk_reserve_bytes: int = 0
     store_lease_s: int = LEASE_TTL_S
+    private_metrics: bool = False
 
     @property
     def me(self) -> MemberConfig:

@@ -140,6 +140,7 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
+@click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
 @click.option(
     "--start-alone/--no-start-alone",
     default=True,
@@ -245,6 +246,7 @@ def main(
     dns_address: str,
     discover: bool,
     start_alone: bool,
+    private_metrics: bool,
     shutdown_grace_s: float,
     shutdown_grace_by_priority: str,
     reserve: str,
@@ -296,6 +298,7 @@ def main(
             dns_address=dns_address,
             discover=discover,
             start_alone=start_alone,
+            private_metrics=private_metrics,
             shutdown_grace_s=shutdown_grace_s,
             shutdown_periods=parse_periods(shutdown_grace_by_priority),
             eviction=(

@@ -25,6 +25,7 @@ from aiohttp import web
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate, mark_duplicate
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import node
@@ -37,7 +38,14 @@ from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.objects import AGENT_HTTP_PORT, SLOW_DISK
 from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, Goodbye, Hello, PodStatusReport, Welcome
+from controlplane.pb.quarterdeck.v1.node_pb2 import (
+    Assignments,
+    Goodbye,
+    Hello,
+    IdentifyResponse,
+    PodStatusReport,
+    Welcome,
+)
 from controlplane.transport.tls import Reloader
 from node import metrics
 from node.agent_network import AgentNetwork
@@ -254,6 +262,8 @@ class Agent:
             {"session": self._session_check, "disk": lambda: self._disk.trouble or None},
             more_metrics=self._more_metrics,
             routes=[*self._usage_paths.metrics_routes(), *routes],
+            tls=self._tls.server("http/1.1") if self._tls is not None else None,
+            private_metrics=self._config.private_metrics,
         )
 
     async def _more_metrics(self) -> bytes:
@@ -302,6 +312,9 @@ class Agent:
         self._node_uid = welcome.node_uid
         self._lone_start.welcomed(welcome)
         self._volumes.cluster_id = welcome.cluster_id
+        self._server.identity = IdentifyResponse(
+            node_name=self._config.name, boot_id=self._boot_id, cluster_id=welcome.cluster_id
+        )
         if self._config.discover:
             self._client.pool.add(welcome.endpoints)
         if welcome.pod_cidr:
@@ -356,6 +369,7 @@ class Agent:
         """
         try:
             self._lock()
+            check_not_duplicate(self._layout.root)
             await self._network.prepare()
             await self._server.start(self._config.listen)
             listener = bind_http(*split_address(self._config.metrics_listen))
@@ -408,6 +422,12 @@ class Agent:
                 *([self._lone_start.run()] if self._config.start_alone and not self._images else []),
             )
             await self._end_pods(session)
+        except DuplicateMachineError as error:
+            try:
+                mark_duplicate(self._layout.root, str(error))
+            finally:
+                with keep_cancellation():
+                    await self.pods.shut_down(self._config.shutdown_grace_s, self._config.shutdown_periods)
         finally:
             session.cancel()
             await asyncio.gather(session, return_exceptions=True)

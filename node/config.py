@@ -131,6 +131,7 @@ class AgentConfig:
     own_signals: frozenset[str] = frozenset()
     provider_id: str = ""
     start_alone: bool = True
+    private_metrics: bool = False
 
     @property
     def host_ip(self) -> str:

@@ -47,9 +47,7 @@ import re
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]

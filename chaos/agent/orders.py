@@ -23,9 +23,7 @@ from typing import Any, Final
 from chaos.agent.config import ChaosAgentConfig, ProcessConfig
 from chaos.cluster.undo import FaultError
 from chaos.faults.resources import CpuGroup, MemoryHogs
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.local import damage, pods

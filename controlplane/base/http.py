@@ -3,9 +3,11 @@
 Paths, query parameters and responses are the same as in Kubernetes and etcd, so existing probes work.
 ``?verbose`` lists each check, ``?exclude=NAME`` skips a check, and ``/readyz/NAME`` runs only one.
 
-These paths return no secrets and accept no commands. Other modules may add routes that return secrets or accept
-commands, such as the JSON gateway. Those routes must authenticate every request, because the port accepts plain HTTP
-from any client. It accepts HTTPS if a connection begins with a TLS handshake. Requests from web pages are refused.
+These paths return no secrets and accept no commands, but the metrics name workloads unless they are private.
+
+Other modules may add routes that return secrets or accept commands, such as the JSON gateway. Those routes must
+authenticate every request, because the port accepts plain HTTP from any client. It accepts HTTPS if a connection begins
+with a TLS handshake. Requests from web pages are refused.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import ipaddress
 import json
 import logging
 import platform
+import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
@@ -25,15 +28,11 @@ from urllib.parse import urlsplit
 from aiohttp import web
 from aiohttp.http import HttpProcessingError, StreamWriter
 from multidict import CIMultiDict
-from prometheus_client import (
-    CONTENT_TYPE_LATEST,
-    REGISTRY,
-    CollectorRegistry,
-    disable_created_metrics,
-)
+from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, CollectorRegistry, disable_created_metrics
 from prometheus_client.core import GaugeMetricFamily
 
 from controlplane.base.exposition import SharedRendering, merged, metrics_text
+from controlplane.base.identity import ADMINS, MEMBERS, METRICS_READERS
 from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
@@ -62,6 +61,10 @@ _UNREAD_BYTES = 64 * 1024
 #: The limit of connections, and the share of the process's limit of open files that they may take.
 _CONNECTIONS_MAX, _FILES_SHARE = 20_000, 0.25
 _CERTIFICATES_PERIOD_S = 5.0
+
+_READERS = frozenset(("organizationName", group) for group in (ADMINS, MEMBERS, METRICS_READERS))
+_NAMESPACE = re.compile(rb'namespace="[^"]')
+_HIDDEN = b"# Series with a namespace are omitted: they need the certificate that `qd prometheus` configures.\n"
 
 #: Default ports. Clients may include them in Origin and omit them in Host.
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -105,6 +108,7 @@ class ObservabilityServer:
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
         tls: context for clients that use TLS. None: such connections are closed.
+        private_metrics: series with a namespace need the certificate of Prometheus, a replica or an administrator.
         outcomes: metrics that count the results of the checks.
     """
 
@@ -123,7 +127,9 @@ class ObservabilityServer:
         versions: Mapping[str, str] | None = None,
         tls: ssl.SSLContext | None = None,
         outcomes: Sequence[CheckOutcomes] = (KUBERNETES,),
+        private_metrics: bool = False,
     ) -> None:
+        self._private_metrics = private_metrics
         self._outcomes = outcomes
         self._host, self._port = split_address(listen)
         self._ready = dict(ready)
@@ -165,6 +171,7 @@ class ObservabilityServer:
             "http", runner.server, connections_max=_CONNECTIONS_MAX, files_share=_FILES_SHARE, detects_tls=True
         )
         listener.start([listening], self._tls)
+        getattr(self._tls, "on_change", []).append(self.check_certificates)
         self._checking = asyncio.get_running_loop().create_task(self._check_certificates_regularly())
         self._port = int(listening.getsockname()[1])
         self._runner, self._listener = runner, listener
@@ -212,6 +219,8 @@ class ObservabilityServer:
 
     def _own_paths(self) -> web.Application:
         app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._before_handler])
+        if self._private_metrics:
+            app.middlewares.append(_hide_workloads)
         app.router.add_get("/metrics", self._metrics)
         app.router.add_get("/version", self._version)
         app.router.add_get("/version/", self._version)  # some Kubernetes clients use this path
@@ -304,6 +313,22 @@ class ObservabilityServer:
             for outcomes in self._outcomes:
                 outcomes.count(name, endpoint, well=not outcome)
         return results
+
+
+@web.middleware
+async def _hide_workloads(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    """Omit the series that name pods, images, claims and other objects in namespaces. Only the caller's certificate
+    decides, so that Prometheus gets them even without a majority."""
+    response = await handler(request)
+    if request.path.startswith("/metrics") and isinstance(response, web.Response) and isinstance(response.body, bytes):
+        tls = request.get_extra_info("ssl_object")
+        subject = ((tls and tls.getpeercert()) or {}).get("subject", ())
+        if _READERS.isdisjoint(pair for part in subject for pair in part):
+            lines = response.body.splitlines(keepends=True)
+            response.body = b"".join(line for line in lines if not _NAMESPACE.search(line)) + _HIDDEN
+    return response
 
 
 def name_caller(request: web.BaseRequest, user: str) -> None:

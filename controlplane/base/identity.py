@@ -29,8 +29,8 @@ from typing import Final
 from controlplane.base.errors import ConfigError, QuarterdeckError
 
 __all__ = [
-    "ADMINS", "AUTHENTICATED", "MEMBERS", "NODES", "NODE_PREFIX", "USERS", "Identity", "IdentityError", "IdentityKind",
-    "identity_of_subject", "kubelet", "member", "node", "user",
+    "ADMINS", "AUTHENTICATED", "LIMITED", "MEMBERS", "MEMBER_PREFIX", "METRICS_READERS", "NODES", "NODE_PREFIX",
+    "USERS", "Identity", "IdentityError", "IdentityKind", "identity_of_subject", "kubelet", "member", "node", "user",
 ]  # fmt: skip
 
 #: The group whose users may do anything.
@@ -39,12 +39,16 @@ AUTHENTICATED: Final = "system:authenticated"
 #: The group of all users with a user certificate. It contains all authenticated users except service accounts and
 #: nodes.
 USERS: Final = "quarterdeck:users"
+#: A certificate with this group is not in ``USERS``, so its holder has only the roles that were bound to the user.
+LIMITED: Final = "quarterdeck:limited"
+#: The holders of such certificates may read private metrics, even while no replica answers.
+METRICS_READERS: Final = "quarterdeck:metrics"
 
 MEMBERS: Final = "system:members"
 NODES: Final = "system:nodes"
 NODE_PREFIX: Final = "system:node:"
+MEMBER_PREFIX: Final = "system:member:"
 
-_MEMBER_PREFIX: Final = "system:member:"
 _KUBELET_GROUPS: Final = (NODES, "quarterdeck:kubelets")
 #: Maximum length of a common name and of an organization, in characters (X.520).
 _SUBJECT_CHARS_MAX: Final = 64
@@ -66,7 +70,7 @@ class IdentityKind(StrEnum):
 
 
 _PREFIXES: Final = {
-    IdentityKind.MEMBER: _MEMBER_PREFIX,
+    IdentityKind.MEMBER: MEMBER_PREFIX,
     IdentityKind.NODE: NODE_PREFIX,
     IdentityKind.KUBELET: NODE_PREFIX,
 }
@@ -92,7 +96,7 @@ class Identity:
     def resembles_machine(self) -> bool:
         """Whether the subject has a name or a group of replicas or nodes. We issue no such certificate to a user."""
         has_group = not {MEMBERS, *_KUBELET_GROUPS}.isdisjoint(self.organizations)
-        return has_group or self.common_name.startswith((_MEMBER_PREFIX, NODE_PREFIX))
+        return has_group or self.common_name.startswith((MEMBER_PREFIX, NODE_PREFIX))
 
     @property
     def common_name(self) -> str:
@@ -130,8 +134,8 @@ def identity_of_subject(common_name: str, organizations: Sequence[str]) -> Ident
         IdentityError: the subject is invalid. The message says why.
     """
     found = tuple(organizations)
-    if common_name.startswith(_MEMBER_PREFIX) and found == (MEMBERS,):
-        identity = Identity(IdentityKind.MEMBER, common_name.removeprefix(_MEMBER_PREFIX), found)
+    if common_name.startswith(MEMBER_PREFIX) and found == (MEMBERS,):
+        identity = Identity(IdentityKind.MEMBER, common_name.removeprefix(MEMBER_PREFIX), found)
     elif common_name.startswith(NODE_PREFIX) and found in ((NODES,), _KUBELET_GROUPS):
         kind = IdentityKind.NODE if found == (NODES,) else IdentityKind.KUBELET
         identity = Identity(kind, common_name.removeprefix(NODE_PREFIX), found)

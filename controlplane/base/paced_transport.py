@@ -323,6 +323,9 @@ class PacedTransport:
             if is_first:
                 self._port.on_handshake_begun(self)
             return
+        is_revoked = getattr(self.context, "is_revoked", None)
+        if is_revoked is not None and is_revoked(self.tls):
+            raise ConnectionRefusedError("the client's certificate was revoked")
         self._send_tls_messages()
         self._establish()
         self._is_readable = self._is_readable or self._incoming.pending > 0

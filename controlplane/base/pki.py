@@ -24,12 +24,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from controlplane.base.atomic_files import (
-    write_private,
-    write_public,
-)
+from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity, IdentityError, IdentityKind, identity_of_subject, kubelet
+from controlplane.base.revocations import REVOKED_PREFIX, Revocations
 
 __all__ = [
     "CA_DAYS",
@@ -39,9 +37,12 @@ __all__ = [
     "KeyPair",
     "SigningRequest",
     "complete_pair",
+    "has_signed",
     "issued_by",
     "issuers_of",
     "read_certificate",
+    "revocation_keys",
+    "signature_of",
     "split_certificates",
     "write_private",
     "write_public",
@@ -99,7 +100,7 @@ def _private_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
 @dataclass(frozen=True, slots=True)
 class Certificate:
     """The contents of a certificate. Times are in seconds since 1970. ``names`` are the DNS names and addresses in its
-    SAN extension."""
+    SAN extension. For ``generation``, see ``revocations``."""
 
     common_name: str
     organizations: tuple[str, ...]
@@ -109,6 +110,10 @@ class Certificate:
     names: tuple[str, ...]
     is_authority: bool
     issuer: str
+    generation: int = 0
+
+    def is_revoked_by(self, revocations: Revocations) -> bool:
+        return self.generation < revocations.generation_of(self.common_name)
 
     def is_valid_at(self, now_s: float) -> bool:
         """Whether the certificate has begun and has not expired."""
@@ -170,11 +175,13 @@ class SigningRequest:
 
 
 class Authority:
-    """A certificate authority: its certificate and its signing key."""
+    """A certificate authority: its certificate and its signing key. ``revocations`` has the generations of the
+    certificates that it issues."""
 
-    def __init__(self, pair: KeyPair) -> None:
+    def __init__(self, pair: KeyPair, revocations: Revocations | None = None) -> None:
         """Raises ConfigError if the pair is damaged, does not match, or does not belong to an authority."""
         self.pair = pair
+        self._revocations = revocations or Revocations()
         try:
             self._certificate = x509.load_pem_x509_certificate(pair.certificate)
             key = serialization.load_pem_private_key(pair.key, password=None)
@@ -202,9 +209,9 @@ class Authority:
         return cls(_pair(certificate, key))
 
     @classmethod
-    def load(cls, certificate: Path, key: Path) -> Authority:
+    def load(cls, certificate: Path, key: Path, revocations: Revocations | None = None) -> Authority:
         """Load an authority. Raises ConfigError if a file is missing or damaged."""
-        return cls(KeyPair(_read(certificate), _read(key)))
+        return cls(KeyPair(_read(certificate), _read(key)), revocations)
 
     def backdated(self, now_ms: int) -> Authority:
         """Return this authority with a certificate that is valid already, for one that was made while the clock was
@@ -286,9 +293,11 @@ class Authority:
     def _sign(
         self, identity: Identity, public: CertificatePublicKeyTypes, names: Sequence[str], now_ms: int, days: float
     ) -> x509.Certificate:
+        generation = self._revocations.generation_of(identity.common_name)
         subject = x509.Name(
             [x509.NameAttribute(NameOID.ORGANIZATION_NAME, group) for group in identity.organizations]
             + [x509.NameAttribute(NameOID.COMMON_NAME, identity.common_name)]
+            + ([x509.NameAttribute(NameOID.GENERATION_QUALIFIER, str(generation))] if generation else [])
         )
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
         if identity.kind is IdentityKind.KUBELET and names:
@@ -374,6 +383,26 @@ def issuers_of(authorities: bytes, certificate: bytes) -> list[Certificate]:
     return found
 
 
+def revocation_keys(authorities: bytes) -> list[bytes]:
+    """Return the store's keys for the revocations of these authorities (PEM). Raises ConfigError."""
+    keys = (x509.load_pem_x509_certificate(one).public_key() for one in split_certificates(authorities))
+    return [REVOKED_PREFIX + x509.SubjectKeyIdentifier.from_public_key(key).digest.hex().encode() for key in keys]
+
+
+def signature_of(key: bytes, message: bytes) -> bytes:
+    """Sign a message with a private key (PEM). Raises ConfigError."""
+    return _private_key(key).sign(message, ec.ECDSA(hashes.SHA256()))
+
+
+def has_signed(certificate: bytes, message: bytes, signature: bytes) -> bool:
+    """Whether the holder of a certificate (DER) has made this signature."""
+    with contextlib.suppress(InvalidSignature):
+        if isinstance(public := x509.load_der_x509_certificate(certificate).public_key(), ec.EllipticCurvePublicKey):
+            public.verify(signature, message, ec.ECDSA(hashes.SHA256()))
+            return True
+    return False
+
+
 def split_certificates(data: bytes) -> list[bytes]:
     """Split a PEM file into its certificates, each as PEM. Raises ConfigError if there is none, or one is damaged."""
     try:
@@ -403,6 +432,7 @@ def read_certificate(data: bytes) -> Certificate:
     if len(common) != 1:
         raise ConfigError(f"the certificate has {len(common)} common names: want one")
     groups = subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
+    qualifiers = (str(one.value) for one in subject.get_attributes_for_oid(NameOID.GENERATION_QUALIFIER))
     return Certificate(
         common_name=common[0],
         organizations=tuple(str(attribute.value) for attribute in groups),
@@ -412,6 +442,7 @@ def read_certificate(data: bytes) -> Certificate:
         names=names,
         is_authority=authority,
         issuer=found.issuer.rfc4514_string(),
+        generation=next((int(one) for one in qualifiers if re.fullmatch("[0-9]{1,19}", one)), 0),
     )
 
 

@@ -17,5 +17,6 @@ The other modules support the commands:
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
 - Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),
-  ``address_checks`` (``qd address`` and ``qd api-address``), ``prometheus_config`` (``qd prometheus``).
+  ``address_checks`` (``qd address`` and ``qd api-address``), ``prometheus_config`` (``qd prometheus``),
+  ``certs_revoke``, ``certs_roles`` and ``certs_rotate`` (``qd certs``).
 """

@@ -5,31 +5,39 @@ from __future__ import annotations
 import datetime as dt
 import json
 import os
+import sys
 from pathlib import Path
+from typing import Any
 
 import click
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Certificate
+from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate
+from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
+from controlplane.cli.certs_roles import bind_role
+from controlplane.cli.certs_rotate import AuthorityRotation, RotationOptions
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.cli.options import output_option
+from controlplane.cli.global_options import given_namespace
+from controlplane.cli.options import Seconds, output_option
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.client.members_client import MembersClient
+from controlplane.kube.backups import moment_text
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import kubeconfig_of, save, servers_of, shared_address
-from controlplane.local.pki import FOLDER, IssuedCertificate, Pki
+from controlplane.local.pki import ADMIN, FOLDER, IssuedCertificate, Pki
 from controlplane.machine.api_address import load_address
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.contexts import contexts_of
-from controlplane.machine.settings import default_folder
+from controlplane.machine.settings import MachineSettings, default_folder, has_authority_key
 
 __all__ = ["certs"]
 
 #: How long to wait for an answer at the shared address of all replicas.
 _SHARED_S = 2.0
+_NAME_CHARS_MAX = 64
 _WHERE = (
     "`qd server` keeps its certificates in /var/lib/quarterdeck: run this as root, or use `qd --folder DIR certs` for "
     "another --data-dir. Only for a new cluster: qd certs init"
@@ -87,7 +95,7 @@ async def init(context: click.Context, days: int, force: bool) -> None:
     if replaces:
         trusted = _trusted(made)
         err.print(
-            "The old and the new authority are both trusted now. Next:\n"
+            "The old and the new authority are both trusted now. Next (on machines, prefer `qd certs rotate`):\n"
             f"  1. copy {trusted} to all machines that have a copy, and ca.key to those that have the old one\n"
             "  2. issue a new kubeconfig to each user, and wait two minutes, until pods trust the new authority\n"
             "  3. qd certs renew admin NAME on each machine with ca.key; issue new certificates for the others\n"
@@ -141,6 +149,8 @@ async def node(context: click.Context, name: str, addresses: tuple[str, ...], da
 @click.option(
     "--group", "-g", "groups", multiple=True, help=f"A group of the user; members of {identity.ADMINS} may do anything."
 )
+@click.option("--role", metavar="NAME", help="Give the user only this role, such as view, edit or admin.")
+@click.option("--namespace", "-n", help="With --role: the role applies only in this namespace.")
 @_days
 @click.option(
     "--kubeconfig",
@@ -156,16 +166,39 @@ async def node(context: click.Context, name: str, addresses: tuple[str, ...], da
 @click.pass_context
 @coroutine
 async def user(
-    context: click.Context, name: str, groups: tuple[str, ...], days: int, kubeconfig: Path | None, embed_certs: bool
+    context: click.Context,
+    name: str,
+    groups: tuple[str, ...],
+    days: int,
+    kubeconfig: Path | None,
+    embed_certs: bool,
+    role: str | None,
+    namespace: str | None,
 ) -> None:
     """Make the certificate of a person or a program. If etcd's authentication is enabled, NAME is the etcd user."""
+    if role == "" or namespace == "" or (namespace and not role):
+        raise click.UsageError("--namespace needs --role, and neither may be empty")
+    if role and (name == ADMIN.name or {identity.ADMINS, identity.USERS}.intersection(groups)):
+        raise click.UsageError(f"--role cannot limit the user {ADMIN.name}, {identity.ADMINS} or {identity.USERS}")
     servers = {}
     if kubeconfig is not None:
         if kubeconfig.exists():  # the file may contain the user's other clusters
             raise ConfigError(f"{kubeconfig} exists: use another file name, or remove the file first")
         servers = await _servers(settings_of(context))
-    who = identity.user(name, groups)
-    issued = _authority(context).issue(who, days=days)
+    who, pki = identity.user(name, (*groups, identity.LIMITED) if role else groups), _authority(context)
+    if role:
+        Authority.load(pki.ca, pki.ca.with_suffix(".key"))  # change no binding if the key is missing
+        await bind_role(settings_of(context), who, role, namespace := given_namespace(context))
+    had_certificate = pki.is_current(who)
+    issued = pki.issue(who, days=days)
+    if role:
+        err.print(f"{name} has the role {role} in {f'the namespace {namespace}' if namespace else 'all namespaces'}")
+        if had_certificate:
+            err.print(f"earlier certificates keep their access; if that is too much, revoke {name} and repeat this")
+    elif who.is_admin:
+        err.print(f"{name} has full access")
+    elif identity.LIMITED not in groups:
+        err.print(f"{name} has full access while the binding users-may-do-everything exists; for less, use --role")
     if kubeconfig is not None:
         text = kubeconfig_of(
             name, pki_of_command(context).files(who), servers, current=next(iter(servers)), embed=embed_certs
@@ -240,18 +273,104 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
 
 @certs.command()
 @click.argument("name")
+@click.option("--machine/--user", "is_machine", default=None, help="What NAME is, if both have this name.")
 @click.pass_context
 @coroutine
-async def revoke(context: click.Context, name: str) -> None:
-    """Revoke the certificate of NAME (alice, node-1), and remove it here. Replicas read revocations from ca.crt.crl."""
-    pki = pki_of_command(context)
-    found = [issued.path for issued in pki.all() if issued.path.stem == name and not issued.certificate.is_authority]
-    if len(found) != 1:
+async def revoke(context: click.Context, name: str, is_machine: bool | None) -> None:
+    """Revoke all certificates of the user or machine NAME, in the whole cluster. This cannot be undone, but a
+    certificate that you issue afterwards is valid."""
+    pki = _authority(context)
+    if not 0 < len(name) <= _NAME_CHARS_MAX or name.startswith((identity.MEMBER_PREFIX, identity.NODE_PREFIX)):
         raise click.UsageError(
-            f"{len(found)} certificates of {name} in {pki.folder}, but there must be one; `qd certs show` lists them"
+            f"NAME must be the plain name of a user or machine, of at most {_NAME_CHARS_MAX} characters"
         )
-    pki.revoke(found[0])
-    err.print(f"revoked: copy {pki.revoked} to the machine of every replica, into the folder of its ca.crt")
+    found = [one for one in pki.all() if one.certificate.common_name in common_names(name, is_machine)]
+    if any(one.certificate.is_authority for one in found):
+        raise click.UsageError(f"{name} is the authority: replace it with `qd certs rotate`")
+    kinds = {one.certificate.common_name != name for one in found}
+    if len(kinds) > 1:
+        raise click.UsageError(f"{name} is a user and a machine: add --user or --machine")
+    is_machine = next(iter(kinds), is_machine)
+    if (machine := MachineSettings.load(pki.folder.parent)) is not None:
+        if not machine.replica:
+            raise ConfigError("this machine has no administrator's certificate: run this on a machine with a replica")
+        await revoke_in_cluster(pki, machine.replicas, name, is_machine)
+        if name == ADMIN.name or name == machine.name:
+            return  # the running machine needs its files, and replaces the administrator's certificate itself
+    elif is_machine is None:
+        raise click.UsageError(f"0 certificates of {name} in {pki.folder}; to revoke the name, add --user or --machine")
+    else:
+        pki.revocations().revoking(common_names(name, is_machine), SystemClock().wall_ms()).add_to(pki.revoked_names)
+        err.print(
+            f"revoked: if no replica uses this folder, copy {pki.revoked_names} beside the ca.crt of one replica. "
+            f"Replicas of earlier releases each need {pki.revoked.name}"
+        )
+    for issued in found:
+        try:
+            pki.revoke(issued.path)
+        except ConfigError as error:
+            err.print(f"{pki.revoked.name}, which only earlier releases need, is unchanged: {error}")
+
+
+@certs.command()
+@output_option
+@click.pass_context
+@coroutine
+async def revoked(context: click.Context, output: str) -> None:
+    """List the revoked names. Only certificates that were issued after the shown time are valid."""
+    generations = _authority(context).revocations().generations
+    rows = [[name, moment_text(generation)] for name, generation in sorted(generations.items())]
+    as_json = json.dumps([{"name": name, "revoked": time} for name, time in rows], indent=2)
+    click.echo(as_json if output == "json" else table(["NAME", "REVOKED"], rows))
+
+
+@certs.command()
+@click.option(
+    "--days",
+    type=click.IntRange(LEAF_DAYS, 36_500),
+    default=CA_DAYS,
+    show_default=True,
+    help="How long the authority is valid.",
+)
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=Seconds(),
+    default=90,
+    show_default=True,
+    help="How long each step waits for all machines.",
+)
+@click.option(
+    "--pod-wait",
+    "pods_s",
+    type=Seconds(),
+    default=120,
+    show_default=True,
+    help="How long pods get to load the new ca.crt.",
+)
+@click.option("--force", is_flag=True, help="Go on without the machines that do not follow, which locks them out.")
+@click.option(
+    "--revoke-tokens",
+    is_flag=True,
+    help="Also end the tokens of all service accounts. Then restart the pods that use the API.",
+)
+@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.pass_context
+@coroutine
+async def rotate(context: click.Context, /, yes: bool, **options: Any) -> None:
+    """Replace the authority on all machines while applications serve. All users need new kubeconfigs afterwards.
+
+    If the command is interrupted or a machine is off, the cluster keeps working: run the command again.
+    """
+    folder = _authority(context).folder.parent
+    if (machine := MachineSettings.load(folder)) is None or not has_authority_key(folder):
+        raise ConfigError(
+            "run this on a machine of `qd server` or `qd join` that has the authority's key. For other clusters, see "
+            "`qd certs init --force`"
+        )
+    if not yes and sys.stdin.isatty():
+        click.confirm("Replace the authority, and invalidate the certificates of all users?", abort=True, err=True)
+    await AuthorityRotation(folder, machine, RotationOptions(**options), SystemClock()).run()
 
 
 @certs.command()

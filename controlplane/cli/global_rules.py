@@ -318,13 +318,13 @@ RULES: Final[dict[str, CommandRules]] = {
     **_all(
         replace(_LOCAL, endpoints=_this_machine(_nearest_folder)), "images", "images list", "images pull", "images rm"
     ),
-    **_verbs(_CERTS, "certs", "init renew retire revoke show"),
+    **_verbs(_CERTS, "certs", "init renew retire revoke revoked rotate show"),
     **_verbs(_CERTS, "certs issue", "member node"),
     "certs issue user": replace(
         _CERTS,
-        endpoints=_if("kubeconfig", HONOURED, _pki_endpoints),
-        folder=_if("kubeconfig", HONOURED, _pki_folder),
-        namespace=Refusal("a certificate is valid in all namespaces", "Leave out the option, and use a RoleBinding"),
+        endpoints=_if("kubeconfig", HONOURED, _if("role", HONOURED, _pki_endpoints)),
+        folder=_if("kubeconfig", HONOURED, _if("role", HONOURED, _pki_folder)),
+        namespace=_if("role", HONOURED, Refusal("a certificate is valid in all namespaces", "Add --role")),
     ),
     # the local cluster
     **_verbs(_LOCAL, "local", "down status start stop kill add-node"),

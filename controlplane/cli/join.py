@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +14,11 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.base.pki import split_certificates
+from controlplane.base.pki import read_certificate, split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import (
+    end_if_duplicate,
     greet,
     log_what_matters,
     machine_options,
@@ -31,8 +33,9 @@ from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
 from controlplane.machine.etcd_access import etcd_of
-from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, verify_machine
+from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, identify, renew, verify_machine
 from controlplane.machine.newcomer import join as ask_to_join
+from controlplane.machine.own_certificates import recertify
 from controlplane.machine.removed import MachineRemovedError, is_removed
 from controlplane.machine.routes import check_tunnel, enable_forwarding
 from controlplane.machine.running import COMMAND, MAKE_ROOM, MachineProcesses, processes_of
@@ -71,6 +74,7 @@ async def join(
 
     If this machine has already joined, only run it, as `qd server` does. Then it needs no token, and ADDRESS
     tells it where its cluster has moved or was restored. A machine without a replica need not be stopped for that.
+    With a token, such a machine replaces a certificate that has expired or was revoked.
     """
     folder, words = read_machine_settings(config, options)
     take_store_options(words)  # one file may serve all machines, and the cluster passes on its store
@@ -87,7 +91,11 @@ async def join(
     shown = JoinToken.parse(token) if token is not None else None
     log_what_matters()
     changes_nothing_else = not words and (not installs or is_installed(folder))
+    await end_if_duplicate(folder)
+    is_renewed = where is not None and shown is not None and await _renew_with_token(folder, words, where, shown)
     if where is not None and changes_nothing_else and await _redirect_running(folder, where, shown):
+        return
+    if is_renewed and changes_nothing_else and processes_of(folder).pid(COMMAND) is not None:
         return
     warn_about_machine(folder, words, err.print)
     with MachineProcesses(folder, say=err.print) as running:
@@ -117,6 +125,31 @@ async def join(
                 await run(running, machine, greet if etcd_of(folder) else _greet_newcomer)
     if installs:
         install(folder, err.print)
+
+
+async def _renew_with_token(folder: Path, words: dict[str, Any], where: str, token: JoinToken) -> bool:
+    """Get a new certificate for a machine without a replica, if its cluster no longer accepts or renews the present
+    one. Return whether it did. Raises JoinError."""
+    if (saved := MachineSettings.load(folder)) is None or saved.replica:
+        return False
+    machine, files = saved.changed(words), pki_of(folder).files(identity.node(saved.name))
+    try:
+        met = await verify_machine(where, token, SystemClock())
+        _, digest = await identify(met.entrance, met.authorities, check_address=False)
+    except JoinError:  # `continue_as` reports it
+        return False
+    if digest != machine.cluster_digest and token.authority != authority_digest(files.ca.read_bytes()):
+        return False
+    try:
+        has_moved = machine.address not in read_certificate(files.cert.read_bytes()).names
+        await renew([met.entrance], files, certificate=has_moved, address=machine.address if has_moved else "")
+    except JoinError as error:
+        if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # the cluster has no majority
+            return False
+        await recertify(folder, machine, met.entrance, met.authorities, token)
+        err.print(f"{met.entrance} has issued a new certificate for {machine.name}")
+        return True
+    return False
 
 
 async def _redirect_running(folder: Path, where: str, token: JoinToken | None) -> bool:

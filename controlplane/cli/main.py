@@ -60,7 +60,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "diff": ("controlplane.cli.diff", "diff", "Show how the cluster differs from a snapshot"),
     "backup": ("controlplane.cli.backup", "backup", "Back up the cluster with its volumes, and restore them"),
     "snapshot": ("controlplane.cli.snapshot", "snapshot", "Save, verify and restore snapshots of the whole state"),
-    "certs": ("controlplane.cli.certs", "certs", "Make, renew and show certificates"),
+    "certs": ("controlplane.cli.certs", "certs", "Make, revoke and replace certificates"),
     "local": ("controlplane.cli.local", "local", "Run a whole cluster on this machine"),
     "envtest": ("controlplane.envtest.cli", "envtest", "Run the tests of an operator on a control plane of their own"),
     "chaos": ("chaos.cli", "chaos", "Inject faults and check what happened"),

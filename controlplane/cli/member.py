@@ -220,11 +220,21 @@ async def update(context: click.Context, which: str, peer: str, output: str) -> 
 @click.pass_context
 @coroutine
 async def remove(context: click.Context, which: str, output: str) -> None:
-    """Remove a member for good. Its replica stops, and cannot return with its old data."""
-    async with _client(settings_of(context)) as client:
-        gone = await _find(client, which)
+    """Remove a member for good. Its replica stops, and cannot return with its old data.
+
+    The certificates of a machine of `qd server` or `qd join` are revoked.
+    """
+    from controlplane.cli.certs_revoke import machine_credentials, revoke_removed  # a slow import: cryptography
+
+    settings = settings_of(context)
+    async with _client(settings) as client:
+        gone, tls = await _find(client, which), await machine_credentials(settings)
+        others = [_address(one.clientURLs) for one in await client.members() if one.clientURLs and one.ID != gone.ID]
         await client.remove(gone.ID)
         err.print(f"member {gone.name or which} ({gone.ID:x}) removed")
+        if tls is not None and gone.name:
+            await revoke_removed(others, tls, [gone.name])
+            err.print("it also had the keys of an administrator: if others can read its disk, run `qd certs rotate`")
         if output == "json":
             click.echo(json.dumps(asdict(_row(gone, 0)), indent=2))
 

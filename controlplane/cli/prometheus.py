@@ -13,7 +13,10 @@ from typing import Final
 import aiohttp
 import click
 
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
+from controlplane.base.identity import LIMITED, METRICS_READERS, user
+from controlplane.base.pki import CA_DAYS
 from controlplane.base.system import exit_unless_linux
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.cli.included_files import included_folder
@@ -25,7 +28,9 @@ from controlplane.local import prometheus as local_prometheus
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.prometheus import PROMETHEUS
 from controlplane.machine.api_address import load_address
+from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.transport.tls import TlsFiles
 
 __all__ = ["prometheus"]
 
@@ -33,6 +38,7 @@ __all__ = ["prometheus"]
 _RUN_INTERVAL_S, _LOCAL_INTERVAL_S, _INTERVAL_S = 1, 5, 15
 #: This query has a result once the graphs show the state before an experiment.
 _HAS_SAMPLES: Final = 'count_over_time(up{job="kube-apiserver"}[5s]) >= 3'
+_READER: Final = user("quarterdeck-prometheus", (METRICS_READERS, LIMITED))
 _ANSWER_S: Final = 3.0
 _START_S: Final = 60.0
 _POLL_S: Final = 0.2
@@ -71,6 +77,10 @@ async def prometheus(
     files = {name: included_folder("deploy").resolve() / name for name in (RULES, DASHBOARD)}
     if folder is not None and not run and discovery.ca is not None:
         files["ca.crt"], discovery = discovery.ca, replace(discovery, ca=Path("ca.crt"))
+    reader = _reader_certificate(settings) if local is None else None
+    if folder is not None and reader is not None:
+        copies = {"ca.crt": reader.ca, "prometheus.crt": reader.cert, "prometheus.key": reader.key}
+        files, reader = files | copies, TlsFiles(*map(Path, copies))
     text = configuration(
         discovery,
         cluster=cluster_name or ("quarterdeck" if local is None else "local"),
@@ -79,6 +89,7 @@ async def prometheus(
         replica_interval_s=_RUN_INTERVAL_S if run else None,
         etcd=[] if local is None else [member.client for member in local.spec.store],
         etcd_tls=local.pki.admin if local is not None and local.spec.tls else None,
+        reader=reader,
     )
     if folder is None:
         click.echo(text, nl=False)
@@ -91,6 +102,23 @@ async def prometheus(
         click.echo("\n".join(map(str, written)))
 
 
+def _reader_certificate(settings: CliSettings) -> TlsFiles | None:
+    """Return the certificate for private metrics, if this machine's cluster has them. It allows nothing else, and lasts
+    as long as the authority, because its expiry would end all scrapes."""
+    if (own := settings.tls_files()) is None:
+        return None
+    folder = own.ca.absolute().parent.parent
+    machine, pki = MachineSettings.load(folder), pki_of(folder)
+    if machine is not None and not machine.cluster.private_metrics:
+        return None
+    if machine is None or not has_authority_key(folder):
+        err.print("if the cluster has private metrics, run this command on a machine with the authority's key")
+        return None
+    if not pki.is_current(_READER):
+        pki.issue(_READER, days=CA_DAYS)
+    return pki.files(_READER)
+
+
 def _write(folder: Path, contents: dict[str, bytes], *, force: bool) -> list[Path]:
     """Write the files, and return their paths. Without ``force``, write nothing if an existing file differs."""
     files = {folder / name: data for name, data in contents.items()}
@@ -100,7 +128,7 @@ def _write(folder: Path, contents: dict[str, bytes], *, force: bool) -> list[Pat
             fail(f"existing files differ: {', '.join(differing)}; replace them with --force, or choose another folder")
         folder.mkdir(parents=True, exist_ok=True)
         for path, data in files.items():
-            path.write_bytes(data)
+            replace_file(path.resolve(), data, mode=0o600 if path.suffix == ".key" else 0o644)
     except OSError as error:
         fail(f"cannot write {error.filename}: {error.strerror}")
     return list(files)

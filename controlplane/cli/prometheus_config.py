@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import yaml
 
+from controlplane.local.cluster import EVERY_NAME
 from controlplane.transport.tls import TlsFiles
 
 __all__ = ["DASHBOARD", "RULES", "SERVER_NAME", "Discovery", "configuration"]
@@ -61,6 +62,7 @@ def configuration(
     replica_interval_s: int | None = None,
     etcd: Sequence[str] = (),
     etcd_tls: TlsFiles | None = None,
+    reader: TlsFiles | None = None,
 ) -> str:
     """Return the text of prometheus.yml.
 
@@ -68,6 +70,7 @@ def configuration(
         cluster: the value of the label ``cluster``.
         interval_s, replica_interval_s: the scrape interval, and another one for the replicas and their store.
         etcd, etcd_tls: the members of an external store, and a client certificate for them.
+        reader: the client certificate for private metrics.
     """
 
     def job(name: str, *relabeling: dict[str, Any], **settings: Any) -> dict[str, Any]:
@@ -84,6 +87,7 @@ def configuration(
             metrics_path=path,
             honor_labels=True,
             http_sd_configs=discovery.sources("nodes"),
+            **_client_certificate(reader, server_name=EVERY_NAME),
             **settings,
         )
 
@@ -91,20 +95,32 @@ def configuration(
     without_containers = {"source_labels": ["__name__"], "regex": "container_.*", "action": "drop"}
     often = {} if replica_interval_s is None else {"scrape_interval": f"{replica_interval_s}s"}
     jobs = [
-        job("kube-apiserver", **often, http_sd_configs=discovery.sources("replicas")),
+        job(
+            "kube-apiserver",
+            **often,
+            **_client_certificate(reader, server_name=EVERY_NAME),
+            http_sd_configs=discovery.sources("replicas"),
+        ),
         of_agents("kubelet", "/metrics"),
         of_agents("cadvisor", "/metrics/cadvisor"),
         of_agents("kubelet-resource", "/metrics/resource", metric_relabel_configs=[without_containers]),
     ]
     if etcd:
-        jobs.append(job("etcd", **often, static_configs=[{"targets": list(etcd)}], **_client_certificate(etcd_tls)))
+        jobs.append(
+            job(
+                "etcd",
+                **often,
+                static_configs=[{"targets": list(etcd)}],
+                **_client_certificate(etcd_tls and etcd_tls.absolute()),
+            )
+        )
     intervals = {"scrape_interval": f"{interval_s}s", "evaluation_interval": f"{interval_s}s"}
     whole = {"global": intervals, "rule_files": [str(rules)], "scrape_configs": jobs}
     return "# Written by qd prometheus.\n" + yaml.safe_dump(whole, sort_keys=False, default_flow_style=None, width=120)
 
 
-def _client_certificate(files: TlsFiles | None) -> dict[str, Any]:
+def _client_certificate(files: TlsFiles | None, **more: str) -> dict[str, Any]:
     if files is None:
         return {}
     paths = {"ca_file": files.ca, "cert_file": files.cert, "key_file": files.key}
-    return {"scheme": "https", "tls_config": {name: str(path.resolve()) for name, path in paths.items()}}
+    return {"scheme": "https", "tls_config": {name: str(path) for name, path in paths.items()} | more}

@@ -15,6 +15,7 @@ import click
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
+from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import setup_logging
 from controlplane.base.rand import SystemRand
@@ -31,6 +32,8 @@ from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
 from controlplane.machine.etcd_access import choose_store, etcd_of
 from controlplane.machine.founding import choose_settings, found
+from controlplane.machine.own_certificates import refuse_duplicate
+from controlplane.machine.removed import is_removed
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError
@@ -50,6 +53,7 @@ from controlplane.server.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 
 __all__ = [
+    "end_if_duplicate",
     "greet",
     "join_command",
     "join_introduction",
@@ -70,7 +74,7 @@ T = TypeVar("T")
 _KEYS: Final[dict[str, type]] = {
     "name": str, "address": str, "port": int, "data-dir": str, "node": bool, "leave-pods": bool, "cluster-cidr": str,
     "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
-    "store": str, **dict.fromkeys(CREDENTIALS, str),
+    "private-metrics": bool, "store": str, **dict.fromkeys(CREDENTIALS, str),
 }  # fmt: skip
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
@@ -150,7 +154,16 @@ async def run(running: MachineProcesses, machine: MachineSettings, serving: life
     program that is installed then."""
     try:
         await until_stopped(life.live(running, machine, serving=serving), anew=running.upgrade)
-    except MachineRemovedError as error:
+    except (MachineRemovedError, DuplicateMachineError) as error:
+        fail(str(error), EXIT_REMOVED)
+
+
+async def end_if_duplicate(folder: Path) -> None:
+    """End the command for good if the folder is a copy of a running machine."""
+    try:
+        if (saved := MachineSettings.load(folder)) is not None and not is_removed(folder):
+            await refuse_duplicate(folder, saved)
+    except DuplicateMachineError as error:
         fail(str(error), EXIT_REMOVED)
 
 
@@ -175,7 +188,7 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
 @click.command()
 @machine_options
 @click.option("--no-node", "node", flag_value=False, type=bool, default=None, help="Run only a replica, without pods.")
-@click.option("--cluster-cidr", help="Address range for pods of a new cluster. Default for root: 240.42.0.0/16.")
+@click.option("--cluster-cidr", help="Address range for pods of a new cluster. Default for root: 10.42.0.0/16.")
 @click.option("--service-cidr", help="Address range for Services of a new cluster. With nftables: 10.43.0.0/16.")
 @click.option(
     "--proxy-mode",
@@ -186,6 +199,11 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
     "--accept-tokens/--no-accept-tokens",
     default=None,
     help="Whether pods can use the API. Default for a new cluster: yes.",
+)
+@click.option(
+    "--private-metrics/--public-metrics",
+    default=None,
+    help="Whether metrics that name workloads need a certificate. Default for a new cluster: yes.",
 )
 @click.option(
     "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."
@@ -228,6 +246,7 @@ async def server(
     if installs:
         check_unit(folder)
     log_what_matters()
+    await end_if_duplicate(folder)
     warn_about_machine(folder, words, err.print)
     missing: list[str] = []
     with MachineProcesses(folder, say=err.print) as running:

@@ -73,12 +73,17 @@ async def restore_cluster(
             keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
             if new_authority:
                 keys, certificates = ClusterKeys(keys.options, {}), _NEW_CERTIFICATES
-            machine = choose_settings({**keys.options, **options}, HostFacts.inspect())
+            machine = choose_settings({"private_metrics": False, **keys.options, **options}, HostFacts.inspect())
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, survivors, recovery, present
             )
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
     err.print(f"restored the cluster from {source.url}; {certificates}")
+    if "ca.key" in keys.files:
+        names = len({name.rpartition(":")[2] for name in pki_of(folder).revocations().generations})
+        err.print(
+            f"revoked names: {names}, see `qd certs revoked`. Repeat the revocations that are newer than this backup"
+        )
     err.print(f"objects: revision {header.revision}, as of {moment_text(header.created_at_ms)}")
     if planned is not None and planned.backups and machine.node and not Restic.is_installed():
         lines.append(f"! the volumes wait, because {INSTALL_HINT}")

@@ -11,11 +11,14 @@ from typing import Final
 
 import click
 
+from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.cli.certs_revoke import revoke_removed
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.client.members_client import MembersClient
 from controlplane.machine.etcd_access import etcd_of
+from controlplane.machine.own_certificates import refuse_duplicate
 from controlplane.machine.removed import is_removed, mark_removed
 from controlplane.machine.settings import MachineSettings, default_folder, pki_of
 from controlplane.machine.uninstall import delete_data, member_of, own_files, stop_machine
@@ -45,10 +48,13 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
     if folder.stat().st_uid != os.geteuid() and os.geteuid() != 0:
         raise ConfigError(f"{folder} belongs to another user: run this as root")
     is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
+    is_copy = await _is_copy(folder, machine)
     if not yes:
         err.print(_losses(folder, machine))
         click.confirm(f"Remove machine {machine.name} and delete its data?", abort=True, err=True)
-    if is_member and not force:
+    if is_copy:
+        stop_machine(folder, machine, err.print)
+    elif is_member and not force:
         await _leave_and_stop(folder, machine, asks=not yes)
     else:
         stop_machine(folder, machine, err.print)
@@ -61,6 +67,15 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
     for path in delete_data(folder):
         err.print(f"kept, because it may belong to others: {path}")
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
+
+
+async def _is_copy(folder: Path, machine: MachineSettings) -> bool:
+    try:
+        await refuse_duplicate(folder, machine)
+    except DuplicateMachineError:
+        err.print(f"another machine runs as {machine.name}, so the cluster is not changed")
+        return True
+    return False
 
 
 def _losses(folder: Path, machine: MachineSettings) -> str:
@@ -99,6 +114,8 @@ async def _leave_and_stop(folder: Path, machine: MachineSettings, *, asks: bool)
                 "Start a majority of the replicas, or add --force if the cluster is no longer needed"
             )
         stop_machine(folder, machine, err.print)
+        if has_left:
+            await revoke_removed(machine.endpoints, admin, [machine.name])
         if has_left and machine.node:  # otherwise the name may belong to a replacement already
             await _delete_node(machine, admin)
 

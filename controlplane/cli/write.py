@@ -18,6 +18,7 @@ from controlplane.cli.objects import ObjectQuery
 from controlplane.cli.options import Seconds, all_namespaces_option, namespace_option
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import unwrap_any
+from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 
 if TYPE_CHECKING:
@@ -110,7 +111,10 @@ async def delete(
     timeout_s: float,
     ignore_not_found: bool,
 ) -> None:
-    """Delete objects of any kind by name, by selector, or from manifests."""
+    """Delete objects of any kind by name, by selector, or from manifests.
+
+    Deleting the node of a machine that no longer runs also revokes its certificates.
+    """
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
     grace = 0 if force else None if grace_period_s < 0 else grace_period_s
@@ -125,6 +129,7 @@ async def delete(
         else:
             wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
+        agents = [one for one in chosen if await _is_node_of_agent(http, one)]
         for one in chosen:
             try:
                 gone.append((one, await _delete(http, one, options)))
@@ -135,10 +140,24 @@ async def delete(
             click.echo(f'{title_of(one.info)} "{one.name}" deleted')
         if wait:
             await _wait_gone(http, gone, timeout_s)
+    if nodes := [one.name for one, _ in gone if one in agents]:
+        from controlplane.cli.certs_revoke import revoke_deleted_nodes  # a slow import: cryptography
+
+        await revoke_deleted_nodes(settings_of(context), nodes)
     if not ignore_not_found:
         refused += missing
     if refused:
         raise CommandError("\n".join(refused))
+
+
+async def _is_node_of_agent(http: HttpClient, one: ObjectQuery) -> bool:
+    """Only an agent registers its deleted node again at once. A kubelet does so at its next start."""
+    if not one.path.startswith("/api/v1/nodes/"):
+        return False
+    try:
+        return AGENT_HTTP_PORT in (await http.ask("GET", one.path))["metadata"].get("annotations", {})
+    except ApiError:  # the deletion reports it
+        return False
 
 
 async def _delete(http: HttpClient, one: ObjectQuery, options: Mapping[str, Any]) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import aiohttp
 
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.identity import AUTHENTICATED, USERS, Identity, IdentityKind
+from controlplane.base.identity import AUTHENTICATED, LIMITED, USERS, Identity, IdentityKind
 from controlplane.transport.tls import Reloader
 
 __all__ = ["ReviewError", "Reviews", "Subject"]
@@ -34,7 +34,8 @@ class Subject:
     @classmethod
     def of(cls, identity: Identity) -> Subject:
         """Return the holder of a certificate."""
-        implied = (USERS, AUTHENTICATED) if identity.kind is IdentityKind.USER else (AUTHENTICATED,)
+        is_in_users = identity.kind is IdentityKind.USER and LIMITED not in identity.organizations
+        implied = (USERS, AUTHENTICATED) if is_in_users else (AUTHENTICATED,)
         return cls(identity.common_name, (*identity.organizations, *implied))
 
 

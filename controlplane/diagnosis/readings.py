@@ -86,7 +86,7 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         yield ClusterFinding("certificate_refused", what, "Its log says what is wrong (event=certificate_refused)")
     for label, whose, remedy in (
         ("leaf", f"the certificate of {name}", "Run `qd certs renew`"),
-        ("ca", "the certificate authority", "Run `qd certs init --force`, then `qd certs renew`"),
+        ("ca", "the certificate authority", "Run `qd certs rotate`, or without machines `qd certs init --force`"),
     ):
         if (_EXPIRY, label) in now and (days := (now[_EXPIRY, label] - now_s) / 86_400) < _EXPIRY_DAYS:
             when = f"expires in {days:.0f} days" if days > 0 else "has expired"

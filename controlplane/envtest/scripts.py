@@ -9,9 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
 
 __all__ = ["default_folder", "variables", "write_scripts"]

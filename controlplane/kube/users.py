@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from controlplane.base.identity import AUTHENTICATED, USERS
+from controlplane.base.identity import AUTHENTICATED, LIMITED, USERS
 
 __all__ = ["AUTHENTICATED", "USERS", "Attributes", "UserInfo", "service_account", "user_name", "user_named"]
 
@@ -38,12 +38,12 @@ def service_account(name: str) -> tuple[str, str]:
     return (namespace, account) if name.startswith(_SERVICE_ACCOUNT) and namespace and account else ("", "")
 
 
-def user_named(name: str, groups: Iterable[str] = ()) -> UserInfo:
+def user_named(name: str, groups: Collection[str] = ()) -> UserInfo:
     """The user or service account with this name. Groups that follow from the name are added."""
     namespace, account = service_account(name)
     more = ["system:serviceaccounts", f"system:serviceaccounts:{namespace}"] if account else [USERS]
-    # Such a user is a component of the cluster or unknown, and has no user certificate.
-    if not account and name.startswith("system:"):
+    # Users named "system:..." are components of the cluster or unknown, and have no user certificate.
+    if not account and (name.startswith("system:") or LIMITED in groups):
         more = []
     return UserInfo(name, tuple(dict.fromkeys((*groups, *more, AUTHENTICATED))))
 

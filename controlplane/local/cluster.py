@@ -38,9 +38,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from controlplane.base import failpoints, identity
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE

@@ -12,9 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import StatusError
 from controlplane.base.options import split_address
 from controlplane.client import GrpcClient

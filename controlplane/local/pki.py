@@ -6,6 +6,7 @@ Layout::
       ca.crt ca.key         the certificate authority; the owner of the key controls the cluster. During a replacement,
                             ca.crt contains the new authority, followed by the old ones that are still trusted
       ca.crt.crl            revocation lists, if any certificate is revoked
+      ca.crt.revoked        the revoked names (``base.revocations``)
       admin.crt admin.key   the administrator (group system:masters)
       members/NAME.crt .key
       nodes/NAME.crt .key
@@ -32,11 +33,13 @@ from controlplane.base.pki import (
     KeyPair,
     complete_pair,
     issued_by,
+    issuers_of,
     read_certificate,
     split_certificates,
     write_public,
 )
-from controlplane.transport.tls import TlsFiles
+from controlplane.base.revocations import Revocations
+from controlplane.transport.tls import TlsFiles, revoked_names_of
 
 __all__ = ["ADMIN", "FOLDER", "IssuedCertificate", "Pki"]
 
@@ -62,6 +65,7 @@ class Pki:
         self.ca = folder / "ca.crt"
         self._ca_key = folder / "ca.key"
         self.revoked = self.admin.revoked
+        self.revoked_names = revoked_names_of(self.ca)
         self._clock = clock or SystemClock()
 
     @classmethod
@@ -139,8 +143,12 @@ class Pki:
         for key in self.folder.rglob("*.key"):
             complete_pair(key.with_suffix(".crt"), key)
 
-    def _authority(self) -> Authority:
-        return Authority.load(self.ca, self._ca_key)
+    def revocations(self) -> Revocations:
+        """Return the revoked names that this folder knows. Raises ConfigError."""
+        return Revocations.load(self.revoked_names)
+
+    def _authority(self, revocations: Revocations | None = None) -> Authority:
+        return Authority.load(self.ca, self._ca_key, revocations)
 
     def _authorities(self) -> list[tuple[bytes, Certificate]]:
         """Return each authority in ca.crt as PEM and parsed, the newest first."""
@@ -166,25 +174,50 @@ class Pki:
         return TlsFiles(self.ca, folder / f"{identity.name}.crt", folder / f"{identity.name}.key")
 
     def issue(self, identity: Identity, names: Sequence[str] = (), *, days: int = LEAF_DAYS) -> IssuedCertificate:
-        """Issue a certificate for ``identity``, and replace an existing one.
+        """Issue a certificate for ``identity``, and replace an existing one. It is valid even if the name was revoked.
 
         Raises:
             ConfigError: there is no authority here, or the request is invalid.
         """
+        return self._issue(identity, names, days, self.revocations())
+
+    def reissue(self, identity: Identity, names: Sequence[str], *, days: int = LEAF_DAYS) -> IssuedCertificate:
+        """Like :meth:`issue`, but the successor of a revoked certificate is revoked too. The exception is the
+        administrator, whose certificate every machine needs."""
+        if identity == ADMIN or not (path := self.files(identity).cert).is_file():
+            return self.issue(identity, names, days=days)
+        return self._issue(identity, names, days, Revocations({identity.common_name: self._read(path).generation}))
+
+    def _issue(
+        self, identity: Identity, names: Sequence[str], days: int, revocations: Revocations
+    ) -> IssuedCertificate:
         if not self.exists:
             raise ConfigError(f"no certificate authority in {self.folder}; make one with: qd certs init")
-        pair = self._authority().issue(identity, names=names, now_ms=self._clock.wall_ms(), days=days)
+        pair = self._authority(revocations).issue(identity, names=names, now_ms=self._clock.wall_ms(), days=days)
         files = self.files(identity)
         pair.save(files.cert, files.key)
         return IssuedCertificate(files.cert, read_certificate(pair.certificate))
 
     def ensure(self, identity: Identity, names: Sequence[str], *, left_days: int = 30) -> TlsFiles:
-        """Return the files of ``identity``. They are created or renewed if they are missing, are not valid
-        yet, or expire within ``left_days``."""
+        """Return the files of ``identity``. They are created if they are missing, and renewed if they are due."""
         files = self.files(identity)
-        if not (files.cert.is_file() and files.key.is_file()) or self.left_s(files.cert) < left_days * 86_400:
-            self.issue(identity, names)
+        if not (files.cert.is_file() and files.key.is_file()) or self.is_due(files.cert, left_days=left_days):
+            self.reissue(identity, names)
         return files
+
+    def is_current(self, identity: Identity) -> bool:
+        """Whether ``identity`` has a certificate of the newest authority, and it is not revoked."""
+        if not (path := self.files(identity).cert).is_file() or self._read(path).is_revoked_by(self.revocations()):
+            return False
+        return bool(issuers_of(self._authorities()[0][0], path.read_bytes()))
+
+    def is_due(self, path: Path, *, left_days: int = 30) -> bool:
+        """Whether a certificate is not valid yet, is past half of its life, or expires within ``left_days``. The
+        administrator's certificate is also due if it is revoked."""
+        found = self._read(path)
+        if path == self.admin.cert and found.is_revoked_by(self.revocations()):
+            return True
+        return self.left_s(path) < max(left_days * 86_400, (found.not_after_s - found.not_before_s) / 2)
 
     def left_s(self, path: Path) -> float:
         """Return the seconds until a certificate expires. Negative if it has expired or is not valid yet."""
@@ -206,7 +239,7 @@ class Pki:
     def renew(self, path: Path, *, days: int = LEAF_DAYS) -> IssuedCertificate:
         """Replace a certificate with a new one for the same identity and names. Raises ConfigError."""
         old = self._read(path)
-        return self.issue(old.identity, old.names, days=days)
+        return self.reissue(old.identity, old.names, days=days)
 
     def all(self) -> list[IssuedCertificate]:
         """Return every certificate, with the authorities first."""

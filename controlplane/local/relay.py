@@ -34,9 +34,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 

@@ -9,6 +9,7 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
   ``etcd_access``.
 - A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
   ``address_watch``, ``movable``.
+- Certificates: ``own_certificates``, ``rotation``, ``revoking``; the join server's side: ``issuer``, ``requests``.
 - systemd: ``unit``, ``leftovers``.
 - Upgrades and removal: ``upgrade``, ``upgrade_lock``, ``uninstall``, ``removed``.
 """

@@ -25,14 +25,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Self
 
-from controlplane.base.atomic_files import (
-    TEMPORARY_PREFIX,
-    make_folder,
-    replacing,
-    write_private,
-)
+from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
 from controlplane.kube.backups import BackupSettings
+from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
 from controlplane.recovery import encryption
 from controlplane.recovery.config import BackupConfig, KeepRules
@@ -64,7 +60,7 @@ KEYS_FILE: Final = "cluster-keys.json"
 BACKUP_KEY: Final = "backup.key"
 _FORMAT: Final = 1
 _OUTBOX: Final = "outbox"
-_PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", BACKUP_KEY)
+_PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", "ca.crt.revoked", RETIRED_FILE, BACKUP_KEY)
 _COPIES_KEPT: Final = KeepRules(last=2)
 #: The share of the disk that the log of a default archive may use. The replica and the pods need the same disk.
 _LOG_SHARE: Final = 0.05
@@ -176,8 +172,14 @@ def save_keys_in(settings: BackupSettings, machine: MachineSettings, folder: Pat
     except CorruptStateError as error:
         log.warning("event=cluster_keys_replaced reason=%r", str(error))
         stored = None
-    if stored is None or (stored != keys.encode() and "ca.key" in keys.files):
+    if stored is None or (stored != keys.encode() and "ca.key" in keys.files and not _is_retired(keys, stored)):
         place.save_cluster_keys(keys.encode())
+
+
+def _is_retired(keys: ClusterKeys, stored: bytes) -> bool:
+    """Whether this machine has missed the replacement of its authority."""
+    newest = keys.files["ca.crt"].partition("-----END")[0]
+    return RETIRED_FILE.encode() in stored and newest in json.loads(stored)["files"][RETIRED_FILE]
 
 
 def limit_log(folder: Path) -> None:
@@ -270,7 +272,9 @@ async def fetch_copy(folder: Path, ask: Callable[[Mapping[str, Any]], Awaitable[
         return
     missing = sorted(offered.keys() - _copied_files(place))
     has_news = any(name.endswith(".json") for name in missing)
-    keys = {KEYS_FILE + AGE_SUFFIX} & offered.keys() if has_news else set()  # this file changes under the same name
+    # This file changes under the same name. Revoking a name or replacing the authority changes its size.
+    keys = {KEYS_FILE + AGE_SUFFIX} & (offered.keys() - missing)
+    keys = {name for name in keys if has_news or (place / name).stat().st_size != offered[name]}
     for name in sorted({*missing, *keys}):
         await _fetch_file(place / name, name, offered[name], ask)
     present = _copied_files(place)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 from urllib.parse import urlsplit
@@ -14,6 +15,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
 from controlplane.kube import api_service
@@ -22,6 +24,7 @@ from controlplane.machine.address_watch import AddressWatch
 from controlplane.machine.api_address import load_address
 from controlplane.machine.movable.stored import load_addresses
 from controlplane.machine.names import claim, release
+from controlplane.machine.revoking import load_revocations, names_of_machine, revoke_names
 from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node
@@ -62,8 +65,16 @@ class JoinableCluster(Protocol):
         """Return all members."""
         ...
 
-    async def has_node(self, name: str) -> bool:
-        """Whether a node with this name exists."""
+    async def node(self, name: str) -> Node | None:
+        """Return the node with this name."""
+        ...
+
+    async def revocations(self) -> Revocations:
+        """Return all acknowledged revocations."""
+        ...
+
+    async def remove_machine(self, name: str) -> None:
+        """Remove the member and the node with this name, and revoke their certificates."""
         ...
 
     async def claim(self, name: str, peer: str) -> bool:
@@ -107,12 +118,22 @@ class ClusterClient:
     async def replicas(self) -> Sequence[JoinedReplica]:
         return [JoinedReplica.of(one) for one in await self._members.members()]
 
-    async def has_node(self, name: str) -> bool:
+    async def node(self, name: str) -> Node | None:
         try:
-            await self.api.get(Node, name)
+            return await self.api.get(Node, name)
         except NotFoundError:
-            return False
-        return True
+            return None
+
+    async def revocations(self) -> Revocations:
+        return await load_revocations(self._etcd, self._admin)
+
+    async def remove_machine(self, name: str) -> None:
+        for member in await self._members.members():
+            if member.name == name:
+                await self._members.remove(member.ID)
+        await revoke_names(self._etcd, self._admin, names_of_machine(name), self._clock.wall_ms())
+        with suppress(NotFoundError):
+            await self.api.delete(Node, name)
 
     async def claim(self, name: str, peer: str) -> bool:
         return await claim(self._etcd, name, peer, rand=self._rand)
@@ -147,7 +168,7 @@ class ClusterClient:
         """End the reservations of these members' names, and of the names of nodes."""
 
         async def is_known(name: str) -> bool:
-            return name in members or await self.has_node(name)
+            return name in members or await self.node(name) is not None
 
         await release(self._etcd, is_known)
 

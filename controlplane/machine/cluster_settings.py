@@ -32,20 +32,26 @@ class ClusterSettings:
     Attributes:
         proxy_mode: how agents forward connections to Services.
         accept_tokens: whether replicas accept the tokens of service accounts, which pods need to use the API.
+        private_metrics: whether the series that name workloads need a certificate.
     """
 
     proxy_mode: str = USERSPACE
     accept_tokens: bool = False
+    private_metrics: bool = False
 
     def replica_flags(self) -> list[str]:
         """Return the flags that every replica gets."""
         # Unlike the userspace proxy, the kernel does not try another replica if one refuses a connection.
         delay = ["--shutdown-delay-ms", "3000"] if self.proxy_mode == NFTABLES else []
-        return [*(["--accept-tokens"] if self.accept_tokens else []), *delay]
+        return [*(["--accept-tokens"] if self.accept_tokens else []), *delay, *self._metrics_flags()]
 
     def agent_flags(self) -> list[str]:
         """Return the flags that every agent gets."""
-        return ["--proxy-mode", self.proxy_mode] if self.proxy_mode != USERSPACE else []
+        proxy = ["--proxy-mode", self.proxy_mode] if self.proxy_mode != USERSPACE else []
+        return [*proxy, *self._metrics_flags()]
+
+    def _metrics_flags(self) -> list[str]:
+        return ["--private-metrics"] if self.private_metrics else []
 
     def encode(self) -> dict[str, Any]:
         """Return the settings for JSON. Defaults are omitted, so that older releases can follow a cluster that uses no

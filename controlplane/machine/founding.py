@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.pki import write_private, write_public
+from controlplane.base.pki import revocation_keys, write_private, write_public
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.config import DEFAULTS
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.machine.backups import ClusterKeys
@@ -37,12 +38,12 @@ def choose_settings(options: Mapping[str, Any], host: HostFacts) -> MachineSetti
     machine = MachineSettings(**own)
     machine.validate()
     pods = flag_value(machine.replica_args, "--cluster-cidr") or machine.cluster_cidr
-    pods = pods or default_pods(machine.address, node=machine.node)
+    pods = pods or default_pods(machine.address, node=machine.node, is_taken=host.overlap)
     services = flag_value(machine.replica_args, "--service-cidr") or own.get("service_cidr", "")
     # A cluster on loopback addresses is confined to this machine, and does not need the machine's firewall.
     kernel = not host.no_nftables and not is_loopback(pods) and not is_loopback(services)
     mode = flag_value(machine.node_args, "--proxy-mode") or (NFTABLES if kernel else USERSPACE)
-    cluster = ClusterSettings.decode({"proxy_mode": mode, "accept_tokens": True, **shared})
+    cluster = ClusterSettings.decode({"proxy_mode": mode, "accept_tokens": True, "private_metrics": True, **shared})
     if not services and cluster.proxy_mode == NFTABLES:
         services = next((one for one in _SERVICE_RANGES if not host.overlap(one)), _SERVICE_RANGES[0])
     machine = replace(machine, cluster_cidr=pods, service_cidr=services or DEFAULTS["service_cidr"], cluster=cluster)
@@ -78,6 +79,7 @@ def restore(
         ConfigError, CorruptStateError: the snapshot or a setting is invalid. The folder is unchanged then.
     """
     from controlplane.recovery.restore import restore_member  # a slow import that other starts do not need
+    from controlplane.recovery.snapshot_file import contents
 
     machine = replace(machine, cluster_token=rand.token(8).hex())
     for name in ("cluster_cidr", "service_cidr"):
@@ -93,6 +95,10 @@ def restore(
     if "ca.key" in keys.files:
         for name, text in keys.files.items():
             (write_private if name.endswith(".key") else write_public)(pki.folder / name, text.encode())
+        stored = revocation_keys(pki.ca.read_bytes())
+        for one in contents(snapshot):  # the keys may be older than the snapshot
+            if one.key in stored:
+                Revocations.decode(one.value, f"the key {one.key.decode()}").add_to(pki.revoked_names)
         pki.issue(ADMIN)
     elif not pki.exists:
         Pki.create(pki.folder)

@@ -10,6 +10,8 @@ Request              Allowed for                 Answer
 ``POST /v1/backup``  the same                    the encrypted copy of the backups (``backups``)
 ===================  ==========================  =============================================================
 
+``issuer`` serves ``/v1/renew``, and the three routes for expired, revoked and replaced certificates.
+
 A machine asks twice to join. The first answer contains only the cluster's settings. The machine checks that it can
 follow them, and repeats them in its second request. So a machine that is refused changes nothing in the cluster.
 
@@ -22,35 +24,37 @@ here, because a machine with the authority's key could create them anyway.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
 from aiohttp import web
 from google.protobuf.json_format import MessageToDict
 
+from controlplane.api.nodes.agents import agent_address
 from controlplane.base import identity
 from controlplane.base.clock import Clock
-from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
+from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.http import ObservabilityServer
-from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
-from controlplane.base.pki import Authority, read_certificate
 from controlplane.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
 from controlplane.machine.etcd_access import etcd_of
+from controlplane.machine.issuer import CertificateIssuer
+from controlplane.machine.newcomer import JoinError
+from controlplane.machine.requests import RefusedError, json_body, machine_certificate
+from controlplane.machine.rotation import Rotation, RotationStep
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
-from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
-from controlplane.machine.tokens import NODE, REPLICA, JoinToken, authority_digest
-from controlplane.transport.tls import Reloader, identity_of
+from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.machine.tokens import NODE, REPLICA, JoinToken
+from controlplane.transport.tls import Reloader
 
 __all__ = ["JoinServer", "RefusedError", "obstacle"]
 
@@ -59,17 +63,8 @@ log = logging.getLogger("quarterdeck.entrance")
 #: Maximum number of concurrent join requests. Further requests are refused and can be repeated.
 _AT_ONCE: Final = 8
 _BODY_BYTES_MAX: Final = 16 * 1024
-_BODY_S: Final = 10.0
 _DIAL_S: Final = 3.0
 _WORD_CHARS_MAX: Final = 64
-
-
-class RefusedError(QuarterdeckError):
-    """A refused request. The new machine gets the message, and ``status`` as the HTTP status code."""
-
-    def __init__(self, message: str, status: int = 403) -> None:
-        super().__init__(message)
-        self.status = status
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +77,7 @@ class JoinRequest:
     word: str
     follows: object = None
     knows_etcd: bool = False
+    knows_revocations: bool = False
 
     @classmethod
     def read(cls, raw: Any) -> Self:
@@ -99,7 +95,9 @@ class JoinRequest:
             raise RefusedError(f"invalid request; `qd join` must be of the same release: {error!r}", 400) from error
         if not machine.serving or not 0 < len(word) <= _WORD_CHARS_MAX:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
-        return cls(machine, token, word, raw.get("follows"), bool(raw.get("knows_etcd")))
+        return cls(
+            machine, token, word, raw.get("follows"), bool(raw.get("knows_etcd")), bool(raw.get("knows_revocations"))
+        )
 
     @property
     def role(self) -> str:
@@ -119,10 +117,14 @@ class JoinServer:
         self._own = Reloader(pki.files(identity.member(machine.name)), clock=clock)
         tls = self._own.server("http/1.1")
         tls.verify_mode = ssl.CERT_OPTIONAL
+        self._issuer = issuer = CertificateIssuer(folder, machine, cluster, self._own, clock)
         routes = (
             web.get("/v1/ca", self._tell(self._authorities)),
             web.post("/v1/join", self._tell(self._join)),
-            web.post("/v1/renew", self._tell(self._renew)),
+            web.post("/v1/renew", self._tell(issuer.renew)),
+            web.post("/v1/recertify", self._tell(issuer.recertify)),
+            web.post("/v1/machine", self._tell(issuer.describe)),
+            web.post("/v1/rotate", self._tell(issuer.rotate)),
             web.post("/v1/backup", self._tell(self._backup)),
         )
         self._server = ObservabilityServer(
@@ -164,7 +166,7 @@ class JoinServer:
                 return web.json_response(
                     {"error": f"the cluster cannot serve this machine now: {error.message}"}, status=503
                 )
-            except ConfigError as error:
+            except (ConfigError, JoinError) as error:
                 return web.json_response({"error": f"machine {self._machine.name}: {error}"}, status=500)
 
         return handle
@@ -175,32 +177,40 @@ class JoinServer:
     # -- joining -----------------------------------------------------------------------------------------------------
 
     async def _join(self, request: web.Request) -> Mapping[str, Any]:
-        newcomer = JoinRequest.read(await _body(request))  # read before the limit applies
+        newcomer = JoinRequest.read(await json_body(request))  # read before the limit applies
         machine = newcomer.machine
         if self._asking >= _AT_ONCE:
             raise RefusedError("too many machines are joining now; try again", 503)
         self._asking += 1
         try:
-            await self._check_token(newcomer)
+            await self._issuer.check_token(newcomer.token, newcomer.role)
+            self._check_authority()
             await self._check_name(machine)
             if not self._follows_settings(newcomer):
                 return {"settings": self._settings(), "non_voting": machine.non_voting}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
                 raise _taken(machine.name)
-            await self._check_name(machine)  # another machine may have started, and ended its reservation meanwhile
+            replaces = await self._check_name(machine)  # again: a machine may have ended its reservation meanwhile
+            if machine.replica:
+                await self._check_api_address(machine)
+                await self._check_release(newcomer, replaces=replaces)
+            if replaces:
+                log.warning("event=machine_replaced machine=%s token=%s", machine.name, newcomer.token.id)
+                await self._cluster.remove_machine(machine.name)
+            revocations = await self._cluster.revocations()
             if machine.replica:
                 granted = await self._as_replica(machine)
             else:
                 who = identity.node(machine.name)
-                granted = self._signed(who, served_names(machine, who))
+                granted = self._issuer.signed(who, served_names(machine, who), revocations)
             log.info("event=joined machine=%s as=%s token=%s", machine.name, newcomer.role, newcomer.token.id)
             return {
-                "ca": self._ca.read_text(),
-                "revoked": self._own.files.revoked.read_text() if self._own.files.revoked.is_file() else "",
+                **self._issuer.trusted_files(revocations),
                 "cluster_token": self._machine.cluster_token,
                 **self._settings(),
-                "endpoints": await self._endpoints(),
+                "endpoints": await self._issuer.endpoints(),
+                "replaces": replaces,
                 **granted,
             }
         finally:
@@ -224,34 +234,34 @@ class JoinServer:
             )
         return True
 
-    async def _check_token(self, newcomer: JoinRequest) -> None:
-        if newcomer.token.authority != authority_digest(self._ca.read_bytes()):
-            raise RefusedError(
-                "the token belongs to another cluster, or is older than this cluster's authority: make a new one"
-            )
-        found = await self._cluster.known(newcomer.token)
-        if found is None:
-            raise RefusedError(
-                "the token has expired or was revoked; make a new one with `qd token create` on a machine with a "
-                "replica"
-            )
-        if newcomer.role not in found.allows:
-            hint = "add --node, or make" if found.allows == (NODE,) else "make"
-            raise RefusedError(
-                f"the token allows a machine to join as {' or '.join(found.allows)}, not as {newcomer.role}: {hint} "
-                f"one with `qd token create --{newcomer.role}`"
-            )
+    def _check_authority(self) -> None:
+        self._issuer.check_key()
+        if (rotation := Rotation.load(self._folder)) is not None and rotation.step is not RotationStep.RETIRE:
+            raise RefusedError("the cluster is replacing its authority: first finish `qd certs rotate`", 503)
 
-    async def _check_name(self, machine: MachineSettings) -> None:
-        if any(one.name == machine.name for one in await self._cluster.replicas()):
-            raise _taken(machine.name)
-        if not await self._cluster.has_node(machine.name):
-            return
-        raise RefusedError(
-            f"node {machine.name} exists already: give this machine another name with --name. If it was that node "
-            f"and has lost its data, first run: qd delete node {machine.name}",
-            409,
-        )
+    async def _check_name(self, machine: MachineSettings) -> bool:
+        """Return whether a reinstalled machine takes the place of its former self, which must then be removed.
+
+        Invariant: no running machine is removed. The former one has the same name, address and ports, at which the new
+        one has to answer. A token for a node never removes a member.
+        """
+        name = machine.name
+        member = next((one for one in await self._cluster.replicas() if one.name == name), None)
+        if member is not None and (machine.replica, machine.peer) != (True, member.peer):
+            raise _taken(name, f"qd member remove {name}; qd delete node {name}")
+        node = await self._cluster.node(name)
+        if member is None and node is not None and (machine.node, machine.agent) != (True, agent_address(node)):
+            raise _taken(name, f"qd delete node {name}")
+        return member is not None or node is not None
+
+    async def _check_release(self, newcomer: JoinRequest, *, replaces: bool) -> None:
+        """A replica issues its own certificates, and those of an earlier release would be revoked from the start."""
+        revoked = (await self._cluster.revocations()).generations.keys()
+        names = {one.common_name for one in newcomer.machine.identities}
+        if not newcomer.knows_revocations and (replaces or names & revoked):
+            raise RefusedError(
+                "this release of `qd join` cannot use a former name again: install the cluster's release"
+            )
 
     async def _check_reached(self, newcomer: JoinRequest, remote: str) -> None:
         """Check that this machine can reach the new machine at the given address. Its ports must answer with the word
@@ -271,8 +281,6 @@ class JoinServer:
                 )
 
     async def _as_replica(self, machine: MachineSettings) -> Mapping[str, Any]:
-        if not has_authority_key(self._folder):
-            raise RefusedError(self._no_key())
         there = next((one for one in await self._cluster.replicas() if one.peer == machine.peer), None)
         if there is not None and there.client:
             raise RefusedError(
@@ -280,7 +288,6 @@ class JoinServer:
                 f"first run: qd member remove {there.name}",
                 409,
             )
-        await self._check_api_address(machine)
         if (etcd := etcd_of(self._folder)) is None:  # on etcd, a replica registers itself
             async with self._changing:
                 if there is not None:  # an interrupted request has added it, perhaps in the other role
@@ -330,65 +337,17 @@ class JoinServer:
                 503,
             ) from error
 
-    async def _endpoints(self) -> list[str]:
-        found = [one.client for one in await self._cluster.replicas() if one.client]
-        return list(dict.fromkeys([self._machine.client, *found]))
-
-    # -- certificates ------------------------------------------------------------------------------------------------
-
-    def _signed(self, who: identity.Identity, names: Sequence[str]) -> Mapping[str, Any]:
-        if not has_authority_key(self._folder):
-            raise RefusedError(self._no_key())
-        authority = Authority.load(self._ca, self._ca.with_suffix(".key"))
-        pair = authority.issue(who, names=names, now_ms=self._clock.wall_ms())
-        return {"certificate": pair.certificate.decode(), "key": pair.key.decode()}
-
-    def _no_key(self) -> str:
-        return (
-            f"machine {self._machine.name} does not have the authority's key. Join through a machine that has it, "
-            f"or put the key back meanwhile: {self._ca.with_suffix('.key')}"
-        )
-
-    async def _renew(self, request: web.Request) -> Mapping[str, Any]:
-        shown, body = _machine_certificate(request), await _body(request)
-        names = list(read_certificate(shown).names)
-        if address := body.get("address"):
-            if address != request.remote:  # otherwise a node could pose as another machine
-                raise RefusedError(
-                    f"the request for {address!r:.80} came from {request.remote}: use that address with --address, or "
-                    "join again"
-                )
-            who = identity_of(shown)
-            names = served_names(replace(self._machine, name=who.name, address=address), who)
-        if body.get("certificate") and identity_of(shown).kind is IdentityKind.MEMBER:
-            names = await self._with_api_address(names)
-        renewed = self._signed(identity_of(shown), names) if body.get("certificate") else {}
-        return {"endpoints": await self._endpoints(), "cluster_token": self._machine.cluster_token, **renewed}
-
-    async def _with_api_address(self, names: list[str]) -> list[str]:
-        """Return the names for a replica's certificate. Kubelets reach every replica at the cluster's address."""
-        address = await self._cluster.api_address()
-        return [*dict.fromkeys([*names, host_of(address)])] if address else names
-
     async def _backup(self, request: web.Request) -> Mapping[str, Any]:
-        _machine_certificate(request)
+        machine_certificate(request)
         try:
-            return await asyncio.to_thread(read_outbox, self._folder, await _body(request))
+            return await asyncio.to_thread(read_outbox, self._folder, await json_body(request))
         except (ValueError, OSError) as error:
             raise RefusedError(f"cannot read the copy of the backups: {error}", 404) from error
 
 
-def _machine_certificate(request: web.Request) -> bytes:
-    """Return the caller's certificate. Raises RefusedError unless it belongs to a replica or a node."""
-    assert request.transport is not None
-    shown: bytes | None = request.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    if shown is None or identity_of(shown).kind not in (IdentityKind.MEMBER, IdentityKind.NODE):
-        raise RefusedError("the caller needs the certificate of a replica or node", 401)
-    return shown
-
-
-def _taken(name: str) -> RefusedError:
-    return RefusedError(f"machine {name} exists already: give this one another name with --name", 409)
+def _taken(name: str, removal: str = "") -> RefusedError:
+    advice = f". If it was that machine and has lost its data, first run: {removal}" if removal else ""
+    return RefusedError(f"machine {name} exists already: give this one another name with --name{advice}", 409)
 
 
 async def obstacle(address: str, word: str) -> str | None:
@@ -407,16 +366,3 @@ async def obstacle(address: str, word: str) -> str | None:
     except OSError as error:
         return os.strerror(error.errno) if error.errno else str(error)
     return None if said == word.encode() else "another program or machine answers there"
-
-
-async def _body(request: web.Request) -> Any:
-    try:
-        async with asyncio.timeout(_BODY_S):
-            found = json.loads(await request.read())
-    except TimeoutError as error:
-        raise RefusedError(f"the request was incomplete after {_BODY_S:g} s", 408) from error
-    except (ValueError, RecursionError) as error:
-        raise RefusedError("want JSON", 400) from error
-    if not isinstance(found, dict):
-        raise RefusedError("must be a JSON object", 400)
-    return found

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -14,16 +16,20 @@ from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
+from controlplane.local.pki import ADMIN
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
+from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.movable.standing import MachineAddresses
 from controlplane.machine.newcomer import JoinError, renew
+from controlplane.machine.own_certificates import TOKEN_ADVICE, is_accepted, renew_expired
+from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
 from controlplane.machine.restored import finish_recovery
 from controlplane.machine.routes import watch_network
-from controlplane.machine.running import MachineProcesses, check_ports
-from controlplane.machine.settings import MachineSettings, pki_of
-from controlplane.machine.upkeep import NodeUpkeep, ReplicaUpkeep, entrances_of
+from controlplane.machine.running import COMMAND, REPLICA, MachineProcesses, check_ports
+from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
+from controlplane.machine.upkeep import NodeUpkeep, ReplicaUpkeep
 from controlplane.transport.tls import Reloader
 
 __all__ = ["live", "votes"]
@@ -49,7 +55,9 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     """
     clock = SystemClock()
     pki_of(running.folder).complete_pairs()
-    if not machine.replica:
+    if machine.replica:
+        await _check_replica(running, machine)
+    else:
         machine = await certify_address(running, machine, clock)
     addresses = MachineAddresses(running.folder, machine, clock=clock, rand=SystemRand())
     try:
@@ -68,6 +76,19 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
         )
     finally:
         addresses.keeper.stop()
+
+
+async def _check_replica(running: MachineProcesses, machine: MachineSettings) -> None:
+    """Renew the administrator's certificate if it is due, and check the machine unless it runs already."""
+    folder = running.folder
+    if has_authority_key(folder):
+        pki_of(folder).ensure(ADMIN, ())
+    if is_removed(folder) or running.processes.pid(REPLICA) is not None or await is_accepted(folder, machine):
+        return
+    if etcd_of(folder) is not None:  # etcd would let it overwrite the record of its successor
+        delete_keys(folder)
+        raise MachineRemovedError.of(folder)
+    running.say("this machine was revoked, so the others refuse it. To admit it again, uninstall it and join again")
 
 
 async def _serve_node(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
@@ -131,22 +152,27 @@ async def search_peers(running: MachineProcesses, machine: MachineSettings, cloc
 
 
 async def certify_address(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> MachineSettings:
-    """If a machine without a replica has a new address, get a certificate for it. Wait until a replica has issued one.
-    Return the settings with the replicas' current addresses."""
-    files = pki_of(running.folder).files(identity.node(machine.name))
-    if machine.address in read_certificate(files.cert.read_bytes()).names:
-        return machine
-    if not running.has_agent():
-        check_ports(machine)
-    said = ""
+    """Wait until a machine without a replica has a valid certificate for its address, from a replica or from `qd join`
+    in another terminal. Return the settings with the replicas' current addresses."""
+    folder, said = running.folder, ""
+    files = pki_of(folder).files(identity.node(machine.name))
     while True:
-        machine = save_moved(machine, running.folder, await find_replicas(machine, running.folder, clock))
         try:
-            await renew(entrances_of(machine), files, certificate=True, address=machine.address)
+            if not running.has_agent() and not await is_accepted(folder, machine):
+                raise JoinError(f"this machine was revoked. To admit it again, {TOKEN_ADVICE}")
+            await renew_expired(folder, machine)
+            if machine.address not in read_certificate(files.cert.read_bytes()).names:
+                if not running.has_agent():
+                    check_ports(machine)
+                machine = save_moved(machine, folder, await find_replicas(machine, folder, clock))
+                await renew(machine.entrances, files, certificate=True, address=machine.address)
         except JoinError as error:
             if str(error) != said:
-                said = str(error)
-                running.say(f"waiting for a certificate for {machine.address}: {said}")
+                running.say(f"waiting for a certificate for {machine.address}: {(said := str(error))}")
+                running.processes.enlist(COMMAND, os.getpid(), sys.argv)
+            machine = MachineSettings.load(folder) or machine
+            if found := await find_replicas(machine, folder, clock):
+                machine = save_moved(machine, folder, found)
         else:
             return machine
         await clock.sleep(_SEARCH_S)

@@ -14,7 +14,7 @@ from controlplane.client.etcd_client import Outcome
 from controlplane.machine.tokens import done, new_lease
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 
-__all__ = ["claim", "release"]
+__all__ = ["NameKeys", "claim", "release", "reserved_names", "unchanged"]
 
 PREFIX: Final = b"/quarterdeck/join-names/"
 #: Longer than a machine needs from receiving its certificate to its first contact with the cluster.
@@ -40,8 +40,13 @@ async def claim(client: NameKeys, name: str, peer: str, *, rand: Rand) -> bool:
     lease = new_lease(rand)
     done(await client.lease_grant(lease, TTL_S))
     put = rpc_pb2.PutRequest(key=key, value=peer.encode(), lease=lease)
-    request = rpc_pb2.TxnRequest(compare=[_unchanged(key, found)], success=[rpc_pb2.RequestOp(request_put=put)])
+    request = rpc_pb2.TxnRequest(compare=[unchanged(key, found)], success=[rpc_pb2.RequestOp(request_put=put)])
     return bool(done(await client.txn(request)).response.succeeded)
+
+
+async def reserved_names(client: NameKeys) -> set[str]:
+    """Return the names of the machines that are joining. Raises ApiError."""
+    return {one.key.removeprefix(PREFIX).decode(errors="replace") for one in (await client.get_prefix(PREFIX)).kvs}
 
 
 async def release(client: NameKeys, is_known: Callable[[str], Awaitable[bool]]) -> None:
@@ -50,9 +55,9 @@ async def release(client: NameKeys, is_known: Callable[[str], Awaitable[bool]]) 
     for found in (await client.get_prefix(PREFIX)).kvs:
         if await is_known(found.key.removeprefix(PREFIX).decode(errors="replace")):
             delete = rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=found.key))
-            done(await client.txn(rpc_pb2.TxnRequest(compare=[_unchanged(found.key, found)], success=[delete])))
+            done(await client.txn(rpc_pb2.TxnRequest(compare=[unchanged(found.key, found)], success=[delete])))
 
 
-def _unchanged(key: bytes, found: kv_pb2.KeyValue | None) -> rpc_pb2.Compare:
+def unchanged(key: bytes, found: kv_pb2.KeyValue | None) -> rpc_pb2.Compare:
     revision = found.mod_revision if found else 0
     return rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.MOD, result=rpc_pb2.Compare.EQUAL, mod_revision=revision)

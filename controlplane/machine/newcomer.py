@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import socket
 import ssl
@@ -27,20 +28,26 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
-from controlplane.base.pki import KeyPair, write_private, write_public
+from controlplane.base.pki import KeyPair, read_certificate, write_private, write_public
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.machine.backups import BACKUP_KEY
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.etcd_access import choose_store
-from controlplane.machine.requirements import HostFacts, check_machine
+from controlplane.machine.requirements import HostFacts, check_machine, check_pod_range
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
-from controlplane.transport.tls import TlsFiles, client_context, identity_of
+from controlplane.transport.tls import Reloader, TlsFiles, client_context, identity_of, revoked_names_of
 
-__all__ = ["JoinError", "TrustedMachine", "ask_replicas", "entrance_at", "identify", "join", "renew", "verify_machine"]
+__all__ = [
+    "JoinError", "TrustedMachine", "ask_anonymously", "ask_member", "ask_replicas", "entrance_at", "holder_at",
+    "identify", "join", "renew", "save_pair", "save_trusted", "verify_machine",
+]  # fmt: skip
+
+log = logging.getLogger("quarterdeck.machine")
 
 _CONNECT_S: Final = 5.0
 #: A membership change may have to wait for an earlier one.
@@ -51,7 +58,11 @@ _SKEW_MS_MAX: Final = 240_000
 
 
 class JoinError(QuarterdeckError):
-    """The machine cannot join. The message says what to do."""
+    """The machine cannot join. The message says what to do. ``status`` is that of the answer, if there was one."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 class TrustedMachine:
@@ -119,7 +130,7 @@ async def join(
     request = {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
-        "knows_etcd": True,
+        "knows_etcd": True, "knows_revocations": True,
     }  # fmt: skip
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
@@ -127,8 +138,12 @@ async def join(
         if "settings" in answer:  # an older release admits the machine at once
             if machine.non_voting and not answer.get("non_voting"):
                 raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
-            check_machine(_with_settings(machine, answer["settings"]), host or HostFacts.inspect())
+            following, host = _with_settings(machine, answer["settings"]), host or HostFacts.inspect()
+            check_machine(following, host)
+            check_pod_range(following, host)
             answer = await ask({**request, "follows": answer["settings"]})
+    if answer.get("replaces"):
+        log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)
     pki = pki_of(folder)
     try:
         joined = replace(
@@ -137,20 +152,30 @@ async def join(
         )  # fmt: skip
         access = ParseDict(answer["etcd"], EtcdAccess(), ignore_unknown_fields=True) if answer.get("etcd") else None
         await choose_store(folder, access, is_new_cluster=False)
-        write_public(pki.ca, answer["ca"].encode())
-        if answer["revoked"]:
-            write_public(pki.revoked, answer["revoked"].encode())
+        save_trusted(answer, folder)
         if machine.replica:
             write_private(pki.ca.with_suffix(".key"), answer["ca_key"].encode())
             if backup_key := answer.get("backup_key"):
                 write_private(pki.folder / BACKUP_KEY, backup_key.encode())
             pki.issue(identity.user("admin", (identity.ADMINS,)))
         else:
-            _save(answer, pki.files(identity.node(machine.name)))
+            save_pair(answer, pki.files(identity.node(machine.name)))
     except (KeyError, TypeError, AttributeError) as error:
         raise JoinError(f"{met.entrance} runs another release: {error!r}; upgrade the older machine") from error
     joined.save(folder)
     return joined
+
+
+def save_trusted(answer: Mapping[str, Any], folder: Path) -> None:
+    """Save the authorities and the revocations in the answer of a join server."""
+    pki = pki_of(folder)
+    write_public(pki.ca, answer["ca"].encode())
+    if answer["revoked"]:
+        write_public(pki.revoked, answer["revoked"].encode())
+    else:
+        pki.revoked.unlink(missing_ok=True)  # OpenSSL would miss the list of a new authority in it
+    if names := answer.get("revoked_names"):
+        Revocations.decode(names.encode(), "the list of revoked names").add_to(pki.revoked_names)
 
 
 def _with_settings(machine: MachineSettings, settings: Mapping[str, Any]) -> MachineSettings:
@@ -170,7 +195,7 @@ async def renew(entrances: Sequence[str], files: TlsFiles, *, certificate: bool,
     answer = await ask_replicas(entrances, files, "/v1/renew", {"certificate": certificate, "address": address})
     try:
         if certificate:
-            _save(answer, files)
+            save_pair(answer, files)
         return [str(one) for one in answer["endpoints"]]
     except (KeyError, TypeError, AttributeError) as error:
         raise JoinError(f"the replicas run another release: {error!r}") from error
@@ -187,10 +212,19 @@ async def ask_replicas(entrances: Sequence[str], files: TlsFiles, path: str, req
         context = client_context(files)
         context.check_hostname = False  # any machine with a replica's certificate is accepted
         try:
-            return await _ask(entrance, context, f"POST {path}", request)
+            revocations = Revocations.load(revoked_names_of(files.ca))
+            return await _ask(entrance, context, f"POST {path}", request, revocations)
         except JoinError as error:
             failures.append(error)
     raise failures[0] if failures else JoinError("no other machine is known")
+
+
+async def ask_member(entrance: str, name: str, tls: Reloader, path: str, request: Mapping[str, Any]) -> Any:
+    """Send a request to exactly this replica, unless it is revoked. Raises JoinError."""
+    async with _connected(entrance, tls.client) as (reader, writer):
+        if _replica_name(entrance, writer, tls.revocations) != name:
+            raise JoinError(f"{entrance} is not the machine {name}")
+        return await _call(entrance, reader, writer, f"POST {path}", request)
 
 
 async def identify(entrance: str, authorities: str, *, check_address: bool) -> tuple[str, str]:
@@ -203,12 +237,25 @@ async def identify(entrance: str, authorities: str, *, check_address: bool) -> t
         return name, str((await _call(entrance, reader, writer, "GET /v1/ca")).get("cluster", ""))
 
 
+async def holder_at(address: str, authorities: str) -> identity.Identity:
+    """Return the identity of the server at a TLS port. Raises JoinError unless these authorities have certified it."""
+    async with _connected(address, _of_authority(authorities)) as (_, writer):
+        return identity_of(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+
+
+async def ask_anonymously(
+    entrance: str, authorities: str, revocations: Revocations, path: str, request: Mapping[str, Any]
+) -> Any:
+    """Send a request without a certificate to a replica of these authorities. Raises JoinError."""
+    return await _ask(entrance, _of_authority(authorities), f"POST {path}", request, revocations)
+
+
 def entrance_at(address: str) -> str:
     """Return ``host:port`` of a join server, from an address whose port is optional."""
     return address if _has_port(address) else f"{address}:{PORT}"
 
 
-def _save(answer: Mapping[str, Any], files: TlsFiles) -> None:
+def save_pair(answer: Mapping[str, Any], files: TlsFiles) -> None:
     KeyPair(answer["certificate"].encode(), answer["key"].encode()).save(files.cert, files.key)
 
 
@@ -220,16 +267,24 @@ def _of_authority(authorities: str) -> ssl.SSLContext:
     return context
 
 
-async def _ask(entrance: str, context: ssl.SSLContext, what: str, request: Mapping[str, Any]) -> Any:
+async def _ask(
+    entrance: str,
+    context: ssl.SSLContext,
+    what: str,
+    request: Mapping[str, Any],
+    revocations: Revocations | None = None,
+) -> Any:
     """Send a request to a machine with a replica's certificate, and to no other. Raises JoinError."""
     async with _connected(entrance, context) as (reader, writer):
-        _replica_name(entrance, writer)
+        _replica_name(entrance, writer, revocations)
         return await _call(entrance, reader, writer, what, request)
 
 
-def _replica_name(entrance: str, writer: asyncio.StreamWriter) -> str:
-    who = identity_of(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
-    if who.kind is not IdentityKind.MEMBER:
+def _replica_name(entrance: str, writer: asyncio.StreamWriter, revocations: Revocations | None = None) -> str:
+    shown = read_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
+    if revocations and shown.is_revoked_by(revocations):
+        raise JoinError(f"the certificate of {entrance} was revoked, according to this machine's pki/ca.crt.revoked")
+    if (who := shown.identity).kind is not IdentityKind.MEMBER:
         raise JoinError(f"{entrance} has no replica: use the address of a machine with a replica")
     return who.name
 
@@ -289,7 +344,7 @@ async def _call(
     try:
         async with asyncio.timeout(_ANSWER_S):
             first, *fields = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").lower().split("\r\n")
-            status = first.split()[1]
+            status = int(first.split()[1])
             length = int(next((field for field in fields if field.startswith("content-length:")), "").partition(":")[2])
             if length > _ANSWER_BYTES_MAX:
                 raise ValueError(f"the response is too large: {length} bytes")
@@ -303,9 +358,9 @@ async def _call(
         raise JoinError(f"no answer from {entrance}: {error!r}; run the command again, which is safe") from error
     except (ValueError, IndexError, RecursionError, asyncio.LimitOverrunError) as error:
         raise JoinError(f"{entrance} does not answer like `qd server`: {error!r}") from error
-    if status != "200":
+    if status != 200:
         said = answer.get("error") if isinstance(answer, dict) else None
-        raise JoinError(str(said or f"{entrance} answers HTTP {status}"))
+        raise JoinError(str(said or f"{entrance} answers HTTP {status}"), status)
     return answer
 
 
@@ -316,24 +371,18 @@ def _has_port(address: str) -> bool:
 @asynccontextmanager
 async def _answering(machine: MachineSettings, word: bytes) -> AsyncIterator[None]:
     """Answer with the word on every port that the machine will use, so that the cluster can check the ports before it
-    changes anything.
-
-    Each port answers once and is closed then. The next client may be the leader, which must see that the replica has
-    not started yet.
-    """
+    changes anything. Other machines may also be calling, if this address had a machine before."""
     check_ports(machine)
-    servers: dict[str, asyncio.Server] = {}
+    servers = []
 
-    def greet(address: str, _reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(word)
         writer.close()
-        if address in servers:
-            servers[address].close()
 
     try:
         for address in machine.serving:
-            servers[address] = await asyncio.start_server(partial(greet, address), *split_address(address))
+            servers.append(await asyncio.start_server(greet, *split_address(address)))  # noqa: PERF401
         yield
     finally:
-        for server in servers.values():
+        for server in servers:
             server.close()

@@ -18,7 +18,7 @@ from controlplane.machine.cluster_settings import NFTABLES
 from controlplane.machine.routes import is_loopback, may_configure_network
 from controlplane.machine.settings import MachineSettings, flag_value
 
-__all__ = ["HostFacts", "check_machine"]
+__all__ = ["HostFacts", "check_machine", "check_pod_range"]
 
 _NFT_S: Final = 30.0
 #: Rules that the kernel accepts only if it can translate addresses. They are checked, and never loaded.
@@ -32,7 +32,7 @@ class HostFacts:
     Attributes:
         root: whether this program runs as root, and not in a container without privileges.
         no_nftables: why nftables cannot be used. Empty if it can.
-        networks: the networks of the machine's interfaces, without loopback.
+        networks: the networks of the machine's interfaces, without loopback and those of pods.
     """
 
     root: bool
@@ -46,7 +46,7 @@ class HostFacts:
             IPv4Network(f"{one.address}/{one.netmask}", strict=False)
             for device, addresses in psutil.net_if_addrs().items()
             for one in addresses
-            if device != "lo" and one.family == socket.AF_INET and one.netmask
+            if device != "lo" and not device.startswith("qd") and one.family == socket.AF_INET and one.netmask
         ]
         return cls(may_configure_network(), _why_no_nftables(), networks)
 
@@ -83,6 +83,15 @@ def check_machine(machine: MachineSettings, host: HostFacts) -> None:
         raise ConfigError(
             f"the cluster's Services have addresses in {machine.service_cidr}, which overlaps this machine's network "
             f"{network}: move that network, or create the cluster with another --service-cidr"
+        )
+
+
+def check_pod_range(machine: MachineSettings, host: HostFacts) -> None:
+    """Raise ConfigError if the route to the pods would hide a network of a machine that joins."""
+    if machine.cluster_cidr and (network := host.overlap(machine.cluster_cidr)):
+        raise ConfigError(
+            f"the cluster's pods have addresses in {machine.cluster_cidr}, which overlaps this machine's network "
+            f"{network}: move that network, or create the cluster with another --cluster-cidr"
         )
 
 

@@ -47,8 +47,9 @@ __all__ = [
     "watch_network",
 ]
 
-#: No network uses addresses of 240.0.0.0/4, but Linux accepts them. So the range cannot conflict with other addresses.
-_PODS: Final = "240.42.0.0/16"
+#: In order of preference. NetworkPolicies say "only the internet" by excluding the private ranges, so the pods should
+#: be in one. No network uses the last range.
+_POD_RANGES: Final = ("10.42.0.0/16", "172.29.0.0/16", "240.42.0.0/16")
 LOOPBACK_PODS: Final = "127.128.0.0/16"
 _TIMEOUT_S: Final = 5.0
 _LOOK_S: Final = 1.0
@@ -71,11 +72,13 @@ def may_configure_network() -> bool:
     return os.geteuid() == 0 and bool(allowed & _CAP_NET_ADMIN)
 
 
-def default_pods(address: str, *, node: bool = True) -> str:
+def default_pods(address: str, *, node: bool = True, is_taken: Callable[[str], object] = lambda _: False) -> str:
     """Return the default pod range of a cluster that is founded at this address. A replica in a container without
     privileges expects nodes that have them."""
     is_able = may_configure_network() if node else os.geteuid() == 0
-    return _PODS if is_able and not is_loopback(address) else LOOPBACK_PODS
+    if not is_able or is_loopback(address):
+        return LOOPBACK_PODS
+    return next((one for one in _POD_RANGES if not is_taken(one)), _POD_RANGES[-1])
 
 
 def network_flags(machine: MachineSettings) -> list[str]:

@@ -27,6 +27,7 @@ import aiohttp
 
 from controlplane.base import identity
 from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.listener import bind_http
 from controlplane.base.log_files import rotate
@@ -192,7 +193,11 @@ class MachineProcesses:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        failed = kind is not None and issubclass(kind, QuarterdeckError) and not issubclass(kind, MachineRemovedError)
+        failed = (
+            kind is not None
+            and issubclass(kind, QuarterdeckError)
+            and not issubclass(kind, (MachineRemovedError, DuplicateMachineError))
+        )
         try:
             self.stop(started_only=failed)
             if self._removed:
@@ -339,6 +344,7 @@ class MachineProcesses:
             await self._clock.sleep(_LOOK_S)
 
     def _check_lived(self, name: str) -> None:
+        check_not_duplicate(self.folder / "node")
         if name == REPLICA and _REMOVED.search(self._own_log_tail(name)):
             self._removed = True
             raise MachineRemovedError.of(self.folder)
@@ -456,7 +462,7 @@ def certificate(folder: Path, machine: MachineSettings, who: identity.Identity) 
             )
         return files.absolute()
     if not set(names) <= set(served):
-        pki.issue(who, names)  # this is the first certificate, or the machine's address has changed
+        pki.reissue(who, names)  # this is the first certificate, or the machine's address has changed
     return pki.ensure(who, names).absolute()
 
 

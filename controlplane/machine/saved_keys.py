@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 
 from controlplane.base.errors import ConfigError
 from controlplane.machine.backups import KEYS_FILE, ClusterKeys
+from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.recovery.snapshot_file import contents
 
 __all__ = ["KeyEvidence", "choose_keys"]
@@ -53,9 +54,8 @@ class KeyEvidence:
         )
 
     def contradicts_authority(self, keys: ClusterKeys) -> bool:
-        return bool(self.authorities) and not _certificates(self.authorities) & _certificates(
-            keys.files.get("ca.crt", "")
-        )
+        present_and_past = keys.files.get("ca.crt", "") + keys.files.get(RETIRED_FILE, "")
+        return bool(self.authorities) and not _certificates(self.authorities) & _certificates(present_and_past)
 
     def contradicts_ranges(self, keys: ClusterKeys) -> bool:
         return any(

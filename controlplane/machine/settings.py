@@ -33,11 +33,13 @@ from typing import Any, Final, Self
 
 import psutil
 
+from controlplane.base import identity
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
-from controlplane.local.pki import FOLDER, Pki
+from controlplane.local.pki import ADMIN, FOLDER, Pki
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.transport.tls import TlsFiles
 
@@ -46,6 +48,7 @@ __all__ = [
     "MachineSettings",
     "backups_of",
     "default_folder",
+    "entrance_beside",
     "flag_value",
     "own_address",
     "own_name",
@@ -149,6 +152,16 @@ class MachineSettings:
         return (*found, self.agent) if self.node else found
 
     @property
+    def identities(self) -> list[identity.Identity]:
+        """The holders of this machine's certificates."""
+        return [identity.member(self.name), ADMIN] * self.replica + [identity.node(self.name)] * self.node
+
+    @property
+    def entrances(self) -> list[str]:
+        """The addresses of the other machines' join servers."""
+        return list(map(entrance_beside, self.endpoints))
+
+    @property
     def replicas(self) -> list[str]:
         """The client ports of all known replicas, with this machine's own first."""
         return list(dict.fromkeys([*([self.client] if self.replica else []), *self.endpoints]))
@@ -243,6 +256,11 @@ class MachineSettings:
         after = replace(self, cluster=cluster, cluster_flags=flags, **own)
         after.validate()
         return after
+
+
+def entrance_beside(endpoint: str) -> str:
+    """Return the address of the join server that belongs to a client port. A machine's ports are consecutive."""
+    return f"{endpoint.rpartition(':')[0]}:{split_address(endpoint)[1] - 1}"
 
 
 def split_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -12,7 +12,6 @@ from typing import Final
 from controlplane.base import identity
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
-from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
 from controlplane.client.backup_objects import read_settings
 from controlplane.kube.movable_addresses import MovableAddresses
@@ -25,11 +24,13 @@ from controlplane.machine.contexts import contexts_of
 from controlplane.machine.discovery import find_replicas, save_moved
 from controlplane.machine.movable.standing import MachineAddresses
 from controlplane.machine.movable.stored import publish_addresses
-from controlplane.machine.newcomer import JoinError, ask_replicas, renew
+from controlplane.machine.newcomer import JoinError, ask_replicas
+from controlplane.machine.own_certificates import TOKEN_ADVICE, is_accepted, renew_expired, renew_remotely
+from controlplane.machine.rotation import Rotation, RotationStep, follow_rotation, position_of
 from controlplane.machine.running import MachineProcesses, certificate, served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 
-__all__ = ["NodeUpkeep", "ReplicaUpkeep", "entrances_of"]
+__all__ = ["NodeUpkeep", "ReplicaUpkeep"]
 
 log = logging.getLogger("quarterdeck.machine")
 
@@ -37,12 +38,12 @@ _MEMBERS_S: Final = 2.0
 _ADDRESS_S: Final = 4.0
 _PUBLISH_S: Final = 30.0
 _NODE_S: Final = 20.0
+_ROTATION_POLLS: Final = 100
 _BACKUPS_S: Final = 15.0
 #: Together they limit how far the archive of a machine without a replica is behind.
 _OUTBOX_S: Final = 0.5
 _FETCH_S: Final = 2.0
 _CERTIFICATES_S: Final = 60.0
-_LEFT_S_MIN: Final = 30 * 86_400.0
 
 
 class ReplicaUpkeep:
@@ -67,6 +68,7 @@ class ReplicaUpkeep:
         #: The movable addresses that this machine has published, and when it checks that again.
         self._published: MovableAddresses | None = None
         self._publish_s = 0.0
+        self._revoked_ns = 0
 
     async def run(self, clock: Clock) -> None:
         """Repeat all steps until cancelled."""
@@ -81,6 +83,7 @@ class ReplicaUpkeep:
             _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
             _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
+            _repeat(self.follow_revocations, _MEMBERS_S, "not_renewed", clock),
         )
 
     async def follow_members(self) -> None:
@@ -133,10 +136,10 @@ class ReplicaUpkeep:
         if not self._lacks_api_address(who):
             return
         if has_authority_key(self._folder):
-            pki.issue(who, [*served_names(self._machine, who), host_of(self._api_address)])
+            pki.reissue(who, [*served_names(self._machine, who), host_of(self._api_address)])
         elif self._requested_address != self._api_address:
             self._requested_address = self._api_address
-            await renew(entrances_of(self._machine), pki.files(who), certificate=True)
+            await renew_remotely(self._folder, self._machine, who)
 
     def _lacks_api_address(self, who: identity.Identity) -> bool:
         if not self._api_address or who.kind is not identity.IdentityKind.MEMBER:
@@ -166,18 +169,23 @@ class ReplicaUpkeep:
             await asyncio.to_thread(backups.save_keys_in, own, self._machine, self._folder)
 
     async def renew_certificates(self) -> None:
-        """Renew the certificates that expire soon. Without the authority's key, ask another machine."""
+        """Renew the certificates that are due. Without the authority's key, ask another machine."""
         machine, pki = self._machine, pki_of(self._folder)
-        who = [identity.member(machine.name), *([identity.node(machine.name)] if machine.node else [])]
-        if has_authority_key(self._folder):
-            pki.ensure(ADMIN, ())
-            for one in who:
+        for one in machine.identities:
+            if not has_authority_key(self._folder):
+                if pki.is_due(pki.files(one).cert) or self._lacks_api_address(one):
+                    await renew_remotely(self._folder, machine, one)
+            elif one == ADMIN:
+                pki.ensure(ADMIN, ())
+            else:
                 certificate(self._folder, machine, one)
-            return
-        for one in who:
-            files = pki.files(one)
-            if pki.left_s(files.cert) < _LEFT_S_MIN or self._lacks_api_address(one):
-                await renew(entrances_of(machine), files, certificate=True)
+
+    async def follow_revocations(self) -> None:
+        """Replace the administrator's certificate as soon as it is revoked."""
+        path = pki_of(self._folder).revoked_names
+        if path.exists() and (changed_ns := path.stat().st_mtime_ns) != self._revoked_ns:
+            await self.renew_certificates()
+            self._revoked_ns = changed_ns
 
 
 class NodeUpkeep:
@@ -199,10 +207,12 @@ class NodeUpkeep:
         """Save the addresses of the current replicas, and renew the certificate in time. If no known replica answers,
         search for them, and give their new addresses to a new agent."""
         machine, folder = self._machine, self._running.folder
-        ends_soon = pki_of(folder).left_s(self._files.cert) < _LEFT_S_MIN
         try:
-            endpoints = tuple(await renew(entrances_of(machine), self._files, certificate=ends_soon))
-        except JoinError:
+            await renew_expired(folder, machine)
+            endpoints = await self._follow_authority(clock)
+        except JoinError as error:
+            if not await is_accepted(folder, machine):
+                raise JoinError(f"this machine was revoked. To admit it again, {TOKEN_ADVICE}") from error
             found = await find_replicas(machine, folder, clock)
             if {one.client for one in found.values()} <= set(machine.endpoints):
                 raise
@@ -213,10 +223,25 @@ class NodeUpkeep:
             changed = replace(machine, endpoints=endpoints)
             changed.save(folder)
             self._machine = changed
+        if pki_of(folder).is_due(self._files.cert):
+            await renew_remotely(folder, self._machine, identity.node(machine.name))
+
+    async def _follow_authority(self, clock: Clock) -> tuple[str, ...]:
+        """Return the replicas' addresses. While the authority is being replaced, ask more often for a while."""
+        machine, folder = self._machine, self._running.folder
+        for _ in range(_ROTATION_POLLS):
+            position = position_of(folder)
+            answer = await ask_replicas(machine.entrances, self._files, "/v1/renew", {"position": position})
+            rotation = Rotation.decode(answer["rotation"]) if answer.get("rotation") else None
+            if rotation is None or position >= (rotation.number, RotationStep.RETIRE):
+                break
+            await follow_rotation(folder, machine, rotation, "", partial(renew_remotely, folder, machine))
+            await clock.sleep(_FETCH_S)
+        return tuple(answer["endpoints"])
 
     async def fetch_backup(self) -> None:
         """Keep an encrypted copy of a replica's backups."""
-        ask = partial(ask_replicas, entrances_of(self._machine), self._files, "/v1/backup")
+        ask = partial(ask_replicas, self._machine.entrances, self._files, "/v1/backup")
         await backups.fetch_copy(self._running.folder, ask)
 
 
@@ -231,8 +256,3 @@ async def _repeat(step: Callable[[], Awaitable[None]], period_s: float, event: s
             if str(error) != said:
                 log.warning("event=%s reason=%r", event, said := str(error))
         await clock.sleep(period_s)
-
-
-def entrances_of(machine: MachineSettings) -> list[str]:
-    """Return the addresses of the other machines' join servers. A machine's ports are consecutive."""
-    return [f"{endpoint.rpartition(':')[0]}:{split_address(endpoint)[1] - 1}" for endpoint in machine.endpoints]

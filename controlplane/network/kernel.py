@@ -18,9 +18,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any, Final
 
-from controlplane.base.atomic_files import (
-    replace_file,
-)
+from controlplane.base.atomic_files import replace_file
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.firewall import Firewall

@@ -26,11 +26,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import parse_qsl, urlsplit, urlunsplit
 
-from controlplane.base.atomic_files import (
-    TEMPORARY_PREFIX,
-    make_folder,
-    replacing,
-)
+from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.base.limits import MIB

@@ -10,9 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.atomic_files import (
-    replacing,
-)
+from controlplane.base.atomic_files import replacing
 from controlplane.base.errors import CorruptStateError
 from controlplane.base.system import sync_directory
 

@@ -7,6 +7,7 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
   ``slow_leader`` hands leadership over if a follower is much faster.
 - The start: ``pending_connections`` holds early clients, and ``leader_tasks`` has the parts that are loaded late.
 - Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
+- ``revoked_names`` follows the revocations in the store.
 - Other servers: ``forwarding``, ``api_replicas``.
 - Managers: ``manager_process``, ``remote_managers``, ``manager_link``, ``appointment``, ``standby_metrics``.
   ``changes`` feeds standby managers. Objects that make managers fail: ``quarantine_decide``, ``quarantined_objects``.

@@ -61,6 +61,7 @@ from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
 from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, version, watch_loop
 from controlplane.base.rand import Rand, SystemRand
+from controlplane.base.revocations import Revocations
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.caches import Caches
 from controlplane.client.events import EventRecorder
@@ -90,13 +91,14 @@ from controlplane.server.pending_connections import PendingConnections
 from controlplane.server.presence import presence_in
 from controlplane.server.quarantined_objects import quarantine_problem, tell_quarantined
 from controlplane.server.remote_managers import RemoteManagers
+from controlplane.server.revoked_names import RevocationFollower
 from controlplane.server.stand_in import StandIn
 from controlplane.server.standby_metrics import standby_metrics
 from controlplane.server.supervision import health_port, supervise
 from controlplane.server.webhooks import WebhookConfigurations
 from controlplane.store.kv import KVStore
 from controlplane.transport import server as grpc_server
-from controlplane.transport.authorization import AuthorizationInterceptor
+from controlplane.transport.authorization import AuthorizationInterceptor, RevocationInterceptor
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.handlers import WrappingInterceptor
 from controlplane.transport.tls import Reloader, TlsFiles, server_context
@@ -285,6 +287,8 @@ class App:
             rand=rand,
             flow=self.flow,
             unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
+            revocations=lambda: self.tls.revocations if self.tls is not None else Revocations(),
+            agents=self.agents if agents is None else None,
         )
         self.kinds = CustomKinds(self.api.served_kinds, self.client, self.informers, self.kv)
         self.webhooks = WebhookConfigurations(self.api.admission, self.client, self.informers)
@@ -333,10 +337,11 @@ class App:
 
             self._audit = _audit(config.audit, self.api, clock, rand)
             recording = [AuditInterceptor(self._audit)]
+        revoking = [RevocationInterceptor(self.tls)] if self.tls is not None and config.grpc_front != "h2" else []
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
             clock=machine_clock,
-            interceptors=[*recording, FlowInterceptor(self.flow, self.api.access.holder_of), *guard],
+            interceptors=[*revoking, *recording, FlowInterceptor(self.flow, self.api.access.holder_of), *guard],
             http1=self._http_connection,
         )
         self._services = (*self.backend.services, *_SERVICES)
@@ -383,6 +388,8 @@ class App:
             await self._open_port()
         if self.tls is not None:
             self._spawn(self.tls.run(), "certificates")
+            if self._stand_in is None:
+                self._spawn(RevocationFollower(self.backend.kv, self.tls, SystemClock()).run(), "revocations")
         if self._alone:
             self._gc_pauses.start()
             self._garbage.start()
@@ -638,6 +645,7 @@ class App:
             warnings=self.backend.warnings if isinstance(self.backend, EmbeddedBackend) else {},
             outcomes=(KUBERNETES, etcd_metrics.HEALTH),
             tls=tls,
+            private_metrics=self._config.private_metrics,
         )
         listening, self._http_socket = self._http_socket, None
         await http.start(listening)

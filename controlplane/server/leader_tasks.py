@@ -25,6 +25,7 @@ from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.pki import Authority
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.client.caches import Caches, EventSink
 from controlplane.client.interface import ApiClient
 from controlplane.controllers.access.certificate_signer import CertificateSigner
@@ -49,6 +50,7 @@ from controlplane.server.forwarding import Forwarding
 from controlplane.server.manager_process import ManagerProcess, watch_method
 from controlplane.server.scrape_targets import ScrapeTargets
 from controlplane.store.kv import KVStore
+from controlplane.transport.tls import revoked_names_of
 
 __all__ = [
     "LATER",
@@ -111,7 +113,7 @@ def leader_controllers(
     leases = NodeLeases(kv, clock, rand)
     ports = ports or service_ports()
     if ca is not None:
-        more = (*more, partial(CertificateSigner, authority=partial(Authority.load, ca, ca.with_suffix(".key"))))
+        more = (*more, partial(CertificateSigner, authority=partial(_authority_at, ca)))
     if choice is not None and not choice.includes(NodeLifecycle.name):
         more = (*more, lambda env: AgentStatus(env, sessions, lifecycle))
     return ControllerManager(
@@ -134,3 +136,7 @@ def leader_controllers(
         indexes=indexes,
         choice=choice,
     )
+
+
+def _authority_at(ca: Path) -> Authority:
+    return Authority.load(ca, ca.with_suffix(".key"), Revocations.load(revoked_names_of(ca)))

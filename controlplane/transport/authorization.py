@@ -31,9 +31,9 @@ import grpc
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.transport.handlers import WrappingInterceptor, respond
-from controlplane.transport.tls import DENIED, caller_of
+from controlplane.transport.tls import DENIED, Reloader, caller_of
 
-__all__ = ["AuthorizationInterceptor", "authorize", "deny", "note_denied"]
+__all__ = ["AuthorizationInterceptor", "RevocationInterceptor", "authorize", "deny", "note_denied"]
 
 _log = logging.getLogger("quarterdeck.audit")
 
@@ -156,6 +156,29 @@ class AuthorizationInterceptor(WrappingInterceptor):
         if not await self.may_use_etcd(caller, local):
             deny(caller, method, "the etcd API gives access to all objects, so it needs a role with every permission; "
                  "or use etcd's own roles: `etcdctl auth enable`")  # fmt: skip
+
+
+class RevocationInterceptor(WrappingInterceptor):
+    """Refuse revoked names at each call and each response. Only grpcio needs this, because it hides its connections."""
+
+    def __init__(self, tls: Reloader) -> None:
+        super().__init__()
+        self._tls = tls
+
+    def around(self, method: str, handler: grpc.RpcMethodHandler[Any, Any], inner: Any) -> Any:
+        async def unary(request: Any, context: Any) -> Any:
+            await self._check(context)
+            return await inner(request, context)
+
+        async def streaming(request: Any, context: Any) -> None:
+            await self._check(context)
+            await respond(inner, request, _Guarded(context, partial(self._check, context)))
+
+        return streaming if handler.response_streaming else unary
+
+    async def _check(self, context: Any) -> None:
+        if self._tls.revocations and any(map(self._tls.has_revoked, context.auth_context().get("x509_pem_cert", ()))):
+            raise StatusError(Code.UNAUTHENTICATED, "the caller's certificate was revoked")
 
 
 class _Guarded:

@@ -161,10 +161,13 @@ class PeerLinks:
         )
         self._handshake.set_peers({peer.id: peer.name for peer in self._peers.values()}, removed or {})
         self._tls = tls
+        context = tls.server() if tls is not None else None
+        if context is not None:
+            context.on_change.append(self._end_distrusted)
         self._listener = listener(
             "peer",
             lambda: cast(asyncio.Protocol, PeerConnection(self._on_incoming_frame, self._on_accepted)),
-            tls.server() if tls is not None else None,
+            context,
             handshakes_max=_UNIDENTIFIED_MAX,
             handshake_timeout_s=_HANDSHAKE_TIMEOUT_S,
         )
@@ -366,6 +369,8 @@ class PeerLinks:
                 await _first(welcome, connection.lost)
             if not welcome.done():
                 raise ConnectionResetError(f"{peer.name} closed the connection during the handshake")
+            if self._is_distrusted(connection):
+                raise IdentityError(f"the certificate of {peer.name} was revoked")
             ack = welcome.result()
             if ack.refused:
                 _log.error("peer refuses us name=%s address=%s reason=%r", peer.name, peer.address, ack.refused)
@@ -415,6 +420,15 @@ class PeerLinks:
             # not read the connection then.
             now = self._clock.monotonic()
             connection.heard_at = min(now, connection.heard_at + max(0.0, now - began_at - _PING_PERIOD_S))
+
+    def _is_distrusted(self, connection: PeerConnection) -> bool:
+        tls = connection.tls() if self._tls is not None else None
+        return self._tls is not None and tls is not None and self._tls.has_lost_trust_in(tls)
+
+    def _end_distrusted(self) -> None:
+        for connection in (*self._incoming.values(), *self._links.values()):
+            if self._is_distrusted(connection):
+                connection.abort()
 
     def _on_pong(self, peer_id: int, pong: Pong) -> None:
         sent_at = self._pings.pop(pong.seq, None)
@@ -480,7 +494,7 @@ class PeerLinks:
 
     def _welcome(self, connection: PeerConnection, frame: Frame) -> None:
         hello = frame.hello
-        ack = self._handshake.answer(frame, connection.certified)
+        ack = self._handshake.answer(frame, connection.certified, is_revoked=self._is_distrusted(connection))
         self._unidentified.discard(connection)
         connection.send(Frame(hello_ack=ack))
         if ack.refused:
@@ -617,12 +631,13 @@ class Handshake:
             peer_address=self._address,
         )
 
-    def answer(self, frame: Frame, certified: str) -> HelloAck:
+    def answer(self, frame: Frame, certified: str, *, is_revoked: bool = False) -> HelloAck:
         """Answer the first frame of a connection. The peer is accepted if ``refused`` in the answer is empty; otherwise
         it contains the reason.
 
         Args:
             certified: the name in the certificate that the peer presented, or an empty string without TLS.
+            is_revoked: such a peer still learns that it was removed, because it then deletes its keys.
         """
         hello = frame.hello
         refused, disk_lost = "", False
@@ -634,6 +649,8 @@ class Handshake:
             refused = f"cluster {hello.cluster_id:x}: {self._name} is in cluster {self._cluster_id:x}"
         elif hello.member_id in self._removed:
             refused = f"member {hello.member_id:x} was removed from the cluster"
+        elif is_revoked:
+            refused = f"your certificate was revoked: run `qd member remove {certified}`, and join again"
         elif hello.member_id not in self._names and not self._may_be_newcomer(hello):
             refused = f"member {hello.member_id:x} ({hello.member_name[:64]!r}) is not in this cluster"
         elif hello.to_member_id != self._member_id:

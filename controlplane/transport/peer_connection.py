@@ -192,10 +192,14 @@ class PeerConnection:
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
 
+    def tls(self) -> ssl.SSLObject | None:
+        ssl_object: ssl.SSLObject | None = self._transport.get_extra_info("ssl_object") if self._transport else None
+        return ssl_object
+
     def holder(self) -> Identity:
         """The identity in the certificate of the peer. Raises IdentityError if there is no certificate or it does not
         belong to a member."""
-        ssl_object: ssl.SSLObject | None = self._transport.get_extra_info("ssl_object") if self._transport else None
+        ssl_object = self.tls()
         certificate = ssl_object.getpeercert(binary_form=True) if ssl_object is not None else None
         if certificate is None:
             raise IdentityError("the peer sent no certificate")

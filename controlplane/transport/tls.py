@@ -19,6 +19,7 @@ the identity from it.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import ipaddress
 import logging
@@ -35,6 +36,7 @@ from prometheus_client import Counter, Gauge
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import Identity, IdentityError
+from controlplane.base.revocations import Revocations
 
 if TYPE_CHECKING:
     from controlplane.base.pki import Certificate
@@ -55,6 +57,7 @@ _log = logging.getLogger("quarterdeck.tls")
 
 #: The ALPN name of HTTP/2, which gRPC uses (RFC 9113, section 3.2).
 GRPC_PROTOCOL: Final = "h2"
+REVOKED: Final = "its certificate was revoked"
 #: Interval between checks for changed files.
 _CHECK_PERIOD_S: Final = 2.0
 #: If a certificate in use expires within this time, a warning is logged repeatedly.
@@ -94,16 +97,25 @@ class TlsFiles:
         return TlsFiles(self.ca.absolute(), self.cert.absolute(), self.key.absolute())
 
 
+def revoked_names_of(ca: Path) -> Path:
+    """Return the file with the revoked names that belongs to a file of authorities."""
+    return ca.with_name(f"{ca.name}.revoked")
+
+
 class ServerContext(ssl.SSLContext):
     """The TLS context of a listening port, which may be open for longer than its certificates are valid.
 
     Attributes:
         authorities: the trusted certificate authorities and their revocation lists.
         refuses: returns why an existing connection would no longer be accepted, or an empty string if it still would.
+        is_revoked: whether the name of a connection's certificate is revoked. OpenSSL does not check that.
+        on_change: a port adds a function that checks its open connections.
     """
 
     authorities: bytes = b""
     refuses: Callable[[ssl.SSLObject], str]
+    is_revoked: Callable[[ssl.SSLObject], bool]
+    on_change: list[Callable[[], None]]
 
 
 _C = TypeVar("_C", bound=ssl.SSLContext)
@@ -202,6 +214,14 @@ def identity_of(certificate: bytes) -> Identity:
 _REMEMBERED_MAX = 8_192
 
 
+@functools.lru_cache(maxsize=_REMEMBERED_MAX)
+def _named(certificate: bytes) -> Certificate | None:
+    try:
+        return _read_certificate(certificate)
+    except ConfigError:  # a certificate without exactly one common name authenticates nobody
+        return None
+
+
 def auth_context_of(ssl_object: ssl.SSLObject | ssl.SSLSocket | None) -> Mapping[str, Sequence[bytes]]:
     """The caller's certificate in the form of grpcio's ``auth_context()``, or an empty mapping without TLS."""
     der = ssl_object.getpeercert(binary_form=True) if ssl_object is not None else None
@@ -257,6 +277,11 @@ class Reloader:
         self._channel: tuple[_Loaded, grpc.ChannelCredentials] | None = None
         self._now = self._load()
         self._note()
+        self._names_file = revoked_names_of(files.ca)
+        #: The revoked names in the file, and those from :meth:`learn`. A change makes a new object.
+        self.revocations = Revocations.load(self._names_file)
+        self._synced: object = (None, Revocations())
+        self._sync_error = ""
 
     @property
     def identity(self) -> Identity:
@@ -286,7 +311,7 @@ class Reloader:
         # then selects the latest context.
         listening = self._server(protocols)
         listening.sni_callback = lambda connection, _name, _context: self._newest(connection, protocols)
-        listening.refuses = self.refuses
+        listening.refuses, listening.is_revoked, listening.on_change = self.refuses, self.is_revoked, []
         self._listening.append(listening)
         return listening
 
@@ -301,6 +326,8 @@ class Reloader:
         der = connection.getpeercert(binary_form=True)
         if der is None:
             return ""
+        if self.has_revoked(der):
+            return REVOKED
         context = connection.context
         same = isinstance(context, ServerContext) and context.authorities == self._now.authorities
         known = self._seen.get(der)
@@ -312,6 +339,54 @@ class Reloader:
         if self._clock.wall_ms() / 1000 >= not_after_s:
             return "its certificate has expired"
         return "" if same or issued else "its certificate was revoked, or the authority of it replaced"
+
+    def is_revoked(self, connection: ssl.SSLObject) -> bool:
+        """Whether the peer's certificate has a revoked name."""
+        der = connection.getpeercert(binary_form=True) if self.revocations else None
+        return der is not None and self.has_revoked(der)
+
+    def has_revoked(self, certificate: bytes) -> bool:
+        """Whether a certificate (PEM or DER) has a revoked name."""
+        found = _named(certificate) if self.revocations else None
+        return found is not None and found.is_revoked_by(self.revocations)
+
+    def has_lost_trust_in(self, connection: ssl.SSLObject) -> bool:
+        """Whether the peer of an incoming or outgoing connection is revoked, or its authority was replaced since the
+        handshake."""
+        context, der = connection.context, connection.getpeercert(binary_form=True)
+        if context is self._now.client or getattr(context, "authorities", None) == self._now.authorities:
+            return self.is_revoked(connection)
+        return der is not None and not self.trusts(der)
+
+    def trusts(self, certificate: bytes) -> bool:
+        """Whether a current authority has issued a certificate (DER), and it is not revoked. It may have expired."""
+        return _issued(self._now.authorities, certificate) and not self.has_revoked(certificate)
+
+    def learn(self, revocations: Revocations) -> None:
+        """Refuse these names from now on, and end their connections. :meth:`run` saves them."""
+        if (merged := self.revocations | revocations) is not self.revocations:
+            self.revocations = merged
+            _log.info("event=revocations_changed names=%d", len(merged.generations))
+            self._tell_ports()
+
+    async def sync_revocations(self) -> None:
+        """Merge the revoked names in memory with those in the file. A failure is logged once."""
+        state = _stamp_of(self._names_file), self.revocations
+        if state == self._synced:
+            return
+        try:
+            self.learn(Revocations.load(self._names_file))
+            await asyncio.to_thread(self.revocations.add_to, self._names_file)
+            self._synced, self._sync_error = state, ""
+        except ConfigError as error:
+            if str(error) != self._sync_error:
+                self._sync_error = str(error)
+                _log.warning("event=revocations_not_saved reason=%r", self._sync_error)
+
+    def _tell_ports(self) -> None:
+        for listening in self._listening:
+            for check_connections in listening.on_change:
+                check_connections()
 
     def _newest(self, connection: ssl.SSLObject | ssl.SSLSocket, protocols: tuple[str, ...]) -> None:
         connection.context = self._servers[protocols]
@@ -349,6 +424,7 @@ class Reloader:
             await self._clock.sleep(_CHECK_PERIOD_S)
             self.check()
             self._warn()
+            await self.sync_revocations()
 
     def check(self) -> bool:
         """Load the files if they have changed and are valid. Returns whether they were loaded. This never raises:
@@ -373,6 +449,7 @@ class Reloader:
             listening.verify_flags = loaded.client.verify_flags
         RELOADS.labels("taken").inc()
         self._note()
+        self._tell_ports()
         return True
 
     def _load(self) -> _Loaded:
@@ -430,15 +507,15 @@ def _grpc_server_configuration(loaded: _Loaded) -> grpc.ServerCertificateConfigu
 
 def _stamp(files: TlsFiles) -> object:
     """A value that changes whenever one of the files changes."""
-    found = []
-    for path in (files.ca, files.revoked, files.cert, files.key):
-        try:
-            state = path.stat()
-        except OSError as error:
-            found.append((0, 0, error.errno or 0))
-        else:
-            found.append((state.st_mtime_ns, state.st_ino, state.st_size))
-    return tuple(found)
+    return tuple(map(_stamp_of, (files.ca, files.revoked, files.cert, files.key)))
+
+
+def _stamp_of(path: Path) -> object:
+    try:
+        state = path.stat()
+    except OSError:
+        return None
+    return state.st_mtime_ns, state.st_ino, state.st_size
 
 
 class HasAuthContext(Protocol):

@@ -27,9 +27,11 @@ import grpc
 
 from controlplane.base import failure_timings
 from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.client.backoff import Backoff
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
@@ -43,6 +45,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2 import (
 )
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesStub
 from controlplane.transport.channel import Credentials, credentials_now
+from controlplane.transport.tls import Reloader
 from node import metrics
 from node.link.outbox import StatusOutbox
 from node.link.patience import Patience
@@ -205,7 +208,8 @@ class AgentSession:
         self._to_send.set()
 
     async def run(self) -> None:
-        """Keep a session open until :meth:`say_goodbye` ends it, or this call is cancelled."""
+        """Keep a session open until :meth:`say_goodbye` ends it, or this call is cancelled. Raises
+        DuplicateMachineError if another agent runs this node."""
         order = self._shuffled()
         failures = 0
         down: set[str] = set()
@@ -263,6 +267,8 @@ class AgentSession:
                 self._begin(endpoint, welcome.welcome)
                 await _OpenSession(self, call, welcome.welcome.heartbeat_interval_ms / 1000).run()
             except grpc.aio.AioRpcError as error:
+                if error.code() is grpc.StatusCode.ALREADY_EXISTS and not self.connected:
+                    raise DuplicateMachineError(error.details()) from error
                 if error.details() == "Internal error from Core":  # grpcio's words for a write to a broken stream
                     raise SessionEndedError("the stream broke during a write") from error
                 raise SessionEndedError(f"{error.code().name}: {error.details()}") from error
@@ -322,6 +328,8 @@ class _OpenSession:
             session._note_contact()
             match message.WhichOneof("message"):
                 case "heartbeat_ack":
+                    if message.heartbeat_ack.revoked and isinstance(session._credentials, Reloader):
+                        session._credentials.learn(Revocations(dict(message.heartbeat_ack.revoked)))
                     while self._unanswered and self._unanswered[0][0] <= message.heartbeat_ack.sequence:
                         now_s = self._clock.monotonic()
                         session._patience.answered(now_s - self._unanswered.popleft()[1], now_s)

@@ -28,7 +28,14 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import (
     UsageResponse,
 )
 from controlplane.pb.quarterdeck.v1.backup_pb2 import VolumeJobsRequest, VolumeJobsResponse
-from controlplane.pb.quarterdeck.v1.node_pb2 import ImageChunk, ImageRequest, VolumeRequest, VolumeResponse
+from controlplane.pb.quarterdeck.v1.node_pb2 import (
+    IdentifyRequest,
+    IdentifyResponse,
+    ImageChunk,
+    ImageRequest,
+    VolumeRequest,
+    VolumeResponse,
+)
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentServicer, add_AgentServicer_to_server
 from controlplane.transport.server import ServerOptions, new_server
 from controlplane.transport.server import listen as listen_on
@@ -114,6 +121,8 @@ class AgentServer(AgentServicer):
         self._watching: list[asyncio.Task[None]] = []
         self._server: grpc.aio.Server | None = None
         self.port = 0
+        #: The answer of ``Identify``, which the agent fills in.
+        self.identity = IdentifyResponse()
 
     async def start(self, listen: str) -> None:
         """Bind the address and start the server. Raises ConfigError: the address cannot be bound."""
@@ -188,6 +197,15 @@ class AgentServer(AgentServicer):
             return UsageResponse(nodes=[await self._usage.usage(request.node, request.window_ms / 1000)])
 
         answer: UsageResponse = await self._serve("Usage", context, measure)
+        return answer
+
+    async def Identify(self, _request: IdentifyRequest, context: _Context) -> IdentifyResponse:  # noqa: N802
+        """Return which agent this is."""
+
+        async def identity() -> IdentifyResponse:
+            return self.identity
+
+        answer: IdentifyResponse = await self._serve("Identify", context, identity)
         return answer
 
     async def MakeVolume(self, request: VolumeRequest, context: _Context) -> VolumeResponse:  # noqa: N802

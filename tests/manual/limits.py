@@ -10,7 +10,7 @@ from controlplane.api.cel import program, syntax
 from controlplane.api.extensions import admission_match, custom_schema
 from controlplane.api.flow import control, queues
 from controlplane.api.stored import conversion, shared_watches, versions
-from controlplane.base import byte_limited_cache, http, limits, paced_port
+from controlplane.base import byte_limited_cache, http, limits, paced_port, revocations
 from controlplane.cli import manifests
 from controlplane.console import server as console
 from controlplane.console import workload as console_lists
@@ -144,6 +144,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "large gRPC messages that are arriving": f"{_size(shares._ARRIVING_BYTES_MAX)}, and a reserve of the same size",
     },
     "Nodes": {
+        "revoked names; a machine has two": revocations.REVOKED_NAMES_MAX,
         "`exec` and `attach`": node_exec._OPEN_MAX,
         "`port-forward` connections": node_forward._CONNECTIONS_MAX,
         "waiting DNS queries": dns_server._QUERIES_MAX,

@@ -27,7 +27,7 @@ from controlplane.base.rand import Rand
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 
-__all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "HmacKey", "RsaKey", "SigningKeys", "base64url"]
+__all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "TOKEN_KEYS", "HmacKey", "RsaKey", "SigningKeys", "base64url"]
 
 #: The algorithm of new tokens. If this key is missing or has another value than RS256, the algorithm is HS256.
 ALGORITHM_KEY: Final = b"/quarterdeck/token-algorithm"
@@ -35,8 +35,8 @@ RS256: Final = "RS256"
 #: Maximum lifetime of a token that is not in a Secret.
 LIFE_S_MAX: Final = 365 * 86_400
 
-_KEYS: Final = b"/quarterdeck/token-keys/"
-_RSA_KEY: Final = _KEYS + b"rsa"
+TOKEN_KEYS: Final = b"/quarterdeck/token-keys/"
+_RSA_KEY: Final = TOKEN_KEYS + b"rsa"
 _RSA_BITS: Final = 2048
 _HMAC_BYTES: Final = 32
 #: How long an HMAC key signs new tokens, in seconds. The key's name is the number of its period since 1970.
@@ -129,7 +129,7 @@ class SigningKeys:
         The key determines the algorithm. So a token cannot choose one that its key was not made for.
         """
         if key_id.isascii() and key_id.isdigit() and len(key_id) < 10:
-            secret = await self._read(_KEYS + key_id.encode())
+            secret = await self._read(TOKEN_KEYS + key_id.encode())
             return None if secret is None else HmacKey(key_id, secret)
         key = await self._stored_rsa_key()
         return key if key is not None and key.id == key_id else None
@@ -153,13 +153,13 @@ class SigningKeys:
 
     async def _hmac_key(self, period: int, now_s: int) -> HmacKey:
         """Return the key of a period. Create it if it does not exist, and then remove the expired keys."""
-        key, oldest = (_KEYS + b"%06d" % one for one in (period, (now_s - LIFE_S_MAX) // _PERIOD_S - 2))
+        key, oldest = (TOKEN_KEYS + b"%06d" % one for one in (period, (now_s - LIFE_S_MAX) // _PERIOD_S - 2))
         while (secret := await self._read(key)) is None:
             with kv_errors():
-                expired = (await self._store.kv.range(etcd.RangeRequest(key=_KEYS, range_end=oldest))).kvs
+                expired = (await self._store.kv.range(etcd.RangeRequest(key=TOKEN_KEYS, range_end=oldest))).kvs
             ops = [put_op(key, self._rand.token(_HMAC_BYTES)), *(delete_op(one.key) for one in expired)]
             await self._store.commit({key: 0}, ops)  # another replica may be faster
-        return HmacKey(key.removeprefix(_KEYS).decode(), secret)
+        return HmacKey(key.removeprefix(TOKEN_KEYS).decode(), secret)
 
     async def _read(self, key: bytes, *, local: bool = False) -> bytes | None:
         with kv_errors():

@@ -21,6 +21,7 @@ from controlplane.api.nodes.node_registration import has_unapplied_capacity, lab
 from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, UnavailableError
 from controlplane.kube.objects import STOPPED_ANNOTATION
@@ -54,7 +55,10 @@ class NodeSession:
         clock: Clock,
         pods_cached: Callable[[], Awaitable[None]],
         on_ready: Callable[[], None] = lambda: None,
+        revocations: Callable[[], Revocations] = Revocations,
     ) -> None:
+        self._revocations = revocations
+        self._sent_revocations = Revocations()
         self.node_name = hello.node_name
         self.boot_id = hello.boot_id
         self._hello = hello
@@ -303,7 +307,11 @@ class NodeSession:
                 await send(node_pb2.ReplicaMessage(status_ack=node_pb2.StatusAck(sequence=self._acks.popleft())))
             if self._heartbeat is not None:
                 sequence, self._heartbeat = self._heartbeat, None
-                await send(node_pb2.ReplicaMessage(heartbeat_ack=node_pb2.HeartbeatAck(sequence=sequence)))
+                ack, revocations = node_pb2.HeartbeatAck(sequence=sequence), self._revocations()
+                if revocations and revocations is not self._sent_revocations:
+                    ack.revoked.update(revocations.generations)
+                    self._sent_revocations = revocations
+                await send(node_pb2.ReplicaMessage(heartbeat_ack=ack))
 
     def _told(self, assignments: node_pb2.Assignments) -> node_pb2.ReplicaMessage:
         if not self._projected_volumes:

@@ -30,6 +30,7 @@ from google.protobuf.message import DecodeError
 from controlplane.api.access.node_access import check_node_session
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes import metrics_sessions as metrics
+from controlplane.api.nodes.agents import Agents, agent_address
 from controlplane.api.nodes.node_registration import NodeRegistration
 from controlplane.api.nodes.node_session import NodeSession, Send
 from controlplane.api.nodes.pod_status import PodStatusWriter
@@ -40,6 +41,7 @@ from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
@@ -58,6 +60,8 @@ SESSIONS_CHANNEL: Final = "sessions"
 PROTOCOL_VERSION: Final = 1
 #: Pause before a broken watch of the nodes is opened again.
 _WATCH_RETRY_S: Final = 0.2
+#: An agent waits twice as long for its welcome.
+_IDENTIFY_S: Final = 1.0
 #: If a wait ends this much too late, the process did not run in the meantime.
 _LATE_S: Final = 0.5
 #: For this long, a replica blames its own lateness for reports that do not reach the leader.
@@ -120,7 +124,11 @@ class Sessions(node_pb2_grpc.NodesServicer):
         rand: Rand,
         flow: FlowControl | None = None,
         unread_s: Callable[[], float] = lambda: 0.0,
+        revocations: Callable[[], Revocations] = Revocations,
+        agents: Agents | None = None,
     ) -> None:
+        self._revocations = revocations
+        self._agents = agents
         self._unread_s = unread_s
         self._is_late = False
         self._api = api
@@ -171,6 +179,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         """
         hello = await self._hello(requests)
         check_node_session(caller, hello.node_name)
+        await self._refuse_duplicate(hello)
         if self._closing:
             raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another replica")
         session = NodeSession(
@@ -180,6 +189,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             clock=self._clock,
             on_ready=self._reporter.at_once,
             pods_cached=self._pods.wait_synced,
+            revocations=self._revocations,
         )
         self._open(session)
         reason = "closed"
@@ -191,6 +201,22 @@ class Sessions(node_pb2_grpc.NodesServicer):
             raise
         finally:
             self._close(session, reason)
+
+    async def _refuse_duplicate(self, hello: node_pb2.Hello) -> None:
+        """Refuse an agent at a new address while another agent of its node answers at the registered address."""
+        if self._agents is None:
+            return
+        name = hello.node_name
+        try:
+            node = (await self._api.get(api_pb2.GetRequest(resource="nodes", name=name, serializable=True))).node
+            if agent_address(node) == agent_address(hello.node):
+                return
+            other = await self._agents.ask(node, "Identify", node_pb2.IdentifyRequest(), timeout_s=_IDENTIFY_S)
+        except ApiError:  # the node is new, or has really moved
+            return
+        if (other.node_name, other.cluster_id) == (name, self.cluster_id) and other.boot_id != hello.boot_id:
+            log.warning("event=duplicate_refused node=%s address=%s", name, agent_address(hello.node))
+            raise StatusError(Code.ALREADY_EXISTS, f"another machine runs as {name} at {agent_address(node)}")
 
     async def _run_session(
         self,

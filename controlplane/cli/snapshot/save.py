@@ -7,9 +7,7 @@ from pathlib import Path
 
 import click
 
-from controlplane.base.atomic_files import (
-    replacing,
-)
+from controlplane.base.atomic_files import replacing
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder

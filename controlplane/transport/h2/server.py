@@ -25,6 +25,7 @@ from controlplane.transport.h2.shares import Shares
 from controlplane.transport.h2.stream import Method
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import FRONT_CONNECTIONS, FRONT_PROTOCOL_ERRORS
+from controlplane.transport.tls import REVOKED
 
 __all__ = ["H2Server"]
 
@@ -159,6 +160,7 @@ class H2Server(grpc.aio.Server):
         )
         for sockets, context in self._bound:
             self._port.start(sockets, context)
+            getattr(context, "on_change", []).append(self.check_certificates)
         self._bound = []
         self._checking = self._loop.create_task(self._check_connections())
 
@@ -284,11 +286,15 @@ class H2Server(grpc.aio.Server):
                 connection.check(now_s, handshake_s=_HANDSHAKE_TIMEOUT_S, idle_s=idle_s, answer_s=answer_s)
 
     def check_certificates(self) -> None:
-        """Close connections whose certificate is no longer accepted. Running calls have a short time to finish."""
+        """Close connections whose certificate is no longer accepted. Unless its name is revoked, running calls have a
+        short time to finish."""
         for connection in self._everybody:
             context = connection.extra_info("sslcontext", None)
             why = context.refuses(connection.extra_info("ssl_object", None)) if hasattr(context, "refuses") else ""
-            if why and connection not in self._uncertified and self._loop is not None:
+            if why == REVOKED:
+                _log.info("event=connection_ended peer=%s reason=%r", connection.extra_info("peername", ""), why)
+                connection.stop(why)
+            elif why and connection not in self._uncertified and self._loop is not None:
                 self._uncertified.add(connection)
                 _log.info("event=connection_ended peer=%s reason=%r", connection.extra_info("peername", ""), why)
                 connection.drain(why)

@@ -198,7 +198,7 @@ def test_the_certificates_of_a_machine_are_found_from_any_folder(
     assert CliRunner().invoke(cli, ["certs", "init"]).exit_code == 2
 
 
-def test_a_certificate_of_another_authority_is_neither_revoked_nor_removed(folder: Path, tmp_path: Path) -> None:
+def test_a_certificate_of_another_authority_is_neither_listed_nor_removed(folder: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     for each in (folder, other):
         certs(each, "init")
@@ -206,4 +206,19 @@ def test_a_certificate_of_another_authority_is_neither_revoked_nor_removed(folde
     (folder / "users/alice.crt").write_bytes((other / "users/alice.crt").read_bytes())
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert "not a certificate of this authority" in certs(folder, "revoke", "alice").output
+    (folder / "ca.crt.revoked").unlink()
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
+
+
+def test_the_authority_cannot_be_revoked(folder: Path) -> None:
+    certs(folder, "init")
+    assert "qd certs rotate" in certs(folder, "revoke", "quarterdeck-ca").output
+    assert (folder / "ca.key").exists()
+
+
+def test_a_certificate_without_a_role_says_that_it_gives_full_access(folder: Path) -> None:
+    certs(folder, "init")
+    assert "bob has full access" in certs(folder, "issue", "user", "bob").output
+    for words in (["-n", "shop"], ["--role", ""], ["--role", "view", "-g", "system:masters"]):
+        assert certs(folder, "issue", "user", "eve", *words).exit_code == 2
+    assert not (folder / "users/eve.crt").exists()

@@ -5,9 +5,12 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
+from controlplane.base.revocations import Revocations
 from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.revoking import names_of_machine
 from controlplane.machine.settings import PORT
 from controlplane.machine.tokens import REPLICA, JoinToken, StoredToken
+from controlplane.pb.k8s.core_v1_pb2 import Node
 
 #: Loopback addresses that no other test process uses.
 _OURS = f"{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
@@ -26,6 +29,8 @@ class Cluster:
         self.claimed: dict[str, str] = {}
         self.shown: list[JoinToken] = []
         self.address = ""
+        self.node_status = {}
+        self.revoked = Revocations()
 
     async def api_address(self) -> str:
         return self.address
@@ -37,8 +42,16 @@ class Cluster:
     async def replicas(self) -> Sequence[JoinedReplica]:
         return self.members
 
-    async def has_node(self, name: str) -> bool:
-        return name in self.nodes
+    async def node(self, name: str) -> Node | None:
+        return Node(status=self.node_status) if name in self.nodes else None
+
+    async def revocations(self) -> Revocations:
+        return self.revoked
+
+    async def remove_machine(self, name: str) -> None:
+        self.members = [one for one in self.members if one.name != name]
+        self.nodes.discard(name)
+        self.revoked = self.revoked.revoking(names_of_machine(name), 1)
 
     async def claim(self, name: str, peer: str) -> bool:
         return self.claimed.setdefault(name, peer) == peer

@@ -90,3 +90,11 @@ def test_a_machine_of_an_older_release_keeps_its_flags(tmp_path: Path) -> None:
 def test_a_setting_of_a_newer_release_is_refused(raw: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="this release does not know"):
         ClusterSettings.decode(raw)
+
+
+@pytest.mark.parametrize(("own", "pods"), [("192.0.2.0/24", "10.42.0.0/16"), ("10.0.0.0/8", "172.29.0.0/16")])
+def test_pods_get_a_private_range_that_the_machine_does_not_use(monkeypatch, own, pods) -> None:
+    """Regression: a NetworkPolicy for "everything except private ranges" allowed all pods."""
+    monkeypatch.setattr("controlplane.machine.routes.may_configure_network", lambda: True)
+    host = HostFacts(root=True, networks=[IPv4Network(own)])
+    assert choose_settings({"name": "m1", "address": "192.0.2.1"}, host).cluster_cidr == pods

@@ -16,10 +16,12 @@ import pytest
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
+from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import IdentityKind
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.base.rand import SeededRand
+from controlplane.base.revocations import Revocations
 from controlplane.local.pki import Pki
 from controlplane.machine import newcomer
 from controlplane.machine.cluster import JoinedReplica
@@ -27,10 +29,11 @@ from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.join_server import JoinServer, obstacle
 from controlplane.machine.life import votes
 from controlplane.machine.newcomer import JoinError, join, renew, verify_machine
+from controlplane.machine.own_certificates import recertify, refuse_duplicate
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.settings import PORT, MachineSettings, has_authority_key, pki_of
 from controlplane.machine.tokens import NODE, REPLICA, JoinToken, authority_digest
-from controlplane.transport.tls import TlsFiles, identity_of
+from controlplane.transport.tls import Reloader, TlsFiles, identity_of
 from tests.unit.machine.joining_support import FIRST, SECOND, THIRD, Cluster
 
 ROOT = HostFacts(root=True)
@@ -118,6 +121,8 @@ async def test_only_a_replicas_renewed_certificate_gets_the_address_of_the_api(
 ) -> None:
     cluster.address, pki = "192.0.2.100:7410", pki_of(first)
     pki.issue(who, ["m2"])
+    cluster.nodes.add("m2")
+    cluster.members.append(JoinedReplica("m2", "", ""))
     await renew([f"{FIRST}:{PORT}"], pki.files(who), certificate=True)
     assert read_certificate(pki.files(who).cert.read_bytes()).names == ("m2", *more)
 
@@ -140,6 +145,7 @@ async def test_a_node_gets_a_certificate_and_never_the_authoritys_key(
     # The node's own certificate is enough to renew it, without a token.
     assert await renew([f"{FIRST}:{PORT}"], files, certificate=False) == list(made.endpoints)
     assert files.cert.read_bytes() == before
+    cluster.nodes.add(made.name)
     await renew(["127.0.0.1:1", f"{FIRST}:{PORT}"], files, certificate=True)
     assert files.cert.read_bytes() != before
     assert identity_of(files.cert.read_bytes()) == identity.node("n1")
@@ -430,3 +436,74 @@ async def test_a_replica_that_could_not_hold_the_api_address_is_refused(
     with pytest.raises(JoinError, match="outside the network of the cluster's API address"):
         await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
     assert cluster.added == []
+
+
+@pytest.mark.usefixtures("entrance")
+@pytest.mark.parametrize("who", [identity.member("m2"), identity.node("m2")])
+async def test_a_removed_machine_cannot_renew_its_certificate(first, who) -> None:
+    with pytest.raises(JoinError, match=f"the cluster has no {who}"):
+        await renew([f"{FIRST}:{PORT}"], pki_of(first).ensure(who, ["m2"]), certificate=True)
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_only_a_replica_at_the_same_address_replaces_a_member(cluster, token, tmp_path) -> None:
+    machine, cluster.allows = MachineSettings("m2", SECOND), (REPLICA, NODE)
+    cluster.members.append(former := JoinedReplica("m2", machine.peer, machine.client))
+    for other in (replace(machine, address=THIRD), replace(machine, replica=False)):
+        with pytest.raises(JoinError, match="qd member remove m2"):
+            await joined(token, tmp_path / "m2", other)
+    assert former in cluster.members
+    await joined(token, tmp_path / "m2", machine)
+    assert (former in cluster.members, cluster.added) == (False, [machine.peer])
+    assert pki_of(tmp_path / "m2").issue(identity.member("m2"), ["m2"]).certificate.generation == 1
+
+
+async def test_the_ports_of_a_new_machine_answer_every_caller() -> None:
+    """Regression: a peer that redialled the former machine closed the port, and the join blamed a firewall."""
+    machine = MachineSettings("m2", SECOND)
+    async with newcomer._answering(machine, b"word"):
+        assert [await obstacle(machine.peer, "word") for _ in range(2)] == [None, None]
+
+
+@pytest.mark.usefixtures("entrance")
+@pytest.mark.parametrize("has_token", [False, True])
+@pytest.mark.parametrize(
+    "case", ["all were off", "it was off", "deleted", "revoked", "revoked and deleted", "wrong key"]
+)
+async def test_an_expired_node_needs_a_token_unless_the_whole_cluster_was_off(
+    cluster, token, first, tmp_path, case, has_token
+) -> None:
+    machine, folder = MachineSettings("m2", "127.0.0.1", replica=False), tmp_path / "m2"
+    pki, files = pki_of(first), pki_of(folder).files(identity.node("m2"))
+    authority = Authority.load(pki.ca, pki.ca.with_suffix(".key"))
+    old = authority.issue(
+        identity.node("m2"), names=[machine.address], now_ms=SystemClock().wall_ms() - 400 * 86_400_000
+    )
+    replace(old, key=pki.admin.key.read_bytes() if case == "wrong key" else old.key).save(files.cert, files.key)
+    cluster.allows, cluster.nodes = (NODE,), set() if "deleted" in case else {"m2"}
+    cluster.node_status = {"conditions": [{"type": "Ready", "status": "Unknown" if case == "it was off" else "True"}]}
+    cluster.revoked = Revocations({"system:node:m2": 5} if "revoked" in case else {})
+    asking = recertify(folder, machine, f"{FIRST}:{PORT}", pki.ca.read_text(), token if has_token else None)
+    if case == "all were off" or (has_token and case not in ("revoked", "wrong key")):
+        await asking
+        assert not Reloader(files).certificate.is_revoked_by(cluster.revoked)
+    else:
+        with pytest.raises(JoinError, match="qd delete node m2" if has_token else "qd token create"):
+            await asking
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_copy_of_a_running_machine_stays_refused(first, monkeypatch) -> None:
+    monkeypatch.setattr("controlplane.machine.own_certificates._is_own_address", lambda _: False)
+    monkeypatch.setattr("controlplane.machine.own_certificates._ANSWER_S", 60)
+    await refuse_duplicate(first, MachineSettings("m2", FIRST))  # another machine has got its address
+    for address in (FIRST, SECOND):
+        with pytest.raises(DuplicateMachineError, match=f"another machine runs as m1 at {FIRST}"):
+            await refuse_duplicate(first, MachineSettings("m1", address))
+
+
+@pytest.mark.parametrize(("age_days", "is_due"), [(180, False), (184, True), (400, True)])
+def test_a_certificate_is_renewed_from_half_of_its_life(first, monkeypatch, age_days, is_due) -> None:
+    later_ms, pki = SystemClock().wall_ms() + age_days * 86_400_000, pki_of(first)
+    monkeypatch.setattr(SystemClock, "wall_ms", lambda _: later_ms)
+    assert pki.is_due(pki.admin.cert) == is_due

@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock
 
@@ -49,7 +50,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 async def first(folder: Path) -> AsyncIterator[MachineSettings]:
     """A machine with a replica, whose join server runs."""
     machine = MachineSettings("m1", "127.0.0.1", 0, cluster_token="t")
-    server = JoinServer(folder, machine, Cluster(), clock=SystemClock())
+    cluster = Cluster()
+    cluster.nodes.add("m2")
+    server = JoinServer(folder, machine, cluster, clock=SystemClock())
     await server.start()
     yield replace(machine, port=server.port)
     await server.stop()
@@ -129,7 +132,7 @@ async def test_a_node_follows_a_restored_cluster_and_a_replica_does_not(first: M
 async def test_only_machines_get_certificates_and_backups(
     first: MachineSettings, folder: Path, who: identity.Identity, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controlplane.machine.join_server.identity_of", lambda _certificate: who)
+    monkeypatch.setattr("controlplane.machine.requests._certificate", lambda _request: SimpleNamespace(identity=who))
     with pytest.raises(JoinError, match="needs the certificate of a replica or node"):
         await ask_replicas([first.entrance], pki_of(folder).admin, path, {})
 

@@ -17,11 +17,10 @@ from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.local.pki import Pki
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.machine.running import MachineProcesses, certificate
-from controlplane.machine.settings import MachineSettings
+from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.machine.tokens import JoinToken, authority_digest
 from controlplane.machine.upkeep import ReplicaUpkeep
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
-from controlplane.transport.tls import TlsFiles
 
 MACHINE = MachineSettings("m1", "192.0.2.1", endpoints=("192.0.2.9:7410",))
 
@@ -86,10 +85,10 @@ async def test_without_the_authoritys_key_the_address_is_requested_once_and_then
     """Machines of an earlier release renew the certificate without the address, and those without the key refuse."""
     asked = []
 
-    async def renew(_entrances: Sequence[str], files: TlsFiles, **_: object) -> None:
-        asked.append(files.cert)
+    async def renew(_folder, _machine, who) -> None:
+        asked.append(pki_of(folder).files(who).cert)
 
-    monkeypatch.setattr("controlplane.machine.upkeep.renew", renew)
+    monkeypatch.setattr("controlplane.machine.upkeep.renew_remotely", renew)
     member, _ = (certificate(folder, MACHINE, who) for who in (identity.member("m1"), identity.node("m1")))
     (folder / "pki" / "ca.key").unlink()
     cluster = Cluster()

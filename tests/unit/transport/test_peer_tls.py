@@ -16,6 +16,7 @@ from prometheus_client import REGISTRY
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import ADMINS, Identity, member, node, user
 from controlplane.base.rand import SeededRand
+from controlplane.base.revocations import Revocations
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, Hello
 from controlplane.transport.peer import PeerAddress, PeerLinks
 from controlplane.transport.peer_connection import PROTOCOL_VERSION, encode
@@ -195,3 +196,19 @@ async def test_stop_closes_what_was_accepted_last(
         raw.settimeout(10)  # the event loop does not run meanwhile
         with contextlib.suppress(ConnectionResetError):
             assert raw.recv(1) == b""
+
+
+async def test_a_revoked_member_loses_both_links_and_gets_no_new_one(pki, addresses, caplog) -> None:
+    async with (
+        replica(1, addresses, pki.files(member("r1"))) as (links, events),
+        replica(2, addresses, pki.files(member("r2"))) as (_, theirs),
+    ):
+        await events.until(lambda: events.up)
+        await theirs.until(lambda: theirs.up)
+        links._tls.learn(Revocations({member("r2").common_name: 1}))
+        await events.until(lambda: events.down)
+        await theirs.until(lambda: theirs.down)
+        async with asyncio.timeout(60):
+            while "your certificate was revoked" not in caplog.text:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        assert (events.up, theirs.up) == ([2], [1])

@@ -157,6 +157,11 @@ class AgentStub:
                 request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageRequest.SerializeToString,
                 response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageChunk.FromString,
                 _registered_method=True)
+        self.Identify = channel.unary_unary(
+                '/quarterdeck.v1.Agent/Identify',
+                request_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyRequest.SerializeToString,
+                response_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyResponse.FromString,
+                _registered_method=True)
 
 
 class AgentServicer:
@@ -219,6 +224,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Identify(self, request, context):
+        """Returns which agent this is. A replica asks before it lets an agent at another address have the same node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AgentServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -261,6 +273,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.Image,
                     request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageRequest.FromString,
                     response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageChunk.SerializeToString,
+            ),
+            'Identify': grpc.unary_unary_rpc_method_handler(
+                    servicer.Identify,
+                    request_deserializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyRequest.FromString,
+                    response_serializer=controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -480,6 +497,33 @@ class Agent:
             '/quarterdeck.v1.Agent/Image',
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageRequest.SerializeToString,
             controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.ImageChunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Identify(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quarterdeck.v1.Agent/Identify',
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyRequest.SerializeToString,
+            controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_node__pb2.IdentifyResponse.FromString,
             options,
             channel_credentials,
             insecure,

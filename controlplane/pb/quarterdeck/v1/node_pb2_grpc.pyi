@@ -94,6 +94,8 @@ class AgentStub:
     """Starts and cancels backups and restores of volumes, and reports their progress."""
     Image: _grpc.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]
     """Streams a part of an image. Other nodes call it while they cannot reach the image's registry."""
+    Identify: _grpc.UnaryUnaryMultiCallable[_node_pb2.IdentifyRequest, _node_pb2.IdentifyResponse]
+    """Returns which agent this is. A replica asks before it lets an agent at another address have the same node."""
 
 @_typing.type_check_only
 class AgentAsyncStub(AgentStub):
@@ -116,6 +118,8 @@ class AgentAsyncStub(AgentStub):
     """Starts and cancels backups and restores of volumes, and reports their progress."""
     Image: _aio.UnaryStreamMultiCallable[_node_pb2.ImageRequest, _node_pb2.ImageChunk]  # type: ignore[assignment]
     """Streams a part of an image. Other nodes call it while they cannot reach the image's registry."""
+    Identify: _aio.UnaryUnaryMultiCallable[_node_pb2.IdentifyRequest, _node_pb2.IdentifyResponse]  # type: ignore[assignment]
+    """Returns which agent this is. A replica asks before it lets an agent at another address have the same node."""
 
 class AgentServicer(metaclass=_abc_1.ABCMeta):
     """Gives access to the pods, volumes and images of one node. Every agent serves it, for replicas and administrators."""
@@ -183,5 +187,13 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_node_pb2.ImageChunk], _abc.AsyncIterator[_node_pb2.ImageChunk]]:
         """Streams a part of an image. Other nodes call it while they cannot reach the image's registry."""
+
+    @_abc_1.abstractmethod
+    def Identify(
+        self,
+        request: _node_pb2.IdentifyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_node_pb2.IdentifyResponse, _abc.Awaitable[_node_pb2.IdentifyResponse]]:
+        """Returns which agent this is. A replica asks before it lets an agent at another address have the same node."""
 
 def add_AgentServicer_to_server(servicer: AgentServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
