@@ -31,8 +31,8 @@ VERSION: Final = ProjectMetadata(str(ROOT), PluginManager()).version.partition("
 NAME: Final = f"localhost/quarterdeck:{VERSION}"
 
 _PACKAGES: Final = (
-    "base-files", "base-passwd", "ca-certificates", "coreutils", "dash", "iproute2", "libstdc++6", "mount", "netbase",
-    "nftables", "python3", "restic", "tini", "tzdata", "util-linux",
+    "base-files", "base-passwd", "ca-certificates", "coreutils", "dash", "iproute2", "libseccomp2", "libstdc++6",
+    "mount", "netbase", "nftables", "python3", "restic", "tini", "tzdata", "util-linux",
 )  # fmt: skip
 #: Dependencies that only the packages' scripts need.
 _LEFT_OUT: Final = ("debconf", "dpkg", "openssl", "perl-base", "tar", "usrmerge")

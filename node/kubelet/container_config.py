@@ -23,6 +23,7 @@ from node.layout import Layout
 from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
 from node.rules.resize import ContainerSize
 from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
+from node.runtime.seccomp import library as libseccomp
 from node.storage.pod_sources import NotNowError, PodSources, SharedSources
 from node.storage.volumes import PodVolumes, VolumeError
 
@@ -139,7 +140,10 @@ class ContainerConfigs:
         if unsupported_in_pod(pod.spec):
             return []  # the pod does not run at all
         own_network = self._images or self._layout.pod_network(pod.metadata.uid).exists()
-        environment = PodEnvironment(cri=self._images, own_network=own_network, memory_volumes=self._in_memory)
+        seccomp = self._images or libseccomp.is_available()
+        environment = PodEnvironment(
+            cri=self._images, own_network=own_network, memory_volumes=self._in_memory, seccomp=seccomp
+        )
         return ignored_fields(pod.spec, environment)
 
     async def find_handler(self, pod: Pod) -> str:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from controlplane.kube.encoding.presence import is_inlined
-from controlplane.pb.k8s.core_v1_pb2 import Container, PodSpec
+from controlplane.pb.k8s.core_v1_pb2 import Container, EphemeralContainerCommon, PodSpec
 from node.runtime.base import HOST_IMAGE
 
 __all__ = ["IGNORED_FIELDS", "IgnoredField", "PodEnvironment", "ignored_fields"]
@@ -28,12 +28,14 @@ class PodEnvironment:
         own_network: the pod has its own network namespace.
         memory_volumes: volumes can be in memory.
         image: the container at hand has an image.
+        seccomp: the system calls of containers can be filtered. This also needs an image.
     """
 
     cri: bool = False
     own_network: bool = False
     memory_volumes: bool = False
     image: bool = False
+    seccomp: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +57,7 @@ _ALWAYS: Final = IgnoredField()
 _PROFILES: Final = {
     "appArmorProfile": IgnoredField(("Unconfined",)),
     "seLinuxOptions": _ALWAYS,
-    "seccompProfile": IgnoredField(("Unconfined",), unless="cri"),
+    "seccompProfile": IgnoredField(("Unconfined",), unless="seccomp"),
 }
 _USER: Final = {"user": _ALWAYS}
 _DEFAULT_USER: Final = {"defaultUser": _ALWAYS}
@@ -106,8 +108,9 @@ def ignored_fields(spec: PodSpec, environment: PodEnvironment) -> list[str]:
 
 
 def _in_message(message: Message, path: str, environment: PodEnvironment) -> Iterator[str]:
-    if isinstance(message, Container):
-        environment = replace(environment, image=environment.cri or message.image != HOST_IMAGE)
+    if isinstance(message, Container | EphemeralContainerCommon):
+        image = environment.cri or message.image != HOST_IMAGE
+        environment = replace(environment, image=image, seccomp=environment.seccomp and image)
     rows = IGNORED_FIELDS.get(message.DESCRIPTOR.name, {})
     for field, value in message.ListFields():
         if field.name in rows:
@@ -118,8 +121,17 @@ def _in_message(message: Message, path: str, environment: PodEnvironment) -> Ite
         elif field.is_repeated:
             for index, item in enumerate(value):
                 yield from _in_message(item, f"{path}.{field.name}[{index}]", environment)
+        elif isinstance(message, PodSpec) and field.name == "securityContext":
+            yield from _in_message(value, f"{path}.{field.name}", _for_inherited_profile(message, environment))
         else:
             yield from _in_message(value, path if is_inlined(field) else f"{path}.{field.name}", environment)
+
+
+def _for_inherited_profile(spec: PodSpec, environment: PodEnvironment) -> PodEnvironment:
+    """Turn ``seccomp`` off if a container without an image inherits the pod's profile."""
+    containers = (*spec.initContainers, *spec.containers)
+    images = {one.image for one in containers if not one.securityContext.HasField("seccompProfile")}
+    return environment if environment.cri or HOST_IMAGE not in images else replace(environment, seccomp=False)
 
 
 def _is_ignored(row: IgnoredField, value: Any, environment: PodEnvironment) -> bool:

@@ -1,7 +1,8 @@
 """Container runtimes. ``base`` is their interface, ``cri`` uses containerd, and the rest is the default runtime.
 
 - ``process``: the default runtime. Start reading here. ``runs`` and ``record`` are its state in memory and on the disk.
-- Before a start: ``host_files`` (``image: host``), ``image_users``, ``capabilities``, ``stdio``, ``last_words``.
+- Before a start: ``host_files`` (``image: host``), ``image_users``, ``capabilities``, ``seccomp``, ``stdio``,
+  ``last_words``.
 - A start: ``starting``, ``pod_namespaces``, ``mounts`` and ``helper_link`` talk to the program in ``helper``.
 - Commands, probes and hooks: ``entering``, ``execute``.
 - Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``.

@@ -7,7 +7,7 @@ from typing import Final
 
 from controlplane.pb.k8s.core_v1_pb2 import SecurityContext
 
-__all__ = ["bounding_set"]
+__all__ = ["bounding_set", "capability_names"]
 
 #: All capabilities, in the order of their numbers.
 _NAMES: Final = (
@@ -31,10 +31,15 @@ def bounding_set(context: SecurityContext) -> int | None:
     """Return the capabilities that a container may have, as a bit mask. None if they are not limited."""
     if context.privileged:
         return None
+    kept = capability_names(context)
+    return sum(1 << number for number, name in enumerate(_NAMES) if name in kept)
+
+
+def capability_names(context: SecurityContext) -> set[str]:
+    """Return the capabilities of an unprivileged container, without the prefix ``CAP_``."""
     added, dropped = _plain(context.capabilities.add), _plain(context.capabilities.drop)
     base = () if "ALL" in dropped else _NAMES if "ALL" in added else _USUAL
-    kept = {*base, *added} - dropped
-    return sum(1 << number for number, name in enumerate(_NAMES) if name in kept)
+    return {*base, *added} - dropped
 
 
 def _plain(names: Iterable[str]) -> set[str]:

@@ -44,7 +44,10 @@ def inside(
             return
         options = [SUPERVISED, *([TERMINAL] if tty else []), *([] if record.image_id else ["host"])]
         own = {procs.MARKER: record.id, COMMAND_OPTIONS: " ".join(options), COMMAND_GROUPS: "\n".join(groups)}
-        with beside(record.pid, env=env, cwd=record.cwd, run_as=record.run_as) as (within, told):
+        with beside(record.pid, env=env, cwd=record.cwd, run_as=record.run_as, seccomp=record.seccomp) as (
+            within,
+            told,
+        ):
             terminals = os.path.join(f"/proc/{record.pid}/root", "dev/pts/ptmx")
             yield CommandPlace(
                 {**own, **python_environment()}, "/", within=within, keep=(told,), supervised=True, terminals=terminals

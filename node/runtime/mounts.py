@@ -57,6 +57,7 @@ class ImageRoot:
         volumes: the directories that the image declares with ``VOLUME``.
         masked_paths, read_only_paths: the parts of /proc and /sys that the container cannot read, or cannot write.
         oom_score_adj: the kernel's OOM score adjustment.
+        seccomp: the BPF program that filters system calls, in hexadecimal; empty: all calls are allowed.
     """
 
     tree: Path
@@ -72,6 +73,7 @@ class ImageRoot:
     masked_paths: Sequence[str] = ()
     read_only_paths: Sequence[str] = ()
     oom_score_adj: int = 0
+    seccomp: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,9 @@ class ProcessStart:
 
 
 @contextmanager
-def beside(pid: int, *, env: Mapping[str, str], cwd: str, run_as: Sequence[int]) -> Iterator[tuple[list[str], int]]:
+def beside(
+    pid: int, *, env: Mapping[str, str], cwd: str, run_as: Sequence[int], seccomp: str
+) -> Iterator[tuple[list[str], int]]:
     """Yield the program that runs a command in a container with an image, and a descriptor that it must inherit.
 
     The program needs no files from the image.
@@ -111,7 +115,8 @@ def beside(pid: int, *, env: Mapping[str, str], cwd: str, run_as: Sequence[int])
     Raises:
         OSError: a variable contains a NUL character.
     """
-    with _told(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env))) as told:
+    optional = [[seccomp]] if seccomp else []  # the helpers of earlier releases refuse a further group
+    with _told(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), *optional)) as told:
         yield [sys.executable, "-IS", "-X", "utf8", str(_HELPER), str(told), "--"], told
 
 
@@ -199,7 +204,7 @@ def _request(start: ProcessStart, kind: str) -> bytes:
         [str(image.capabilities)] if image and image.capabilities is not None else [],
         [str(text) for pair in options.items() for text in pair],
         _pairs(shared.sysctls if shared else {}),
-        *((image.volumes, image.masked_paths, image.read_only_paths) if image else ()),
+        *((image.volumes, image.masked_paths, image.read_only_paths, [image.seccomp]) if image else ()),
     )
 
 

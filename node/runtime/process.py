@@ -61,6 +61,7 @@ from node.runtime.record import ContainerRecord
 from node.runtime.routed_networks import RoutedNetworks, Routing
 from node.runtime.run_limits import RunLimits
 from node.runtime.runs import ContainerRun
+from node.runtime.seccomp.containers import filter_of
 from node.runtime.signals import stop_signal_number
 from node.runtime.starting import HelperStarts
 from node.runtime.stdio import open_input, open_terminal, standard_streams
@@ -297,12 +298,14 @@ class ProcessRuntime:
         namespaces = await self._found_namespaces()
         if namespaces is None:
             raise ImageError("ErrImagePull", f"image {config.image!r} cannot run on this node: {self._why_no_mounts()}")
+        seccomp = await asyncio.to_thread(filter_of, config.pod, config.container, self._layout.seccomp)
         image = await images.ensure(config.image, uid, config)
         own_dir = self._layout.container_dir(uid, config.name)
         records = (run.record for run in self._runs.values())
         earlier = {one.name: one.namespaces for one in records if one.pod_uid == uid and one.image_id}
         try:
             config, root, namespaces = plan_container(config, image, own_dir, namespaces, earlier)
+            root = dataclasses.replace(root, seccomp=seccomp.hex())
             if namespaces.kind != "user" and not config.run_as:  # root does not keep the agent's groups
                 config = dataclasses.replace(config, run_as=(0, 0))
             await asyncio.to_thread(_make_anew, own_dir, (root.written, root.work))
@@ -344,6 +347,7 @@ class ProcessRuntime:
             env=dict(config.env),
             run_as=config.run_as,
             namespaces=namespaces.kind if namespaces is not None else "",
+            seccomp=root.seccomp if root is not None else "",
             stops_first_only=root is not None,
             image_id=image_id,
             volume_images=volume_images,

@@ -40,6 +40,8 @@ class ContainerRecord:
     run_as: Sequence[int] = ()
     #: The kind of the container's namespaces for :func:`node.runtime.mounts.enter`; empty: those of the host.
     namespaces: str = ""
+    #: See ``ImageRoot``. Commands get this filter, even if the file of the profile has changed.
+    seccomp: str = ""
     #: See ``SharedNamespaces``.
     pod_users: str = ""
     #: Whether the container's /dev/shm is that of its pod.

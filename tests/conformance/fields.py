@@ -27,6 +27,7 @@ _CONDITIONS: Final = {
     "image": "ignored with `image: host`",
     "memory_volumes": "ignored unless the agent runs as root and the value is `Memory`",
     "own_network": "ignored in pods without their own network",
+    "seccomp": "ignored with `image: host`, or without libseccomp",
 }
 _HEAD: Final = """## Fields
 

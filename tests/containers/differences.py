@@ -25,7 +25,6 @@ DIFFERENCES: Final = (
     Difference("priority", _ALL, {"plain/priority": r"\d+"}),
     Difference("priority", _PLAIN_USERS, {"limits/priority": "19"}),  # they have no control groups
     Difference("limits", _ALL, {"limits/CPU limit": r"(-1|max|\d+)?", "limits/memory limit": r"(max|\d+)?"}),
-    Difference("seccomp", _ALL, {"restricted/seccomp profile": "yes"}),
     Difference("`eth0`", _ALL, {"plain/hardware address": "0"}),
     Difference("exit code", _ALL, {"adoption/exit code": "137"}),
     Difference(

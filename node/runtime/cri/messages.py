@@ -7,7 +7,7 @@ the processor, and the order in which processes are killed when the machine runs
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Final, Literal
 
 from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
@@ -19,6 +19,7 @@ from node.rules.resize import ContainerSize
 from node.rules.restart import ephemeral_containers
 from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
 from node.runtime.last_words import falls_back_to_logs
+from node.runtime.seccomp.containers import profile_path, requested_profile
 
 __all__ = [
     "GRACE_ANNOTATION",
@@ -253,7 +254,6 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
     own = container.securityContext
     privileged = _is_privileged(container)
     sees_all = privileged or own.procMount == "Unmasked"
-    of_pod = pod.spec.securityContext.seccompProfile
     context = cri.LinuxContainerSecurityContext(
         capabilities=cri.Capability(
             add_capabilities=_capabilities(own.capabilities.add), drop_capabilities=_capabilities(own.capabilities.drop)
@@ -265,7 +265,7 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
         no_new_privs=own.HasField("allowPrivilegeEscalation") and not own.allowPrivilegeEscalation,
         masked_paths=() if sees_all else MASKED_PATHS,
         readonly_paths=() if sees_all else READ_ONLY_PATHS,
-        seccomp=_seccomp(own.seccompProfile if own.HasField("seccompProfile") else of_pod, seccomp_dir),
+        seccomp=_seccomp(requested_profile(pod, container), seccomp_dir),
     )
     uid, gid = _own_or_pods(pod, container, "runAsUser"), _own_or_pods(pod, container, "runAsGroup")
     if uid is None and image.username:
@@ -301,9 +301,5 @@ def _namespaces(pod: Pod) -> cri.NamespaceOption:
 def _seccomp(profile: SeccompProfile, directory: Path) -> cri.SecurityProfile:
     kinds = cri.SecurityProfile
     if profile.type == "Localhost":
-        name = PurePosixPath(profile.localhostProfile)
-        if name.is_absolute() or ".." in name.parts or not name.parts:  # the runtime would read any file on the host
-            why = f"localhostProfile {str(name)!r}: want a file below {directory}, by a relative path without '..'"
-            raise ContainerRuntimeError("CreateContainerConfigError", why)
-        return kinds(profile_type=kinds.Localhost, localhost_ref=str(directory / name))
+        return kinds(profile_type=kinds.Localhost, localhost_ref=str(profile_path(profile, directory)))
     return kinds(profile_type=kinds.RuntimeDefault if profile.type == "RuntimeDefault" else kinds.Unconfined)

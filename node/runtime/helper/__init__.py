@@ -8,6 +8,6 @@ because imports delay each container and each probe.
 - ``namespaces``: the namespaces of a pod and of a container.
 - ``root``: the root directory, with the volumes.
 - ``kernel_files``: ``/proc``, ``/sys`` and ``/dev``.
-- ``privileges``: users and capabilities.
+- ``privileges``: users, capabilities and seccomp filters.
 - ``linux``: system calls that Python lacks.
 """

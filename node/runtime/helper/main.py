@@ -76,7 +76,7 @@ def _run_container(spec: StartSpec, agent: AgentSocket) -> None:
     if spec.open_files_max:  # set the limit now, because the mounts need many descriptors
         resource.setrlimit(resource.RLIMIT_NOFILE, (spec.open_files_max,) * 2)
     try:
-        _become(spec.argv, spec.env)
+        _become(spec.argv, spec.env, spec.seccomp)
     except OSError as error:
         _fail(agent.descriptor, f"cannot run {spec.argv[0]!r}: {error.strerror}")
 
@@ -166,7 +166,7 @@ def _restrict(spec: StartSpec) -> None:
     if spec.capabilities is not None:
         privileges.limit_capabilities(spec.capabilities)
     os.chdir(spec.cwd)
-    privileges.switch(spec.run_as, has_image=bool(spec.image))
+    privileges.switch(spec.run_as, has_image=bool(spec.image), has_filter=bool(spec.seccomp))
 
 
 def _try_pids(kind: str) -> None:
@@ -188,7 +188,8 @@ def _try_pids(kind: str) -> None:
 
 
 def _run_command(spec: int, argv: list[str]) -> None:
-    (pid, cwd), run_as, env = read_groups(spec)
+    (pid, cwd), run_as, env, *optional = read_groups(spec)
+    seccomp = optional[0][0] if optional else ""
     options = os.environ.get(COMMAND_OPTIONS, "").split()
     marks = {name: value for name, value in os.environ.items() if name.startswith(_MARKS)}
     try:
@@ -210,9 +211,9 @@ def _run_command(spec: int, argv: list[str]) -> None:
         elif "host" not in options:
             privileges.pretend_to_switch_users()
         os.chdir(_own_place(cwd))
-        privileges.switch(list(map(int, run_as)), has_image="host" not in options)
+        privileges.switch(list(map(int, run_as)), has_image="host" not in options, has_filter=bool(seccomp))
         _reopen_null_input()
-        _become(argv, {**mapping(env), **marks})
+        _become(argv, {**mapping(env), **marks}, seccomp)
     except OSError as error:
         _fail(2, f"cannot run {argv[0]!r}: {error.strerror}\n")
 
@@ -290,13 +291,15 @@ def _own_place(path: str) -> str:
     return os.path.realpath(path)
 
 
-def _become(argv: list[str], env: dict[str, str]) -> None:
+def _become(argv: list[str], env: dict[str, str], seccomp: str) -> None:
     """Replace this process with a program, as ``os.execvpe`` does. That function imports a module, which the user of
     the container may not be allowed to read. Raises OSError."""
     for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them, and the program would inherit this
         _signal.signal(number, _signal.SIG_DFL)
     places = [""] if "/" in argv[0] else [f"{place or '.'}/" for place in env.get("PATH", os.defpath).split(":")]
     found: OSError = FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+    if seccomp:
+        privileges.filter_calls(bytes.fromhex(seccomp))
     for place in places:
         try:
             os.execve(place + argv[0], argv, env)  # noqa: S606 - the container's program

@@ -8,7 +8,13 @@ import os
 from node.runtime.helper.linux import check, libc, prctl
 
 __all__ = [
+    "IF_ABOVE",
+    "IF_EQUAL",
+    "LOAD",
+    "RETURN",
+    "assemble",
     "drop_capabilities",
+    "filter_calls",
     "forbid_new_privileges",
     "limit_capabilities",
     "pretend_to_switch_users",
@@ -16,7 +22,8 @@ __all__ = [
     "switch",
 ]
 
-_CAPBSET_READ, _CAPBSET_DROP, _SET_NO_NEW_PRIVS = 23, 24, 38
+_SET_KEEPCAPS, _CAPBSET_READ, _CAPBSET_DROP, _SET_NO_NEW_PRIVS, _GET_NO_NEW_PRIVS = 8, 23, 24, 38, 39
+_SYS_ADMIN = 1 << 21
 #: Maps an architecture to its ID in seccomp filters, and to its system calls that change users, groups or owners.
 _SWITCHING_CALLS = {
     "x86_64": (0xC000003E, (92, 93, 94, 260, 105, 106, 113, 114, 116, 117, 119)),
@@ -26,7 +33,7 @@ _SWITCHING_CALLS = {
 _CAPABILITY_VERSION = 0x20080522
 _SET_SECCOMP, _FILTER = 22, 2
 #: The instructions and results of a seccomp filter. With ``_SUCCEED``, the kernel skips a call and returns 0.
-_LOAD, _IF_EQUAL, _RETURN, _SUCCEED, _ALLOW = 0x20, 0x15, 0x06, 0x00050000, 0x7FFF0000
+LOAD, IF_EQUAL, IF_ABOVE, RETURN, _SUCCEED, _ALLOW = 0x20, 0x15, 0x25, 0x06, 0x00050000, 0x7FFF0000
 _APT_SETTINGS = "/etc/apt/apt.conf.d"
 
 
@@ -40,7 +47,33 @@ class _Instruction(ctypes.Structure):
 
 
 class _Filter(ctypes.Structure):
-    _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.POINTER(_Instruction)))
+    _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.c_char_p))
+
+
+def assemble(*steps: tuple[int, int, int, int]) -> bytes:
+    """Encode the instructions of a seccomp filter."""
+    return b"".join(bytes(_Instruction(*step)) for step in steps)
+
+
+def _install(program: bytes) -> int:
+    described = _Filter(len(program) // ctypes.sizeof(_Instruction), program)
+    return int(libc.prctl(_SET_SECCOMP, ctypes.c_ulong(_FILTER), ctypes.byref(described)))
+
+
+def filter_calls(program: bytes) -> None:
+    """Install a seccomp filter. Call this just before exec, so that a profile need not allow the helper's calls.
+
+    The kernel demands either no_new_privs, which disables setuid programs, or CAP_SYS_ADMIN. :func:`switch` can keep
+    that capability until exec, which computes all capabilities anew.
+    """
+    if not prctl(_GET_NO_NEW_PRIVS, 0):
+        header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION), (ctypes.c_uint32 * 6)()
+        check(libc.capget(header, sets), "capget")
+        sets[0] |= _SYS_ADMIN
+        check(libc.capset(header, sets), "capset")
+    if _install(program) < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, f"the kernel refuses the seccomp filter: {os.strerror(number)}")
 
 
 def pretend_to_switch_users() -> None:
@@ -52,16 +85,15 @@ def pretend_to_switch_users() -> None:
     if not is_only_root or not calls:
         return
     steps = [
-        (_LOAD, 0, 0, 4),  # the architecture
-        (_IF_EQUAL, 0, len(calls) + 1, machine),
-        (_LOAD, 0, 0, 0),  # the number of the call
-        *((_IF_EQUAL, len(calls) - index, 0, call) for index, call in enumerate(calls)),
-        (_RETURN, 0, 0, _ALLOW),
-        (_RETURN, 0, 0, _SUCCEED),
+        (LOAD, 0, 0, 4),  # the architecture
+        (IF_EQUAL, 0, len(calls) + 1, machine),
+        (LOAD, 0, 0, 0),  # the number of the call
+        *((IF_EQUAL, len(calls) - index, 0, call) for index, call in enumerate(calls)),
+        (RETURN, 0, 0, _ALLOW),
+        (RETURN, 0, 0, _SUCCEED),
     ]
-    program = _Filter(len(steps), (_Instruction * len(steps))(*(_Instruction(*step) for step in steps)))
     # If the kernel has no seccomp, this call fails. The container still runs, and gets the errors of its own calls.
-    libc.prctl(_SET_SECCOMP, ctypes.c_ulong(_FILTER), ctypes.byref(program))
+    _install(assemble(*steps))
 
 
 def spare_apt_the_switch() -> None:
@@ -96,10 +128,13 @@ def drop_capabilities() -> None:
     check(libc.capset((ctypes.c_uint32 * 2)(_CAPABILITY_VERSION), (ctypes.c_uint32 * 6)()), "capset")
 
 
-def switch(run_as: list[int], *, has_image: bool) -> None:
+def switch(run_as: list[int], *, has_image: bool, has_filter: bool) -> None:
     """Become a user, with a group and further groups. With an image, the group is one of the further groups too, as
-    with containerd. An empty list changes nothing."""
+    with containerd. An empty list changes nothing. ``has_filter`` prepares for :func:`filter_calls`."""
     if run_as:
+        # With no_new_privs, a program could get its file capabilities if this process still had them.
+        if has_filter and not prctl(_GET_NO_NEW_PRIVS, 0):
+            check(prctl(_SET_KEEPCAPS, 1), "prctl")
         uid, gid, *further = run_as
         os.setgroups(list({gid, *further}) if has_image else further)
         os.setresgid(gid, gid, gid)

@@ -30,7 +30,7 @@ NEW_SHARED = "shared"
 COMMAND_OPTIONS, COMMAND_GROUPS = "HELPER_OPTIONS", "HELPER_GROUPS"
 #: The option of a command whose helper stays as its parent.
 SUPERVISED = "supervised"
-_GROUPS = 14
+_GROUPS = 15
 
 
 def read_groups(descriptor: int) -> list[list[str]]:
@@ -64,6 +64,7 @@ class StartSpec:
         self.capabilities = int(groups[8][0]) if groups[8] else None
         self.options, self.sysctls = mapping(groups[9]), mapping(groups[10])
         self.image_volumes, self.masked_paths, self.read_only_paths = groups[11:14]
+        self.seccomp = "".join(groups[14])
 
 
 class AgentSocket:

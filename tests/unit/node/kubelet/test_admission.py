@@ -171,6 +171,16 @@ def test_the_ignored_fields_depend_on_the_runtime_and_the_image(environment, ign
     assert ignored_fields(spec, environment) == [f"spec.{path}" for path in ignored.split()]
 
 
+@pytest.mark.parametrize(
+    ("image", "has_library", "is_ignored"), [("web", True, False), ("web", False, True), ("host", True, True)]
+)
+def test_seccomp_profiles_need_an_image_and_the_library(image, has_library, is_ignored):
+    context = {"seccompProfile": {"type": "RuntimeDefault"}}
+    spec = PodSpec(containers=[{"image": image, "securityContext": context}, {"image": image}], securityContext=context)
+    paths = ["spec.containers[0].securityContext.seccompProfile", "spec.securityContext.seccompProfile"]
+    assert ignored_fields(spec, PodEnvironment(seccomp=has_library)) == (paths if is_ignored else [])
+
+
 def test_every_ignored_field_exists():
     for message, rows in IGNORED_FIELDS.items():
         assert rows.keys() <= set(getattr(core_v1_pb2, message).DESCRIPTOR.fields_by_name), message
