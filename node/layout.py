@@ -19,6 +19,7 @@
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
         .words/NAME/ATTEMPT.message     termination message of a run
         .volumes/VOLUME/                its volumes except hostPath; for a claim, a link to the bound volume
+        .claims/                        covers STATE/volumes for a container with ``image: host`` and another user
         .tmp/                           its /tmp
         .etc/                           its resolv.conf, hosts and hostname
         .parts/NAME/                    mount points for the subPaths of a container's volumes, used while it starts
@@ -48,6 +49,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.atomic_files import replace_file
+from controlplane.base.directories import remove_tree
 from controlplane.base.errors import ConfigError
 
 __all__ = ["FORMAT_VERSION", "Layout", "UnsafeNameError", "read_json", "write_atomic", "write_json"]
@@ -106,10 +108,10 @@ class Layout:
                 f"agent that wrote it"
             )
         self.pods.mkdir(parents=True, exist_ok=True, mode=_PRIVATE)
-        self.persistent.mkdir(exist_ok=True)
-        self.persistent.chmod(_PASSABLE)
+        self.persistent.mkdir(exist_ok=True, mode=_PRIVATE)
         for directory in (self.pods, *(self.pod(uid) for uid in self.pod_uids())):
             _hide(directory)
+        self.protect_volumes()
         if {path.name for path in self.root.iterdir()} <= _OWN_NAMES and self.root.stat().st_uid == os.geteuid():
             _hide(self.root)  # do not change the mode of a directory that belongs to another user or has other files
         if marked is None or version != FORMAT_VERSION:
@@ -121,14 +123,38 @@ class Layout:
             if not directory.is_symlink():  # the logs may be in another directory
                 directory.mkdir(exist_ok=True, mode=_PRIVATE)
 
-    def open_pod(self, uid: str, gid: int) -> None:
-        """Let a group traverse the pod's directory, for a container that runs as another user. Raises OSError."""
+    def open_pod(self, uid: str, gid: int, *, mounted: bool = False) -> None:
+        """Let a group traverse the pod's directory, for a container that runs as another user. ``mounted`` says whether
+        the container gets a mount namespace. Raises OSError."""
+        if mounted and not _is_passable(self.pod(uid)):  # otherwise containers may already run without the cover
+            self.claims(uid).mkdir(exist_ok=True)
+            self.claims(uid).chmod(_PASSABLE)
+        elif not mounted and self.claims(uid).exists():
+            remove_tree(self.claims(uid))
         for directory in (self.root, self.pods):
             directory.chmod(_PASSABLE)
         pod = self.pod(uid)
         alone = pod.stat().st_mode & 0o077 == 0 or pod.stat().st_gid == gid
         os.chown(pod, -1, gid)
         pod.chmod(0o710 if alone else 0o711)
+        self.protect_volumes()
+
+    def protect_volumes(self) -> None:
+        """Keep other users out of the persistent volumes, whose own modes admit everybody. Raises OSError.
+
+        The folder stays passable while a pod of another user has a claim, but no :meth:`claims` to reach it through.
+        Such a pod has no mounts, or release 0.6.0 has started it.
+        """
+        uncovered = (uid for uid in self.pod_uids() if _is_passable(self.pod(uid)) and not self.claims(uid).exists())
+        self.persistent.chmod(_PASSABLE if any(map(self.linked_volumes, uncovered)) else _PRIVATE)
+
+    def linked_volumes(self, uid: str) -> list[Path]:
+        """Return the directories below ``persistent`` that a pod uses."""
+        try:
+            targets = {link.readlink() for link in self.volumes(uid).iterdir() if link.is_symlink()}
+        except FileNotFoundError:  # the pod has no volumes, or is being removed
+            return []
+        return sorted(one for one in targets if one.is_relative_to(self.persistent))
 
     def pod(self, uid: str) -> Path:
         return self.pods / _safe("pod uid", uid)
@@ -173,6 +199,9 @@ class Layout:
     def persistent_volume(self, handle: str) -> Path:
         return self.persistent / _safe("volume handle", handle)
 
+    def claims(self, uid: str) -> Path:
+        return self.pod(uid) / ".claims"
+
     def tmp(self, uid: str) -> Path:
         return self.pod(uid) / ".tmp"
 
@@ -192,6 +221,13 @@ class Layout:
     def pod_uids(self) -> list[str]:
         """Return the UIDs of all pods that have a directory."""
         return sorted(path.name for path in self.pods.iterdir() if path.is_dir() and _SAFE.fullmatch(path.name))
+
+
+def _is_passable(directory: Path) -> bool:
+    try:
+        return bool(directory.stat().st_mode & 0o011)
+    except FileNotFoundError:
+        return False
 
 
 def _hide(directory: Path) -> None:

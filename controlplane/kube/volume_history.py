@@ -35,6 +35,7 @@ class ReplacedFiles(JsonRecord):
         backup: the name of their last backup. ``saved``: that backup has all their writes.
         mixed_with: other claims of the pod whose files are of another time than the new directory.
         accepted: a user has seen the losses, and keeps the new directory.
+        suffix: see :func:`retired_handle`. The default is for the records of release 0.6.0.
     """
 
     id: str = ""
@@ -49,6 +50,7 @@ class ReplacedFiles(JsonRecord):
     saved: bool = False
     mixed_with: str = ""
     accepted: bool = False
+    suffix: str = "replaced"
 
     @property
     def title(self) -> str:
@@ -140,5 +142,6 @@ def _decoded(uid: str, text: str) -> VolumeHistory:
 
 
 def retired_handle(volume: str, files: ReplacedFiles) -> str:
-    """The name that a replaced directory gets when its node can be reached."""
-    return f"{volume[:200]}.replaced-{files.time_ms}"
+    """The name that a replaced directory gets when its node can be reached. An undo uses the directory under this
+    name, so the suffix must not suggest that the files can be deleted."""
+    return f"{volume[:200]}.{files.suffix}-{files.time_ms}"

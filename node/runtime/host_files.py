@@ -46,7 +46,7 @@ def prepare(layout: Layout, uid: str, config: ContainerConfig, *, mounted: bool)
                 layout.tmp(uid).mkdir()
                 layout.tmp(uid).chmod(0o1777)
         if config.run_as:
-            layout.open_pod(uid, config.run_as[1])
+            layout.open_pod(uid, config.run_as[1], mounted=mounted)
             log_path.touch()
             for path in (own_dir, log_path):
                 os.chown(path, config.run_as[0], config.run_as[1])
@@ -67,11 +67,16 @@ def mounts_of(layout: Layout, uid: str, config: ContainerConfig) -> Sequence[Mou
 
     The pod's /tmp hides the host's /tmp. So the result also has mounts for directories in the host's /tmp that the
     container needs: the pod's directory, the targets of links, and the agent's Python, whose programs are in PATH.
+
+    Users other than root cannot traverse the folder of persistent volumes. They see one with only the pod's volumes.
     """
     own = layout.pod(uid)
     kept = [Mount(str(path), path) for path in (own, Path(sys.prefix), Path(sys.base_prefix))]
     kept += [dataclasses.replace(one, path=str(one.source), inside="") for one in config.mounts]
     below = {one.path: one for one in kept if one.path.startswith(f"{_TMP}/")}
+    if config.run_as and config.run_as[0] and layout.claims(uid).exists() and (linked := layout.linked_volumes(uid)):
+        cover = [Mount(str(layout.persistent), layout.claims(uid)), *(Mount(str(path), path) for path in linked)]
+        below = {one.path: one for one in cover} | below
     inner = [path for path in below if path != str(own) and own in Path(path).parents]
     return [Mount(_TMP, layout.tmp(uid)), *(below[path] for path in below if path not in inner), *config.mounts]
 

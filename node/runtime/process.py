@@ -246,6 +246,7 @@ class ProcessRuntime:
         try:
             unmount_below(self._layout.volumes(uid))  # volumes in memory
             await asyncio.to_thread(remove_tree, self._layout.pod(uid))
+            self._layout.protect_volumes()
         except FileNotFoundError:
             pass  # removed before
         except OSError as error:

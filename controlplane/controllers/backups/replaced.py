@@ -81,7 +81,7 @@ def history_after(term: BackupTerm, volume: PersistentVolume, order: RestoreOrde
                 order.id, order.cause, min(order.group), order.switched_ms,
                 restored_ms=backups[source].time_ms if source in backups else 0, written_ms=order.failed_ms,
                 node=order.old_node, handle="" if is_saved else order.old_handle, backup=last.name if last else "",
-                saved=is_saved, mixed_with=", ".join(sorted(_of_another_time(term, volume, order))[:5]),
+                saved=is_saved, mixed_with=", ".join(sorted(_of_another_time(term, volume, order))[:5]), suffix="data",
             )
         )  # fmt: skip
     unused = history.unused | ({order.old_handle: order.old_node} if is_saved else {})

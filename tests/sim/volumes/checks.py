@@ -103,6 +103,8 @@ class Checks:
         self._world.note(f"  {app} starts on {directories[0].machine.name}")
         self.require(2, len({one.writes for one in directories}) == 1, f"{app} started with volumes of different times")
         self.require(1, all(self.home[one.volume] is one for one in directories), f"{app} started with replaced files")
+        names = [name for one in directories for name, held in one.machine.disk.items() if held is one]
+        self.require(3, "replaced" not in str(names), f"{app} uses a directory that looks safe to delete: {names}")
 
     def wrote(self, container):
         directory = container.directories[0]

@@ -214,10 +214,14 @@ async def test_two_containers_that_start_together_share_a_claim(node: Node) -> N
     assert first == second == node.layout.persistent / "pvc-1"
 
 
-def test_containers_of_other_users_may_pass_through_whatever_the_agents_umask(tmp_path: Path) -> None:
-    """Regression: with an agent's umask of 077, these containers could not reach their claims through
-    ``$QD_VOLUMES``."""
+def test_the_folder_of_volumes_is_private_unless_a_pod_of_an_earlier_release_needs_it(tmp_path: Path) -> None:
+    """The running containers of release 0.6.0 reach their claims through that folder, by ``$QD_VOLUMES``."""
     layout = Layout(tmp_path / "state")
-    layout.persistent.mkdir(parents=True, mode=0o700)
+    layout.volumes("old").mkdir(parents=True)
+    layout.pod("old").chmod(0o710)
+    layout.volume("old", "data").symlink_to(layout.persistent_volume("pvc-1"))
     layout.prepare()
     assert stat.S_IMODE(layout.persistent.stat().st_mode) == 0o711
+    layout.volume("old", "data").unlink()
+    layout.prepare()
+    assert stat.S_IMODE(layout.persistent.stat().st_mode) == 0o700
