@@ -32,6 +32,8 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n"
         (b"GET", b"HTTP/1.0 200 OK\nDate: today\nA: 1\n 2\nA b: c\n\nok",
          OK + b"A: 1 2\r\n" + CHUNKED + CLOSE + b"2\r\nok\r\n0\r\n\r\n"),
         (b"GET", OK + b"Content-Length: 9\r\n" + CHUNKED + b"\r\n0\r\n\r\n", OK + CHUNKED + CLOSE + b"0\r\n\r\n"),
+        (b"GET", b"HTTP/1.1  200 OK\r\nDate : today\r\n" + CHUNKED * 2 + b"\r\n2 \nok\n0\n\n",
+         OK + CHUNKED + CLOSE + b"2\r\nok\r\n0\r\n\r\n"),
     ],
 )  # fmt: skip
 async def test_an_answer_passes_without_added_or_changed_headers(
@@ -55,8 +57,13 @@ async def test_an_answer_passes_without_added_or_changed_headers(
         OK + b"A: %b\r\n" % (b"a" * 30_000) * 5 + b"\r\n",
         b"HTTP/1.1 100 Continue\r\n\r\n" * 101 + OK + b"\r\n",
         b"HTTP/1.1 101 Go\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n",
+        b"HTTP/1.1 200 \x01\r\n\r\n",
+        b"HTTP/2.0 200 OK\r\n\r\n",
+        b"RTSP/1.0 200 OK\r\n\r\n",
+        b"HTTP/1.1 099 OK\r\n\r\n",
+        OK + b"Content-Length: 2, 2\r\n\r\nok",
     ],
-    ids=range(10),
+    ids=range(15),
 )
 async def test_an_invalid_answer_becomes_502(site: Site, pods: Pods, answer: bytes) -> None:
     got, _ = await asyncio.gather(site.raw(b"GET /" + REST + b"\r\n"), pods[0].answer(answer))
