@@ -43,7 +43,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -263,6 +263,12 @@ sim: setup-dev ## Simulate clusters with faults in virtual time
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS))
 	@$(if $(SEED),,PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.volumes --seeds $(SEEDS))
 
+fuzz: setup-dev ## Fuzz our parsers of network input; installs atheris
+## ONLY="NAME ..."         only these targets of tests/fuzz
+## FUZZ_S=60               the time in seconds for each target
+	@$(PIP) install --no-deps --require-hashes -r requirements/fuzz.txt
+	@$(BIN)/python -m tests.fuzz --seconds $(or $(FUZZ_S),60) $(ONLY)
+
 counts: setup-dev ## Count the work of common operations, and compare it with the record
 ## OPERATION=NAME          show one operation by module and function
 ## RECORD=1                save the counts as the new record
@@ -340,6 +346,7 @@ lock: setup-dev ## Update the locked versions in requirements/ (needs uv)
 	@uv pip compile pyproject.toml --group build --universal --python-version 3.11 --generate-hashes -q -o requirements/runtime.txt
 	@uv pip compile pyproject.toml --group build --group dev --universal --python-version 3.11 --generate-hashes -q -o requirements/dev.txt
 	@uv pip compile --group compile --constraint requirements/dev.txt --universal --python-version 3.11 --generate-hashes -q -o requirements/compile.txt
+	@uv pip compile --group fuzz --universal --python-version 3.11 --generate-hashes -q -o requirements/fuzz.txt
 
 ##@ Maintainers: compare with Kubernetes and etcd, and release
 

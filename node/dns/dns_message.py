@@ -68,6 +68,7 @@ _EDNS_BYTES_MAX: Final = 4096
 _QUERY_RECORDS_MAX: Final = 8
 _HEADER: Final = struct.Struct("!6H")
 _RECORD: Final = struct.Struct("!HHIH")
+_ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 _LABEL_MAX: Final = 63
 _NAME_BYTES_MAX: Final = 255
 _REPLY, _OPCODE, _AUTHORITY, _TRUNCATED, _ASKS_RECURSION, _RECURSES = 0x8000, 0x7800, 0x0400, 0x0200, 0x0100, 0x0080
@@ -235,7 +236,10 @@ def addresses_in(data: bytes, kind: int) -> tuple[int, list[tuple[int, bytes]]]:
     except (struct.error, IndexError) as error:
         raise MessageError(SERVER_FAILURE, "the message is truncated") from error
     records = _read_records(data, at, count, SERVER_FAILURE)
-    return flags & _CODE, [(one.ttl_s, one.data) for one in records if one.type == kind]
+    found = [(one.ttl_s, one.data) for one in records if one.type == kind]
+    if kind in _ADDRESS_BYTES and any(len(address) != _ADDRESS_BYTES[kind] for _, address in found):
+        raise MessageError(SERVER_FAILURE, "an address has the wrong size")
+    return flags & _CODE, found
 
 
 class _ReadRecord(NamedTuple):

@@ -80,6 +80,8 @@ class ClientCall:
         self._credit()
 
     def finish(self, error: StatusError | None) -> None:
+        if error is None and self._partial:
+            error = _lost(f"{self._connection.endpoint} has ended the call within a message")
         self.has_ended, self._error = True, error
         self._news.set()
         if self.timer is not None:

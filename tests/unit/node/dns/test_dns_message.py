@@ -74,6 +74,15 @@ def test_addresses_are_found_behind_compressed_names() -> None:
     assert dns.addresses_in(COMPRESSED, dns.A) == (dns.NO_ERROR, [(30, b"\x0a\0\0\1")])
 
 
+@pytest.mark.parametrize(("kind", "size"), [(dns.A, 0), (dns.A, 16), (dns.AAAA, 4)])
+def test_an_address_of_the_wrong_size_is_refused(kind: int, size: int) -> None:
+    """Regression: such a record of another resolver became a part of our own answer for an alias."""
+    question = dns.read_question(ASKED)
+    answer = dns.reply(question, dns.NO_ERROR, [dns.DnsRecord(question.name, kind, 5, bytes(size))], bytes_max=512)
+    with pytest.raises(dns.MessageError, match="wrong size"):
+        dns.addresses_in(answer, kind)
+
+
 def test_an_answer_that_does_not_fit_says_so_and_has_the_records_that_fit() -> None:
     question = dns.read_question(ASKED)
     records = [dns.DnsRecord(question.name, dns.A, 5, bytes(4))] * 40
