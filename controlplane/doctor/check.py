@@ -77,6 +77,7 @@ class MachineRole:
         pods: the cluster's range of pod addresses. Empty: pods do not leave the machine.
         is_running: whether its processes run.
         replicas: the client ports of the other replicas.
+        planned_address: the address that a machine will get when it is created.
     """
 
     folder: Path
@@ -88,6 +89,7 @@ class MachineRole:
     pods: str = ""
     is_running: bool = False
     replicas: Sequence[str] = ()
+    planned_address: str = ""
 
 
 def install_command(package: str, host: Host) -> str:

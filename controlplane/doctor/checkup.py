@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from controlplane.base.errors import ConfigError
-from controlplane.doctor import clock, network, system
+from controlplane.doctor import clock, firewall, network, system
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import COMMAND, processes_of
@@ -25,8 +25,11 @@ def role_of_machine(folder: Path, options: Mapping[str, Any]) -> MachineRole:
     it with these options. Raises ConfigError."""
     machine = MachineSettings.load(folder)
     if machine is None:
-        pods = options.get("cluster_cidr") or default_pods(options.get("address") or own_address())
-        role = MachineRole(folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods)
+        address = options.get("address") or own_address()
+        pods = options.get("cluster_cidr") or default_pods(address)
+        role = MachineRole(
+            folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods, planned_address=address
+        )
     else:
         role = MachineRole(
             folder, replica=machine.replica, node=machine.node and not machine.kubelet, address=machine.address,
@@ -49,9 +52,10 @@ def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Ite
         ("control groups", system.control_groups, role.node),
         ("open files", system.open_files, True),
         ("forwarding", network.forwarding, not role.is_local),
-        ("firewall", network.firewall, has_peers),
+        ("firewall", firewall.rules, has_peers),
         ("ports", network.ports, not role.is_local and not is_starting),
         ("replicas", network.replicas, bool(role.replicas) and not is_starting),
+        ("pod network", network.pod_network, bool(role.pods) and role.is_running and not is_starting),
         ("clock", clock.wall_clock, True),
         ("certificates", clock.certificates, not is_starting),
         ("disk", system.disk, True),

@@ -5,27 +5,24 @@ from __future__ import annotations
 import errno
 import re
 import socket
-from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from ipaddress import IPv4Network
 from typing import Final
 
 import psutil
 
 from controlplane.base.options import split_address
 from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
-from controlplane.network.commands import NetworkError
-from controlplane.network.firewall import Firewall
+from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 
-__all__ = ["firewall", "forwarding", "ports", "replicas"]
+__all__ = ["TCP_PORTS", "UDP_PORTS", "forwarding", "pod_network", "ports", "replicas"]
 
-_TCP_PORTS, _UDP_PORTS = 6, 2
+#: How many consecutive ports a machine has.
+TCP_PORTS, UDP_PORTS = 6, 2
 _CONNECT_S: Final = 2.0
 _SYSCTL_FOLDERS: Final = ("etc/sysctl.d", "run/sysctl.d", "usr/lib/sysctl.d")
 _FORWARD: Final = "net.ipv4.ip_forward"
 _FORWARD_SETTING: Final = re.compile(r"^\s*-?net[./]ipv4[./]ip_forward\s*=\s*(\d)", re.MULTILINE)
-_NFT_INPUT: Final = re.compile(r"^\tchain (\S+) \{\n\t\ttype filter hook input (.*?)^\t\}", re.MULTILINE | re.DOTALL)
 
 
 def forwarding(role: MachineRole, host: Host) -> CheckReport:
@@ -55,99 +52,11 @@ def _file_against_forwarding(host: Host) -> str:
     return values[-1][0] if values and values[-1][1] == "0" else ""
 
 
-# -- firewalls --------------------------------------------------------------------------------------------------------
-
-
-def firewall(role: MachineRole, host: Host) -> CheckReport:
-    """Check that no firewall of this machine blocks the cluster's ports or its pods."""
-    if not host.is_root:
-        return CheckReport("not checked: only root can read the rules")
-    iptables = _output(host, "iptables", "--wait", "--list-rules")
-    defects = [*_closed_by_iptables(role, iptables), *_closed_by_nftables(role, host, has_iptables=bool(iptables))]
-    if role.pods:
-        for problem in Firewall().problems(IPv4Network(role.pods)):
-            what, _, fix = problem.partition(": run ")
-            defects.append(Defect(what, fix.replace("`", "").replace(", and add", "  # and add")))
-    if "-P FORWARD DROP" in iptables:
-        return CheckReport("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
-    return CheckReport("no rule of this machine blocks the cluster", defects)
-
-
-def _closed_by_iptables(role: MachineRole, rules: str) -> Iterator[Defect]:
-    if not re.search(r"^-P INPUT DROP|^-A INPUT -j (DROP|REJECT)", rules, re.MULTILINE):
-        return
-    accepting = [
-        rule for rule in rules.splitlines() if "-j ACCEPT" in rule and not re.match(r"-A \S*(?i:forward|output)", rule)
-    ]
-    if spans := _closed_spans(role, accepting):
-        commands = (
-            f"sudo ufw allow {first}:{last}/{protocol}"
-            if "ufw-user-input" in rules
-            else f"sudo iptables -I INPUT -p {protocol} --dport {first}:{last} -j ACCEPT"
-            for protocol, first, last in spans
-        )
-        yield Defect(f"iptables drops packets to {_named(spans)}", " && ".join(commands))
-
-
-def _closed_by_nftables(role: MachineRole, host: Host, *, has_iptables: bool) -> Iterator[Defect]:
-    for family, table in re.findall(r"^table (ip|inet) (\S+)", _output(host, "nft", "list", "tables"), re.MULTILINE):
-        if table.startswith("quarterdeck") or (has_iptables and (family, table) == ("ip", "filter")):
-            continue
-        text = _output(host, "nft", "list", "table", family, table)
-        drops = r"policy drop;|^\s*(counter .*? bytes \d+ )?(drop|reject)\b"
-        chains = [name for name, body in _NFT_INPUT.findall(text) if re.search(drops, body, re.MULTILINE)]
-        spans = _closed_spans(
-            role, [rule for rule in text.splitlines() if rule.endswith("accept") or " accept " in rule]
-        )
-        if not (chains and spans):
-            continue
-        if table == "firewalld":
-            opened = " ".join(f"--add-port={first}-{last}/{protocol}" for protocol, first, last in spans)
-            fix = f"sudo firewall-cmd --permanent {opened} && sudo firewall-cmd --reload"
-        else:
-            fix = " && ".join(
-                f"sudo nft insert rule {family} {table} {chain} {protocol} dport {first}-{last} accept"
-                for chain in chains
-                for protocol, first, last in spans
-            )
-        yield Defect(f"the nftables table {family} {table} drops packets to {_named(spans)}", fix)
-
-
-def _closed_spans(role: MachineRole, accepting: Sequence[str]) -> list[tuple[str, int, int]]:
-    """Return the ranges of the machine's ports that none of these rules accepts. A rule that names no port, but
-    another machine or a real interface, counts as accepting all ports."""
-    closed = []
-    for protocol, count in (("tcp", _TCP_PORTS), ("udp", _UDP_PORTS)):
-        wanted = set(range(role.port, role.port + count))
-        for rule in accepting:
-            if found := re.search(r"dports? (\{[^}]*\}|\S+)", rule):
-                spans = re.findall(r"(\d+)(?:[-:](\d+))?", found[1]) if protocol in rule or "th dport" in rule else ()
-                wanted = {port for port in wanted if not any(int(a) <= port <= int(b or a) for a, b in spans)}
-            elif _trusts_machines(rule, role):
-                wanted.clear()
-        if wanted:
-            closed.append((protocol, role.port, role.port + count - 1))
-    return closed
-
-
-def _trusts_machines(rule: str, role: MachineRole) -> bool:
-    source = re.search(r'(?: -s| -i|saddr|iif|iifname) "?([^\s"]+)', rule)
-    is_narrow = re.search(r"state|icmp|sport", rule, re.IGNORECASE) is not None
-    return (
-        source is not None and not is_narrow and not re.match(rf"lo$|127\.|::1|qd|{re.escape(role.pods)}$", source[1])
-    )
-
-
-def _named(spans: Sequence[tuple[str, int, int]]) -> str:
-    names = " and ".join(f"{protocol.upper()} {first} to {last}" for protocol, first, last in spans)
-    return f"the ports {names}, which other machines need"
-
-
-def _output(host: Host, *command: str) -> str:
-    try:
-        return host.run(*command)
-    except NetworkError:  # the program is missing or has no tables here, so it is not this machine's firewall
-        return ""
+def pod_network(role: MachineRole, host: Host) -> CheckReport:
+    """Show what the running machine's probes have found, such as a link that drops large packets."""
+    if problem := MachineNetwork(role.folder / "node" / STATE_FOLDER).recorded_problem():
+        return CheckReport.bad(problem, "qd status  # shows which other machines have the problem")
+    return CheckReport("the probes of other nodes have found no problem")
 
 
 # -- ports ------------------------------------------------------------------------------------------------------------
@@ -155,7 +64,7 @@ def _output(host: Host, *command: str) -> str:
 
 def ports(role: MachineRole, host: Host) -> CheckReport:
     """Check that the machine's ports are free before its start, and served afterwards."""
-    span = f"{role.port} to {role.port + _TCP_PORTS - 1}"
+    span = f"{role.port} to {role.port + TCP_PORTS - 1}"
     if role.is_running:
         served = [*((0, 1, 2, 3) if role.replica else ()), *((4,) if role.node else ())]
         if silent := [str(role.port + offset) for offset in served if _why_closed(role.address, role.port + offset)]:
@@ -177,7 +86,7 @@ def ports(role: MachineRole, host: Host) -> CheckReport:
 
 def _taken(address: str, first: int) -> list[tuple[str, int]]:
     taken = []
-    for protocol, kind, count in (("TCP", socket.SOCK_STREAM, _TCP_PORTS), ("UDP", socket.SOCK_DGRAM, _UDP_PORTS)):
+    for protocol, kind, count in (("TCP", socket.SOCK_STREAM, TCP_PORTS), ("UDP", socket.SOCK_DGRAM, UDP_PORTS)):
         for port in range(first, first + count):
             with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind) as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, protocol == "TCP")

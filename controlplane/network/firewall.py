@@ -19,7 +19,7 @@ from ipaddress import IPv4Network
 from typing import Final
 
 from controlplane.network.commands import NetworkError, run_command
-from controlplane.network.plan import BRIDGE, MASQUERADE_MARK, POD_LINKS
+from controlplane.network.plan import BRIDGE, MASQUERADE_MARK, POD_LINKS, TUNNEL_PORT
 
 __all__ = ["Firewall"]
 
@@ -152,6 +152,9 @@ def _rules(chain: str, cluster: IPv4Network) -> list[str]:
     else:  # pods that run as processes reach their whole machine, and containers its DNS server and Services
         dns = [f"-i {BRIDGE} -p {protocol} -m {protocol} --dport 53" for protocol in ("udp", "tcp")]
         matches = [f"-i {POD_LINKS}+", *dns, f"-i {BRIDGE} -m conntrack --ctstate DNAT"]
+        # The probes of other nodes come from their addresses in the pod network.
+        probes = (f"-p tcp -m tcp --dport {TUNNEL_PORT}", "-p icmp -m icmp --icmp-type 8")
+        matches += [f"-s {cluster} -d {cluster} {probe}" for probe in probes]
     return [f"{match} -j ACCEPT" for match in matches]
 
 

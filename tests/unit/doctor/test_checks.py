@@ -14,10 +14,11 @@ import pytest
 from controlplane.base import subordinate_ids
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.user_namespaces import explain
-from controlplane.doctor import checkup, clock, network, system
+from controlplane.doctor import checkup, clock, firewall, network, system
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.local.pki import Pki
 from controlplane.network.commands import NetworkError
+from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 
 PODS = "240.42.0.0/16"
 UFW = """-P INPUT DROP
@@ -28,6 +29,10 @@ UFW = """-P INPUT DROP
 -A ufw-before-output -o lo -j ACCEPT
 -A ufw-user-input -p tcp -m tcp --dport 22 -j ACCEPT
 """
+ADDRESSES = {"ip -o": "2: eth0    inet 10.0.0.5/24 brd 10.0.0.255 scope global eth0"}
+ALLOW_TCP = "sudo ufw allow from 10.0.0.0/24 to any port 7409:7414 proto tcp"
+ALLOW_UDP = "sudo ufw allow from 10.0.0.0/24 to any port 7409:7410 proto udp"
+ALLOW_BOTH = f"{ALLOW_TCP} && {ALLOW_UDP}"
 NFT = """table inet filter {
 \tchain input {
 \t\ttype filter hook input priority filter; policy drop;
@@ -135,24 +140,62 @@ def test_forwarding_is_a_problem_if_it_is_off_while_pods_run_or_a_file_turns_it_
 @pytest.mark.parametrize(
     ("rules", "expected"),
     [
-        (UFW, ["sudo ufw allow 7409:7414/tcp && sudo ufw allow 7409:7410/udp"]),
-        (
-            UFW + "-A ufw-user-input -p tcp -m multiport --dports 80,7400:7500 -j ACCEPT",
-            ["sudo ufw allow 7409:7410/udp"],
-        ),
+        (UFW, [ALLOW_BOTH]),
+        (UFW + "-A ufw-user-input -p tcp -m multiport --dports 80,7400:7500 -j ACCEPT", [ALLOW_UDP]),
         (UFW + "-A ufw-user-input -s 10.0.0.0/24 -j ACCEPT", []),
+        (UFW + "-A ufw-user-input -s 10.0.0.6/32 -j ACCEPT", []),
+        (UFW + "-A ufw-user-input -i eth+ -j ACCEPT", []),
+        (UFW + "-A ufw-user-input ! -i wan0 -j ACCEPT", []),
+        (UFW + "-A ts-input -i tailscale0 -j ACCEPT", [ALLOW_BOTH]),
+        (UFW + "-A ufw-user-input -i wg0 -p tcp -m multiport --dports 7409:7414 -j ACCEPT", [ALLOW_BOTH]),
+        (UFW + "-A ufw-user-input -s 172.17.0.0/16 -j ACCEPT", [ALLOW_BOTH]),
         ("-P INPUT ACCEPT\n-P FORWARD DROP", []),
     ],
 )
 def test_ports_that_iptables_closes(tmp_path: Path, rules: str, expected: list[str]) -> None:
-    assert fixes(network.firewall(MachineRole(tmp_path), host(tmp_path, outputs={"iptables": rules}))) == expected
+    """Regression: a rule for any interface counted as open ports, and the advice opened the ports to every source."""
+    machine = host(tmp_path, outputs={"iptables": rules, **ADDRESSES})
+    assert fixes(firewall.rules(MachineRole(tmp_path, address="10.0.0.5"), machine)) == expected
 
 
-def test_ports_that_nftables_closes(tmp_path: Path) -> None:
-    outputs = {"nft list tables": "table inet filter", "nft list table": NFT % "tcp dport { 22, 7409-7414 } accept"}
-    assert fixes(network.firewall(MachineRole(tmp_path), host(tmp_path, outputs=outputs))) == [
-        "sudo nft insert rule inet filter input udp dport 7409-7410 accept"
-    ]
+def test_the_advice_includes_replicas_in_other_subnets(tmp_path: Path) -> None:
+    role = MachineRole(tmp_path, address="10.0.0.5", replicas=["10.0.0.6:7410", "10.9.0.1:7410"])
+    (fix,) = fixes(firewall.rules(role, host(tmp_path, outputs={"iptables": UFW, **ADDRESSES})))
+    assert {command.split()[4] for command in fix.split(" && ")} == {"10.0.0.0/24", "10.9.0.1/32"}
+
+
+@pytest.mark.parametrize(("module", "expected"), [("node.ingress", ["sudo ufw allow 443/tcp"]), ("http.server", [])])
+def test_closed_ports_of_an_ingress_are_named(tmp_path: Path, module: str, expected: list[str]) -> None:
+    rules = UFW + "".join(f"-A ufw-user-input -p {one} --dports 80,7409:7414 -j ACCEPT\n" for one in ("tcp", "udp"))
+    sockets = "".join(f'LISTEN 0 128 10.0.0.5:{port} 0.0.0.0:* users:(("python",pid=7,fd=9))\n' for port in (80, 443))
+    files = {"proc/7/cmdline": f"python\0-m\0{module}\0"}
+    machine = host(tmp_path, files, {"iptables": rules, "ss": sockets, **ADDRESSES})
+    assert fixes(firewall.rules(MachineRole(tmp_path, address="10.0.0.5"), machine)) == expected
+
+
+@pytest.mark.parametrize(
+    ("rule", "is_open"),
+    [
+        ("", False),
+        ('iifname "tailscale0" accept', False),
+        ("ip6 saddr fe80::/10 accept", False),
+        ('iifname { "wg0", "eth0" } accept', True),
+        ("ip saddr { 10.0.0.6, 10.0.0.7 } accept", True),
+        ("ip saddr @machines accept", True),
+    ],
+)
+def test_ports_that_nftables_closes(tmp_path: Path, rule: str, is_open: bool) -> None:
+    table = NFT % f"tcp dport {{ 22, 7409-7414 }} accept\n\t\t{rule}"
+    machine = host(tmp_path, outputs={"nft list tables": "table inet filter", "nft list table": table, **ADDRESSES})
+    fix = "sudo nft insert rule inet filter input ip saddr 10.0.0.0/24 udp dport 7409-7410 accept"
+    assert fixes(firewall.rules(MachineRole(tmp_path, address="10.0.0.5"), machine)) == ([] if is_open else [fix])
+
+
+def test_the_agents_report_about_large_packets_is_shown(tmp_path: Path) -> None:
+    """Regression: with a wrong MTU, the doctor only said that the replicas can be reached."""
+    assert not network.pod_network(MachineRole(tmp_path), host(tmp_path)).defects
+    MachineNetwork(tmp_path / "node" / STATE_FOLDER).record_problem("Give the machines the same MTU")
+    assert "MTU" in network.pod_network(MachineRole(tmp_path), host(tmp_path)).defects[0].what
 
 
 def test_a_used_port_is_named_with_its_program_and_a_free_port(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.needs("iptables",
 _KNOCK = """
 import socket, sys
 socket.setdefaulttimeout(float(sys.argv[2]))
-print(socket.socket().connect_ex((sys.argv[1], 9)))
+print(socket.socket().connect_ex((sys.argv[1], int(sys.argv[3]))))
 """
 
 
@@ -34,7 +34,7 @@ class Router:
         return self._hosts.run("router", "sh", "-ec", script)
 
     def forwards(self, patience_s: float = 60) -> bool:
-        knock = sys.executable, "-ISc", _KNOCK, self._hosts.address("pod"), str(patience_s)
+        knock = sys.executable, "-ISc", _KNOCK, self._hosts.address("pod"), str(patience_s), "9"
         return self._hosts.run("client", *knock) == "111\n"
 
 
@@ -72,6 +72,17 @@ def test_pods_pass_iptables_that_drops_by_default(router: Router, firewall: str)
     assert router.run("iptables -v -S QUARTERDECK-FORWARD") == counted, "rules that exist are not written again"
     router.firewall.remove()
     assert router.run("iptables -S") == before
+
+
+def test_probes_between_pod_addresses_pass_but_other_ports_stay_closed(router: Router, hosts: Subnets) -> None:
+    """Regression: if ufw admitted only the machines' addresses, the other nodes reported this node as unreachable."""
+    router.run("iptables -P INPUT DROP")
+    router.firewall.admit(router.pods)
+    own = router.run(f"ip -o address show to {router.pods}").split()[3].partition("/")[0]
+    knock = sys.executable, "-ISc", _KNOCK, own
+    assert hosts.run("pod", *knock, "10", "7409") == "111\n"
+    assert hosts.run("pod", *knock, "0.1", "7414") != "111\n"
+    assert hosts.run("client", *knock, "0.1", "7409") != "111\n"
 
 
 def test_the_administrators_rules_come_first(router: Router) -> None:
