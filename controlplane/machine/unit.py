@@ -13,6 +13,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.atomic_files import write_private, write_public
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.machine.settings import MachineSettings
@@ -34,6 +35,14 @@ __all__ = [
 EXIT_REMOVED: Final = 4
 NAME: Final = "quarterdeck.service"
 _UNITS: Final = Path("/etc/systemd/system")
+#: The file with the service's variables, beside the unit. Unlike the unit, it is private.
+_VARIABLES: Final = f"{NAME}.env"
+_PROXIES: Final = ("HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY")
+#: Matches the scope that the agent starts for its pods. systemctl accepts a pattern that matches nothing.
+_PODS_SCOPE: Final = "quarterdeck-pods.*"
+_SELINUX: Final = Path("/sys/fs/selinux")
+#: The SELinux types of files in /home, /root, /tmp and /srv.
+_FORBIDDEN_TYPES: Final = frozenset({"user_home_t", "admin_home_t", "user_tmp_t", "var_t"})
 #: Prefix of the line in the unit that names the machine's data folder.
 _DATA: Final = "AssertPathExists="
 #: This directory exists if systemd runs the machine (sd_booted(3)).
@@ -47,6 +56,10 @@ _ASK_S: Final = 2.0
 #: needed if the machine's command ended normally and has stopped all processes itself.
 _LEFTOVERS: Final = (
     '[ "$$SERVICE_RESULT $$EXIT_CODE" = "success exited" ] || "$$0" -m controlplane.machine.leftovers "$$1" &'
+)
+_NO_PYTHON: Final = (
+    '[ -x "$$0" ] || echo "error: $$0 no longer exists, probably because Python was upgraded. Create the virtual '
+    'environment anew, and install Quarterdeck again"'
 )
 #: The time that stopping takes in addition to the agent's time: the replica's time, and a reserve.
 _STOP_S: Final = 30.0
@@ -65,18 +78,19 @@ def unit_text(program: Path, folder: Path, *, agent_stop_s: float = 30.0) -> str
     pods' memory instead.
     """
     path = os.fspath(folder).replace("%", "%%")
-    quoted = path.replace("\\", "\\\\").replace('"', '\\"')
     return f"""[Unit]
 Description=Quarterdeck: this machine's part of the cluster
 Wants=network-online.target
 After=network-online.target containerd.service crio.service
-RequiresMountsFor="{quoted}"
+RequiresMountsFor="{_escaped(path)}"
 {_DATA}{path}/machine.json
 
 [Service]
+EnvironmentFile=-{_UNITS / _VARIABLES}
 ExecStart={_word(program)} server --data-dir {_word(folder)}
 ExecReload=/bin/kill -USR1 $MAINPID
 ExecStopPost=-/bin/sh -c '{_LEFTOVERS}' {_word(Path(sys.executable))} {_word(folder)}
+ExecStopPost=-/bin/sh -c '{_NO_PYTHON}' {_word(Path(sys.executable))}
 Restart=on-failure
 RestartSec=5
 RestartPreventExitStatus={EXIT_REMOVED}
@@ -92,13 +106,31 @@ WantedBy=multi-user.target
 """
 
 
-def check_unit(folder: Path, *, units: Path = _UNITS) -> None:
-    """Check that installing a machine's unit would not replace the unit of another machine. Called before the machine
-    is created.
+def check_unit(folder: Path, *, units: Path = _UNITS, selinux: Path = _SELINUX) -> None:
+    """Check that a machine's unit can be installed. Called before the machine is created.
 
     Raises:
-        ConfigError: the existing unit runs another machine, or was not written by this command.
+        ConfigError: the existing unit runs another machine, or was not written by this command; or systemd may not run
+            this command.
     """
+    _check_owner(folder, units)
+    if (label := _enforced_type(_program(), selinux)) in _FORBIDDEN_TYPES:
+        raise ConfigError(
+            f"SELinux does not let systemd run {_program()}, which has the type {label}: install Quarterdeck into a "
+            "virtual environment in /opt/quarterdeck, and run its `qd`"
+        )
+
+
+def _enforced_type(program: Path, selinux: Path) -> str:
+    """Return the SELinux type of a program, or an empty string if no policy is enforced."""
+    try:
+        is_enforced = (selinux / "enforce").read_text() == "1"
+        return os.getxattr(program, "security.selinux").decode().split(":")[2] if is_enforced else ""
+    except OSError:  # the kernel has no SELinux, or the file has no label
+        return ""
+
+
+def _check_owner(folder: Path, units: Path) -> None:
     path = units / NAME
     try:
         lines = path.read_text(errors="replace").splitlines()
@@ -120,7 +152,7 @@ def check_unit(folder: Path, *, units: Path = _UNITS) -> None:
 def is_installed(folder: Path, *, units: Path = _UNITS) -> bool:
     """Return whether the machine in this folder has a unit."""
     try:
-        check_unit(folder, units=units)
+        _check_owner(folder, units)
     except ConfigError:
         return False
     return (units / NAME).exists()
@@ -142,6 +174,7 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
         raise ConfigError(f"{folder} contains no machine")
     _write(folder, machine, units / NAME)
     say(f"written: {units / NAME}")
+    _save_proxies(units / _VARIABLES, say)
     commands = (["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", NAME])
     if not booted.is_dir():
         say(
@@ -163,7 +196,7 @@ def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNIT
     """
     path = units / NAME
     try:
-        check_unit(folder, units=units)
+        _check_owner(folder, units)
     except ConfigError:
         return
     if not path.exists():
@@ -171,9 +204,11 @@ def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNIT
     if booted.is_dir():
         _run(["systemctl", "disable", NAME])
         _run(["systemctl", "stop", NAME], timeout_s=None)  # the unit has its own limit, which depends on the pods
+        _run(["systemctl", "stop", _PODS_SCOPE])
         _said("systemctl", "reset-failed", NAME)
     try:
         (units / "multi-user.target.wants" / NAME).unlink(missing_ok=True)
+        (units / _VARIABLES).unlink(missing_ok=True)
         path.unlink()
     except OSError as error:
         raise ConfigError(f"cannot remove {path}: {error.strerror}; run this as root") from error
@@ -191,7 +226,7 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
     """
     path = units / NAME
     try:
-        check_unit(folder, units=units)
+        _check_owner(folder, units)
         before = path.read_text()
     except (ConfigError, FileNotFoundError):
         return
@@ -206,10 +241,24 @@ def _text(folder: Path, machine: MachineSettings) -> str:
 
 
 def _write(folder: Path, machine: MachineSettings, path: Path) -> None:
+    if not path.parent.is_dir():
+        raise ConfigError(f"cannot write {path}: its folder does not exist; this needs systemd")
     try:
-        path.write_text(_text(folder, machine))
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}; this needs root and systemd") from error
+        write_public(path, os.fsencode(_text(folder, machine)))
+    except ConfigError as error:
+        raise ConfigError(f"{error}; this needs root") from error
+
+
+def _save_proxies(path: Path, say: Callable[[str], None]) -> None:
+    """Give the service the proxy variables of this command. The other variables in the file stay."""
+    given = {name: value for name, value in os.environ.items() if name.upper() in _PROXIES}
+    if not given:
+        return
+    saved = os.fsdecode(path.read_bytes()).splitlines() if path.exists() else []
+    lines = [line for line in saved if line.partition("=")[0].upper() not in map(str.upper, given)]
+    lines += [f'{name}="{_escaped(value)}"' for name, value in given.items()]
+    write_private(path, os.fsencode("".join(f"{line}\n" for line in lines)))
+    say(f"written: {path}, with {', '.join(given)}")
 
 
 def _run(command: list[str], timeout_s: float | None = _TIMEOUT_S) -> None:
@@ -282,5 +331,10 @@ def _said(*command: str) -> str:
 
 def _word(path: Path) -> str:
     """Quote an argument for a command line in a unit (systemd.service(5), command lines)."""
-    text = os.fspath(path).replace("%", "%%").replace("$", "$$").replace("\\", "\\\\").replace('"', '\\"')
+    text = _escaped(os.fspath(path).replace("%", "%%").replace("$", "$$"))
     return f'"{text}"' if text != os.fspath(path) or " " in text else text
+
+
+def _escaped(text: str) -> str:
+    """Escape a text that stands between double quotes."""
+    return text.replace("\\", "\\\\").replace('"', '\\"')

@@ -4,6 +4,9 @@ The agent can use control groups if it may create its own. This is the case if n
 container, or if systemd has delegated the agent's group: a scope with ``Delegate=yes``, or a service that also has
 ``DelegateSubgroup=agent``. Otherwise the agent measures memory itself (``memory``), and processor time is not limited.
 
+The pods of a service NAME run in the scope ``NAME-pods.scope``. Newer versions of systemd cannot start a process in a
+service whose group has controllers enabled, so pods in that group would prevent the service's restart.
+
 The groups of an agent's containers are inside one group for all its pods. That group has a low weight and a memory
 limit, which leave processor time and memory for the rest of the machine.
 """
@@ -13,7 +16,9 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import logging
 import os
+import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -28,6 +33,8 @@ __all__ = [
     "was_out_of_memory",
 ]
 
+log = logging.getLogger("quarterdeck.runtime")
+
 #: The period of the CPU quota, and the smallest quota that the kernel accepts.
 _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1_000
 
@@ -41,6 +48,7 @@ _SHARES_MIN, _SHARES_MAX, _WEIGHT_MAX = 2, 262_144, 10_000
 _LEAF = "init"
 #: How often processes are moved to the leaf, because they may fork meanwhile.
 _MOVES_MAX = 10
+_SYSTEMD_S = 30.0
 
 
 class ControlGroups:
@@ -56,6 +64,7 @@ class ControlGroups:
         """Return the group in which this process can create groups that limit ``controller``. None if there is none.
 
         With version 2, this enables the controller, and may move the processes of the group to a group inside of it.
+        In a service, it starts the scope for pods.
         """
         try:
             for unified, mount, root in hierarchies((proc / "mountinfo").read_text(), controller):
@@ -189,9 +198,11 @@ def own_groups(controller: str, proc: Path = Path("/proc/self")) -> list[Path]:
     return []
 
 
-def pods_group_of(state_dir: Path) -> list[Path]:
+def pods_group_of(state_dir: Path, proc: Path = Path("/proc/self")) -> list[Path]:
     """Return the memory group of all pods of an agent, if it has one."""
-    places = (ControlGroups(group, unified=False).pods_group(state_dir) for group in own_groups("memory"))
+    own = own_groups("memory", proc)
+    parents = [*own, *(_scope_of(group) for group in own if group.suffix == ".service")]
+    places = (ControlGroups(group, unified=False).pods_group(state_dir) for group in parents)
     return [place for place in places if place.exists()]
 
 
@@ -241,13 +252,43 @@ def _own_path(cgroup: str, controller: str, *, unified: bool) -> str | None:
 
 def _unified_parent(own: Path, top: Path) -> Path | None:
     """Return the group of version 2 that an agent in the group ``own`` may divide. ``top`` is the highest group that it
-    sees.
-
-    A service's own group is not divided, because systemd could not start the service in it again while pods run.
-    """
+    sees."""
     if own == top or (own.suffix == ".scope" and _is_delegated(own)):
         return own
-    return own.parent if own == top / _LEAF or _is_delegated(own.parent) else None
+    unit = own.parent
+    if own != top / _LEAF and not _is_delegated(unit):
+        return None
+    is_system_service = unit.suffix == ".service" and not any(above.suffix == ".service" for above in unit.parents)
+    return _scope_of(unit) if is_system_service and _start_scope(unit) else unit
+
+
+def _scope_of(service: Path) -> Path:
+    return service.with_name(f"{service.stem.replace('@', '-')}-pods.scope")
+
+
+def _start_scope(service: Path) -> bool:
+    """Start the scope for the pods of a service, unless it runs. Return whether it runs then.
+
+    A sleeping process keeps the scope while it has no pods. At a shutdown, systemd stops the service before the scope,
+    so the agent can end its pods in order.
+    """
+    scope = _scope_of(service)
+    if scope.exists():
+        return True
+    properties = (
+        "Delegate=yes", "TasksMax=infinity", f"CPUWeight={PODS_SHARES * 100 // 1024}", f"Before={service.name}",
+        "TimeoutStopSec=10",
+    )  # fmt: skip
+    command = [
+        "systemd-run", "--scope", "--collect", "--no-ask-password", f"--unit={scope.name}",
+        f"--slice={service.parent.name}", f"--description=Pods of {service.name}",
+        *(f"--property={one}" for one in properties), "sh", "-c", "sleep infinity >/dev/null 2>&1 &",
+    ]  # fmt: skip
+    try:
+        subprocess.run(command, cwd="/", capture_output=True, timeout=_SYSTEMD_S, check=True, start_new_session=True)
+    except (OSError, subprocess.SubprocessError) as error:
+        log.warning("event=no_scope_for_pods reason=%r", getattr(error, "stderr", None) or error)
+    return scope.exists()
 
 
 def _is_delegated(group: Path) -> bool:

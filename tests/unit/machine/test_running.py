@@ -351,6 +351,33 @@ def test_the_unit_is_written_and_how_to_start_it_is_said_where_systemd_does_not_
     assert "server --data-dir /var/lib/quarterdeck\n" in unit_text(Path("/usr/bin/qd"), Path("/var/lib/quarterdeck"))
 
 
+def test_the_service_gets_the_proxy_of_the_installation_in_a_private_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: behind a proxy, pulls worked in a terminal, and failed after `--install`."""
+    folder, path, said = a_machine(tmp_path / "m"), tmp_path / "quarterdeck.service.env", list[str]()
+    path.write_text("HTTPS_PROXY=old\nSSL_CERT_FILE=/own.pem\n")
+    for variables in ({"https_proxy": 'http://me:se"cr$et@proxy.test', "OTHER": "x"}, {}):  # sudo drops the variables
+        monkeypatch.setattr(os, "environ", variables)
+        install(folder, said.append, units=tmp_path, booted=tmp_path / "no-systemd")
+        assert path.read_text() == 'SSL_CERT_FILE=/own.pem\nhttps_proxy="http://me:se\\"cr$et@proxy.test"\n'
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert "cr$et" not in "".join(said)
+    assert f"EnvironmentFile=-/etc/systemd/system/{path.name}\n" in (tmp_path / "quarterdeck.service").read_text()
+
+
+def test_a_program_that_selinux_forbids_to_services_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check(enforce: str, label: str) -> None:
+        (tmp_path / "enforce").write_text(enforce)
+        monkeypatch.setattr(os, "getxattr", lambda *_: f"unconfined_u:object_r:{label}:s0\0".encode())
+        check_unit(tmp_path / "m", units=tmp_path, selinux=tmp_path)
+
+    check("0", "user_home_t")
+    check("1", "bin_t")
+    with pytest.raises(ConfigError, match=r"SELinux .* user_home_t.* /opt/quarterdeck"):
+        check("1", "user_home_t")
+
+
 def test_the_unit_of_one_machine_is_not_written_over_that_of_another(tmp_path: Path) -> None:
     """Regression: after a second `--install` with another `--data-dir`, the first machine did not start at the next
     boot."""

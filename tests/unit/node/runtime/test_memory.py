@@ -19,7 +19,7 @@ from node.layout import Layout
 from node.rules.resize import ContainerSize
 from node.runtime import memory
 from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, SandboxConfig
-from node.runtime.control_groups import ControlGroups, was_out_of_memory
+from node.runtime.control_groups import ControlGroups, pods_group_of, was_out_of_memory
 from node.runtime.process import ProcessRuntime
 from tests.unit.node.support import eventually, python
 
@@ -250,19 +250,29 @@ def test_a_resize_to_zero_removes_the_limit(tmp_path: Path, unified: bool, expec
     assert {name: (group / name).read_text() for name in expected} == expected
 
 
-def test_what_systemd_delegated_is_divided(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("gets_scope", [True, False])
+def test_the_pods_of_a_delegated_service_get_a_scope_or_else_the_services_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gets_scope: bool
+) -> None:
+    """Regression: with controllers enabled in the service's group, systemd could not restart it while pods ran."""
     proc = _proc(tmp_path, mounted="/", own="/system.slice/qd.service/agent", unified=True)
-    unit = tmp_path / "groups/system.slice/qd.service"
+    unit, scope = (tmp_path / "groups/system.slice" / name for name in ("qd.service", "qd-pods.scope"))
     (unit / "agent").mkdir(parents=True)
-    for name in ("controllers", "subtree_control"):
-        (unit / f"cgroup.{name}").write_text("memory")
+    (unit / "cgroup.controllers").write_text("memory")
+    (unit / "cgroup.subtree_control").write_text("")
+    (tmp_path / "systemd-run").write_text(f"#!/bin/sh\n{f'cp -r {unit} {scope}' if gets_scope else 'false'}\n")
+    (tmp_path / "systemd-run").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     assert ControlGroups.find(proc) is None
     # The kernel's file system stores this attribute. The file system of the tests may not support such attributes.
     marked = {(unit, "user.delegate"): b"1"}
     monkeypatch.setattr(os, "getxattr", lambda path, name: marked.get((path, name), b""))
     groups = ControlGroups.find(proc)
     assert groups is not None
-    assert groups.hold("c1", os.getpid(), 1000).parent == unit
+    assert groups.hold("c1", os.getpid(), 1000).parent == (scope if gets_scope else unit)
+    assert (unit / "cgroup.subtree_control").read_text() == ("" if gets_scope else "+memory")
+    groups.pods_group(tmp_path).mkdir()
+    assert pods_group_of(tmp_path, proc) == [groups.pods_group(tmp_path)], "evictions watch this group"
 
 
 def test_a_group_without_the_memory_controller_is_of_no_use(tmp_path: Path) -> None:
