@@ -26,6 +26,7 @@ _ROOT: Final = Path(__file__).resolve().parent.parent
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
+_HOST_TESTS: Final = "tests/real_host"
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: The programs that only the long tests need, and their Debian packages.
 _DEBIAN_PACKAGES: Final = {
@@ -35,6 +36,7 @@ _DEBIAN_PACKAGES: Final = {
     "psql": "postgresql",
     "qemu-system-x86_64": "qemu-system-x86",
 }
+_HOST_PACKAGES: Final = {"debootstrap": "debootstrap", "qemu-system-x86_64": "qemu-system-x86", "ssh": "openssh-client"}
 
 
 def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = None) -> None:
@@ -91,12 +93,13 @@ def _from_git_url() -> None:
 
 def _long_tests() -> None:
     """Install Kubernetes' programs, KWOK and SeaweedFS into the virtual environment, and run the long tests that the
-    step ``upgrade`` does not run."""
+    steps ``upgrade`` and ``real-host`` do not run."""
     conda = Path(sys.prefix) / "long-tests"
     if not (conda / "bin" / "weed").exists():
         _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
     path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
-    options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *(f"--ignore={file}" for file in _UPGRADE_TESTS)))
+    ignored = (f"--ignore={tests}" for tests in (*_UPGRADE_TESTS, _HOST_TESTS))
+    options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *ignored))
     environment = {**_skipping_no_test(), "PATH": path, "PYTEST_ADDOPTS": options}
     _run("make", "--no-print-directory", "test-long", env=environment)
 
@@ -108,6 +111,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "upgrade": partial(_pytest, *_UPGRADE_TESTS),
     "old-place": partial(_pytest, _PLACE_TEST),
     "pulled-plug": partial(_run, Path(sys.executable).with_name("qd"), "chaos", "run", "plug-holder"),
+    "real-host": partial(_pytest, _HOST_TESTS),
     "conformance": partial(_make, "conformance"),
     "api-diff": partial(_make, "api-diff"),
     "controller-diff": partial(_make, "controller-diff"),
@@ -148,9 +152,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"there is no step {unknown[0]!r}; the steps are {', '.join(STEPS)}")
     if os.geteuid() != 0 and not all(name.startswith("install-") for name in chosen):
         parser.error("only the installations work without root; the other steps would skip most of their tests")
-    missing = [package for program, package in _DEBIAN_PACKAGES.items() if shutil.which(program) is None]
-    if missing and "test-long" in chosen:
-        parser.error(f"the long tests need more programs than CI installs: apt install {' '.join(missing)}")
+    for step, packages in (("test-long", _DEBIAN_PACKAGES), ("real-host", _HOST_PACKAGES)):
+        missing = [package for program, package in packages.items() if shutil.which(program) is None]
+        if missing and step in chosen:
+            parser.error(f"the step {step} needs more programs than CI installs: apt install {' '.join(missing)}")
     try:
         return 0 if run_steps({name: STEPS[name] for name in chosen}) else 1
     except KeyboardInterrupt:
