@@ -60,6 +60,14 @@ def _ignore(_text: str) -> None:
     """Discard a report."""
 
 
+def _repair_cache(cache: Path) -> None:
+    """Remove the version files that a power cut has left empty. restic fails on those, but replaces missing ones."""
+    for version in cache.glob("*/version"):
+        with suppress(OSError):  # restic then reports the broken cache itself
+            if version.stat().st_size == 0:
+                version.unlink()
+
+
 @dataclass(frozen=True, slots=True)
 class ResticSnapshot:
     """A new snapshot. ``unread`` has the messages about files that it lacks. ``skipped_files`` counts the files
@@ -100,6 +108,8 @@ class Restic:
         env = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED}
         env |= {"RESTIC_REPOSITORY": self.location, "RESTIC_PASSWORD": self.password}
         env |= {"RESTIC_KEY_HINT": self.key_hint, "RESTIC_PROGRESS_FPS": "2"}
+        if self.cache is not None:
+            _repair_cache(self.cache)
         cache = ["--no-cache"] if self.cache is None else ["--cache-dir", str(self.cache)]
         with prepared(self.environment) as (variables, extra_arguments):
             argv = ["restic", *cache, *extra_arguments, *arguments]
