@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import os
-import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import BinaryIO, Final
 
 from controlplane.base import failpoints
 from controlplane.base.errors import ConfigError
+from controlplane.base.rand import SystemRand
 from controlplane.base.system import sync_directory, sync_to_disk
 
 TEMPORARY_PREFIX: Final = ".tmp-"
@@ -35,7 +35,7 @@ def replacing(path: Path, *, mode: int = 0o600, durable: bool = True, failpoint:
         if failpoint:
             failpoints.hit(f"{failpoint}.{step}.after")
 
-    temporary = path.with_name(_prefix_of(path) + secrets.token_hex(4))
+    temporary = path.with_name(_prefix_of(path) + SystemRand().token(4).hex())
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             if durable:

@@ -34,7 +34,8 @@ _OURS: Final = (
     "node", "replica", "outbox", "pki", f"backups/{'[0-9a-f]' * 16}*", "backups/cluster-keys.json*",
     "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
     "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
-    "movable-addresses", "cluster-settings.json", "machine.json",
+    "movable-addresses", ".tmp-*-????????", "backups/.tmp-*-????????", "run/.tmp-*-????????",
+    "cluster-settings.json", "machine.json",
 )  # fmt: skip
 #: The time that the command needs to stop, in addition to the time of its agent.
 _STOP_S: Final = 30.0

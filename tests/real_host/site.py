@@ -13,7 +13,7 @@ from chaos.cluster.machines import Machines
 from controlplane.local.hosts import OUTSIDE
 from tests.real_host.guest import Guest, eventually
 
-GUEST, NODE, SPARE = "debian", "m2", "m3"
+GUEST, NODE = "debian", "m2"
 DATA = "/var/lib/quarterdeck"
 #: Only the proxy knows the registry by this name.
 REGISTRY = "registry.test"
@@ -49,8 +49,8 @@ class Site:
         assert commands, said
         self.guest.run(" && ".join(commands))
 
-    def join(self, name: str, token_options: str, *options: str) -> None:
-        words = re.findall(r"qd (join .*)", self.guest.run(f"qd token create {token_options}"))[0].split()
+    def join(self, name: str, *options: str) -> None:
+        words = re.findall(r"qd (join .*)", self.guest.run("qd token create --node"))[0].split()
         self.guest.run(f"date --set=@{time.time():.0f}")
         self.machines.type(name, *(word for word in words if word != "--install"), *options)
 

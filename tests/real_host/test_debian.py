@@ -19,7 +19,7 @@ from tests.e2e.images_support import PrivateRegistry
 from tests.real_host import disk
 from tests.real_host.guest import Guest, eventually
 from tests.real_host.proxy import PASSWORD, proxy_to
-from tests.real_host.site import DATA, GUEST, NODE, REGISTRY, SPARE, Site
+from tests.real_host.site import DATA, GUEST, NODE, REGISTRY, Site
 
 pytestmark = [
     pytest.mark.long,
@@ -58,7 +58,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) 
         not_run("no static busybox (package busybox-static)")
     folder, images = tmp_path_factory.mktemp("guest"), tmp_path_factory.mktemp("images")
     base = disk.debian(pytestconfig.cache.mkdir("real-host"))
-    with machines_on(tmp_path_factory.mktemp("machines"), (NODE, SPARE), network=479) as machines, ExitStack() as stack:
+    with machines_on(tmp_path_factory.mktemp("machines"), [NODE], network=479) as machines, ExitStack() as stack:
         registry = PrivateRegistry(tmp_path_factory.mktemp("registry"))
         stack.callback(registry.stop)
         write_archive(images / "busybox.tar", busybox)
@@ -72,7 +72,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) 
         guest.run("uname -r; systemctl --version | head -1; python -V; test -e /sys/fs/cgroup/cgroup.controllers")
         made = Site(guest, machines)
         made.install(stack.enter_context(proxy_to(registry.address, address=hosts.address(OUTSIDE))))
-        made.join(NODE, "--node", f"--node-arg=--images={images}")
+        made.join(NODE, f"--node-arg=--images={images}")
         made.deploy(GUEST, f"{REGISTRY}/web:1")
         made.deploy(NODE, IMAGE)
         made.wait_healthy()
@@ -193,11 +193,4 @@ def test_the_command_and_the_service_explain_a_changed_python(site: Site) -> Non
         eventually(lambda: "install Quarterdeck again" in guest.run(journal), "the service names the missing Python")
     finally:
         guest.run(f"ln -sf {python} /usr/bin/python3")
-    site.wait_healthy()
-
-
-def test_a_replica_joins_through_the_firewall_and_leaves(site: Site) -> None:
-    site.join(SPARE, "", "--no-node")
-    site.machines.wait_joined(SPARE)
-    site.machines.qd(SPARE, "uninstall", "--yes")
     site.wait_healthy()

@@ -35,7 +35,7 @@ _CODES: Final = {b"%d" % code: code for code in Code}
 
 
 class ClientCall:
-    """One call. Cancel it when its answers are no longer needed."""
+    """A gRPC call on one stream. Cancel it when its answers are no longer needed."""
 
     def __init__(self, connection: ClientConnection, stream_id: int, window: int) -> None:
         self.id = stream_id

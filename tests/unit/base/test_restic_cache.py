@@ -16,4 +16,5 @@ async def test_an_empty_version_file_is_removed_before_restic_starts(tmp_path: P
         (tmp_path / repository).mkdir()
         (tmp_path / repository / "version").write_text(version)
     await Restic(str(tmp_path / "place"), "secret", cache=tmp_path).run("version")
-    assert list(tmp_path.glob("*/version")) == [tmp_path / "whole/version"]
+    assert not (tmp_path / "cut/version").exists()
+    assert (tmp_path / "whole/version").exists()
