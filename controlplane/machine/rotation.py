@@ -28,6 +28,7 @@ __all__ = ["RETIRED_FILE", "Rotation", "RotationStep", "follow_rotation", "posit
 #: The authorities that were replaced. With them, a restore recognizes older snapshots as those of this cluster.
 RETIRED_FILE: Final = "retired-authorities.pem"
 _FILE: Final = "rotation.json"
+_FORMAT: Final = 1
 
 
 class RotationStep(IntEnum):
@@ -51,6 +52,7 @@ class Rotation:
     step: RotationStep
     certificate: str
     revocation_list: str
+    version: int = _FORMAT
 
     @property
     def position(self) -> tuple[int, int]:
@@ -60,6 +62,8 @@ class Rotation:
     def decode(cls, raw: Any) -> Self:
         """Raises ConfigError."""
         try:
+            if raw["version"] > _FORMAT:
+                raise ConfigError("a newer release has begun `qd certs rotate`: upgrade this machine")
             (certificate,) = split_certificates(raw["certificate"].encode())
             return cls(int(raw["number"]), RotationStep(raw["step"]), certificate.decode(), str(raw["revocation_list"]))
         except (ValueError, TypeError, KeyError, AttributeError) as error:

@@ -48,7 +48,7 @@ __all__ = [
 ]
 
 #: In order of preference. NetworkPolicies say "only the internet" by excluding the private ranges, so the pods should
-#: be in one. No network uses the last range.
+#: have private addresses. No network uses the last range.
 _POD_RANGES: Final = ("10.42.0.0/16", "172.29.0.0/16", "240.42.0.0/16")
 LOOPBACK_PODS: Final = "127.128.0.0/16"
 _TIMEOUT_S: Final = 5.0

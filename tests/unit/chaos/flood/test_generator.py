@@ -108,6 +108,6 @@ async def test_a_generator_ends_by_itself_when_its_time_is_up(files):
 
 
 def test_the_files_of_a_generator_that_was_killed_while_writing_are_removed(files, tmp_path):
-    (tmp_path / "test.tally.new").write_text("{")
+    (tmp_path / ".tmp-test.tally-0123abcd").write_text("{")
     files.remove()
     assert list(tmp_path.iterdir()) == []
