@@ -103,9 +103,9 @@ def _write_boot_files(root: Path, folder: Path) -> None:
 
 def _install(root: Path) -> None:
     """Follow the install page, with a wheel of this working tree. pip reaches its index as it does outside."""
-    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root / "root", cwd=REPOSITORY)
+    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root / "srv", cwd=REPOSITORY)
     for file in ("etc/hosts", "etc/resolv.conf"):
         shutil.copy(f"/{file}", root / file)
     shutil.copy(os.environ.get("PIP_CERT") or ssl.get_default_verify_paths().cafile, root / _AUTHORITIES)
-    script = f"python3 -m venv {ENVIRONMENT} && . {ENVIRONMENT}/bin/activate && pip install --quiet /root/*.whl"
+    script = f"python3 -m venv {ENVIRONMENT} && . {ENVIRONMENT}/bin/activate && pip install --quiet /srv/*.whl"
     _run("chroot", root, "env", f"PIP_CERT=/{_AUTHORITIES}", "PATH=/usr/bin", "sh", "-c", script)

@@ -167,16 +167,16 @@ def test_a_power_cut_during_writes_a_backup_and_a_renewal_loses_nothing_acknowle
     guest.run("mkdir /media/backups && qd backup enable /media/backups >/media/secret && sync /media/secret")
     guest.run(_FREEZE_BACKUP)
     with _writing(site) as acknowledged:
-        guest.end_with(f"{_FREEZE_RENEWAL}; echo lost >/root/unsynced; {_CUT_POWER}")
+        guest.end_with(f"{_FREEZE_RENEWAL}; echo lost >/srv/unsynced; {_CUT_POWER}")
         guest.boot()
-    assert "lost" not in guest.ask("cat /root/unsynced").stdout, "the cut must lose unsynced files"
+    assert "lost" not in guest.ask("cat /srv/unsynced").stdout, "the cut must lose unsynced files"
     site.wait_healthy()
     assert acknowledged
     assert acknowledged <= set(site.kubectl("get", "configmaps", "-o=name").stdout.split())
     assert site.in_pod(GUEST, "cat /data/synced") == "kept"
     guest.run("qd backup now")
-    guest.run(f"{restic} restore latest --verify --target /root/files")
-    assert guest.run("find /root/files -name synced | xargs cat") == "kept"
+    guest.run(f"{restic} restore latest --verify --target /srv/files")
+    assert guest.run("find /srv/files -name synced | xargs cat") == "kept"
 
 
 def test_the_command_and_the_service_explain_a_changed_python(site: Site) -> None:

@@ -263,6 +263,7 @@ def simulated_tools(world):
             log=SimpleNamespace(info=lambda *_: None, error=log_error),
         ),
         patch.object(jobs.Restic, "run", tools.run),
-        patch.multiple(fence, pause=tools, read_json=stored.get, write_json=stored.__setitem__),
+        patch.multiple(fence, pause=tools, read_json=stored.get),
+        patch.object(fence, "write_json", lambda path, value, **_: stored.update({path: value})),
     ):  # fmt: skip
         yield
