@@ -225,6 +225,7 @@ def containers(to: Recorder) -> None:
             _until(outputs, lambda output: output.exit_code == 3)
         assert to.call(f"{service}.Usage", {"node": node.name}, at=at).nodes
         _forward(to, service, at)
+    assert to.call("Agent.Identify", {}, at=node.listen).node_name == node.name
 
 
 def _forward(to: Recorder, service: str, at: str) -> None:
