@@ -4,10 +4,13 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 
 | job | modules |
 |---|---|
-| read the manifests, and adapt them to the cluster | ``manifests``, ``volumes`` |
+| read folders, charts and exported objects | ``sources``, ``exports``, ``hooks`` |
+| adapt the manifests to the cluster | ``manifests``, ``volumes``, ``certificates`` |
 | create and remove the cluster, and give it images | ``cluster``, ``images`` |
-| apply the manifests, and say why pods do not start | ``startup``, ``obstacles`` |
-| find the URLs, and let the user's check reach them | ``discovery``, ``gateway`` |
+| apply the manifests, and say why pods do not start | ``startup``, ``obstacles``, ``pod_reports`` |
+| find what operators create, and what pods write | ``operated``, ``evidence`` |
+| find the URLs, and let the user's check reach them | ``discovery``, ``answers``, ``gateway`` |
 | choose the trials, and fit them into the time | ``plan`` |
 | keep the trials independent of each other | ``conductor``, ``placement`` |
+| apply the advice, and repeat the failed trials | ``proof``, ``patches`` |
 """

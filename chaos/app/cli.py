@@ -18,9 +18,10 @@ from typing import Any, Final
 import click
 
 from chaos.app.cluster import ClusterSize
-from chaos.app.manifests import read_application
+from chaos.app.manifests import Application
 from chaos.app.obstacles import NotWorkingError
-from chaos.app.session import AppRequest, run_session
+from chaos.app.session import PATCH_FILE, AppRequest, run_session
+from chaos.app.sources import ChartOptions, read_application
 from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.history import load
 from chaos.judge.findings import Verdict
@@ -54,8 +55,22 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
 
 @click.command()
 @click.argument("paths", nargs=-1, required=True, metavar="MANIFESTS...", type=click.Path(allow_dash=True))
-@click.option("--url", "urls", multiple=True, help="Judge this URL of an Ingress or a Service; repeatable.")
+@click.option("--url", "urls", multiple=True, help="Judge this URL of an Ingress, HTTPRoute or Service; repeatable.")
 @click.option("--check", default="", metavar="COMMAND", help="Run this before the faults and after each one.")
+@click.option(
+    "--prove", is_flag=True, help="Apply the advice, repeat the failed trials, and write what helped as a patch."
+)
+@click.option(
+    "--install", multiple=True, metavar="MANIFESTS",
+    help="Install this first, such as an operator, and do not judge it; repeatable.",
+)  # fmt: skip
+@click.option(
+    "--values", "-f", multiple=True, type=click.Path(exists=True, dir_okay=False),
+    help="Values of the Helm chart; repeatable.",
+)  # fmt: skip
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A value of the Helm chart; repeatable.")
+@click.option("--release", default="", metavar="NAME", help="Name of the Helm release. Default: that of the chart.")
+@click.option("--recursive", "-R", is_flag=True, hidden=True, expose_value=False, help="Subfolders are always read.")
 @namespace_option
 @click.option(
     "--only", multiple=True, metavar="FAULT[:SUBJECT]",
@@ -91,6 +106,11 @@ async def app(
     paths: Sequence[str],
     urls: Sequence[str],
     check: str,
+    prove: bool,
+    install: Sequence[str],
+    values: Sequence[str],
+    settings: Sequence[str],
+    release: str,
     namespace: str,
     only: Sequence[str],
     budget_s: float | None,
@@ -106,15 +126,20 @@ async def app(
 ) -> None:
     """Find out whether your application survives faults, on a temporary cluster.
 
-    MANIFESTS are files, folders, kustomizations, or - for standard input. Under steady requests, the command kills a
-    pod of each workload, drains and unplugs each node, rolls out each workload, and restores each namespace from a
-    backup. Without --url, it requests the Ingresses and Services. Run it as root to get test machines.
+    MANIFESTS are files, folders with their subfolders, kustomizations, Helm charts, the output of `kubectl get -o
+    yaml`, or - for standard input. Under steady requests, the command kills a pod of each workload, drains and unplugs
+    each node, rolls out each workload, and restores each namespace from a backup. Without --url, it requests the
+    Ingresses, HTTPRoutes and Services. It never changes your files. Run it as root to get test machines.
     """
     deadline_s, say = time.monotonic() + (math.inf if budget_s is None else budget_s), timed_printer(err)
     check = check_command(check)
     seed = SystemRand().randint(0, _SEED_MAX) if seed is None else seed
+    installed: list[Application] = []
+    for path in install:
+        installed.append(read_application([path], namespace, installed=installed, needs_pods=False))
     request = AppRequest(
-        read_application(paths, namespace), _folder(context), seed,
+        read_application(paths, namespace, ChartOptions(values, settings, release), installed), _folder(context), seed,
+        prerequisites=installed, proves=prove,
         urls=list(dict.fromkeys(urls)), check=check, only=only, nodes=ClusterSize(nodes, node_cpu, node_memory),
         images=images, wait_s=wait_s, deadline_s=deadline_s, slack=slack, may_use_machines=not no_machines,
     )  # fmt: skip
@@ -127,10 +152,14 @@ async def app(
             "the application does not work without faults" if isinstance(error, NotWorkingError) else "the run failed"
         )
         if output == "json":
-            click.echo(json.dumps({"verdict": Verdict.INCONCLUSIVE.value, "error": f"{what}: {error}"}, indent=2))
+            reason = "application" if isinstance(error, NotWorkingError) else "cluster"
+            result = {"verdict": Verdict.INCONCLUSIVE.value, "failed": reason, "error": f"{what}: {error}"}
+            click.echo(json.dumps(result, indent=2))
         raise CommandError(f"No verdict, because {what}:\n{error}", EXIT_CODES[Verdict.INCONCLUSIVE]) from error
 
     click.echo((found.folder / "report.json").read_text().rstrip() if output == "json" else _rendered(found))
+    if (found.folder / PATCH_FILE).exists():
+        err.print(f"patch    {found.folder / PATCH_FILE}")
     err.print(f"report   {found.folder / 'report.html'}  (seed {found.seed})")
     err.print(f"junit    {found.folder / 'junit.xml'}")
     err.print(f"history  {found.folder / 'history.jsonl'}")
@@ -167,7 +196,8 @@ async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResu
 
 
 def _rendered(found: RunResult) -> str:
-    return render_app(found.report, load(found.folder / "history.jsonl"))
+    text, proof = render_app(found.report, load(found.folder / "history.jsonl")), found.folder / "proof.json"
+    return f"{text}\n\n{json.loads(proof.read_text())['text']}" if proof.exists() else text
 
 
 def _folder(context: click.Context) -> Path:

@@ -66,6 +66,7 @@ class AppConductor:
         schedule, why = Schedule(self._ordered(first)), _NO_TIME
         unchecked: list[PlannedTrial] = []
         playing: PlannedTrial | None = None
+        has_hit = False
         try:
             async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
                 while (step := schedule.next(self.deadline_s - clock.monotonic())) is not None:
@@ -74,6 +75,9 @@ class AppConductor:
                     unchecked += [step] if given.check != self.given.check else []
                     cluster.say(f"{len(self.steps) - len(schedule.pending) + 1} of {len(self.steps)}: {step}")
                     playing = step
+                    has_hit |= step.fault not in NODE_FAULTS or any(
+                        p.node == step.subject for p in cluster.pods.views()
+                    )
                     log = await play(experiment_of(step, given))
                     schedule.played(step, clock.monotonic() - began_s)
                     self._is_check_doubted |= bool(log.deviations)
@@ -91,8 +95,10 @@ class AppConductor:
         if unchecked:
             names = ", ".join(f"{step.fault}:{step.subject}" for step in unchecked)
             notes.append(f"Judged without --check, because it already failed before the fault: {names}.")
+        if not (notes or has_hit):
+            notes.append("No fault hit a pod of the application; choose other trials with --only.")
         recorder.mark("run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes))
-        return why if schedule.pending else "--check failed between the trials" if unchecked else ""
+        return why if schedule.pending else " ".join(notes)
 
     def _ordered(self, first: Placement) -> list[PlannedTrial]:
         """With a limited time, begin the faults of nodes with the node that has the most pods."""
@@ -126,11 +132,15 @@ class AppConductor:
 
 
 async def _drain_limit_s(cluster: TestCluster, node: str) -> float:
-    """Return how long budgets may refuse. A budget that allows no disruption while all pods are Ready never will."""
+    """Return how long budgets may refuse. A budget that allows no disruption while all pods are Ready never will,
+    unless an operator owns it, and can move its primary."""
     pods = (await cluster.client.list(Pod, field_selector=f"spec.nodeName={node}")).items
+    budgets = await list_messages(cluster.client, PodDisruptionBudget)
+    if any(budget.metadata.ownerReferences and _guards(budget, pod) for budget in budgets for pod in pods):
+        return _IN_TURN_S
     guarded = [
         (count, budget.status.disruptionsAllowed)
-        for budget in await list_messages(cluster.client, PodDisruptionBudget)
+        for budget in budgets
         if (count := sum(_guards(budget, pod) for pod in pods))
     ]
     is_in_turn = all(allowed for _, allowed in guarded) and any(count > allowed for count, allowed in guarded)

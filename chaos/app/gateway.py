@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from typing import Final
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import quote, urlsplit, urlunsplit
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
@@ -30,13 +30,14 @@ _HOP_HEADERS: Final = (b"connection:", b"proxy-connection:")
 
 
 @asynccontextmanager
-async def gateway(local: LocalCluster, first: TargetUrl, locate: Locate) -> AsyncIterator[dict[str, str]]:
+async def gateway(local: LocalCluster, first: TargetUrl | None, locate: Locate) -> AsyncIterator[dict[str, str]]:
     """Serve the gateway, and yield the environment variables that lead a program to it. ``locate`` finds the address of
     a URL, and raises QuarterdeckError if the application does not serve it."""
     clients: set[asyncio.Task[None]] = set()
 
     async def forward(client: _Streams) -> None:
-        await _relay(client, await _connect(local, first))
+        if first is not None:
+            await _relay(client, await _connect(local, first))
 
     async def listen(serve: Callable[[_Streams], Awaitable[None]]) -> asyncio.Server:
         async def handle(client: _Streams) -> None:
@@ -56,7 +57,7 @@ async def gateway(local: LocalCluster, first: TargetUrl, locate: Locate) -> Asyn
         proxies = {"http_proxy": f"http://{through}", "https_proxy": f"http://{through}", "no_proxy": own}
         proxies |= {name.upper(): value for name, value in proxies.items()}
         try:
-            yield {"QD_URL": first.url, "QD_ADDRESS": address, **proxies}
+            yield {"QD_URL": first.url if first else "", "QD_ADDRESS": address, **proxies}
         finally:
             for task in clients:
                 task.cancel()
@@ -80,7 +81,8 @@ async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
     try:
         method, target, version = line.decode().split()
         scheme = "https" if target.endswith(":443") else "tcp"
-        server = await _connect(local, await locate(f"{scheme}://{target}" if method == "CONNECT" else target))
+        url = await locate(f"{scheme}://{target}" if method == "CONNECT" else target)
+        server = await _connect(local, url)
     except (QuarterdeckError, OSError, ValueError) as error:
         body = f"qd chaos app: {str(error) or 'no connection in time'}\n".encode()
         writer.write(
@@ -91,7 +93,9 @@ async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
     else:
         parts = urlsplit(target)
-        line = f"{method} {urlunsplit(('', '', parts.path or '/', parts.query, ''))} {version}".encode()
+        line = (
+            f"{method} {urlunsplit(('', '', quote(url.path) or parts.path or '/', parts.query, ''))} {version}".encode()
+        )
         kept = [one for one in headers if not one.lower().startswith(_HOP_HEADERS)]
         # The client's next request may be for another host, so it needs a new connection.
         server[1].write(b"\r\n".join([line, *kept, b"Connection: close", b"", b""]))

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from chaos.app.obstacles import NotWorkingError
@@ -14,44 +15,50 @@ from controlplane.base.directories import remove_tree
 from node.images.store import ImageStore
 from node.runtime.base import ImageError
 
-__all__ = ["provide_images"]
+__all__ = ["ImageSupply"]
 
 
-async def provide_images(
-    root: Path, names: Sequence[str], *, archives: Path, registries: Path, say: Callable[[str], None]
-) -> None:
-    """Make the images available in ``root/images``.
+@dataclass(slots=True)
+class ImageSupply:
+    """Makes images available in ``root/images``.
 
-    Args:
+    Attributes:
         archives: a folder of image archives, which are preferred to registries. It need not exist.
         registries: the settings of registries. If the file does not exist, the machine's own settings apply.
-
-    Raises:
-        NotWorkingError: an image is not available.
     """
-    folder, unpacked = root / "images", root / "unpacked"
-    await asyncio.to_thread(_link, archives, folder)
-    if not names:
-        return
-    settings = registries if await asyncio.to_thread(registries.exists) else None
-    store = ImageStore(folder, unpacked, clock=SystemClock(), pulled=root / "pulled", registries=settings)
-    await store.start()
-    try:
-        for name in names:
-            say(f"getting the image {name}")
-            await store.pull(name)
-    except ImageError as error:
-        why = str(error).replace(str(folder), str(archives))
-        advice = "Pulls use your `docker login`, not imagePullSecrets. --images names a folder of image archives."
-        raise NotWorkingError(f"the image {name} is not available: {why}\n{advice}") from error
-    finally:
-        with keep_cancellation():
-            await store.close()
-    await asyncio.to_thread(remove_tree, unpacked)
-    await asyncio.to_thread((root / "pulled").rename, folder / "pulled-for-this-run")
 
+    root: Path
+    archives: Path
+    registries: Path
+    say: Callable[[str], None]
+    _provided: set[str] = field(default_factory=lambda: {"host"})
 
-def _link(archives: Path, folder: Path) -> None:
-    folder.mkdir(exist_ok=True)
-    for path in archives.iterdir() if archives.is_dir() else ():
-        (folder / path.name).symlink_to(path.absolute())
+    def link_archives(self) -> None:
+        """Create the folder. Call this before :meth:`provide`."""
+        (self.root / "images").mkdir(exist_ok=True)
+        for path in self.archives.iterdir() if self.archives.is_dir() else ():
+            (self.root / "images" / path.name).symlink_to(path.absolute())
+
+    async def provide(self, images: Sequence[str]) -> bool:
+        """Return whether one of the images was new. Raises NotWorkingError if one is not available."""
+        if not (names := sorted(set(images) - self._provided)):
+            return False
+        folder, unpacked, pulled = self.root / "images", self.root / "unpacked", self.root / "pulled"
+        settings = self.registries if await asyncio.to_thread(self.registries.exists) else None
+        store = ImageStore(folder, unpacked, clock=SystemClock(), pulled=pulled, registries=settings)
+        await store.start()
+        try:
+            for name in names:
+                self.say(f"getting the image {name}")
+                await store.pull(name)
+        except ImageError as error:
+            why = str(error).replace(str(folder), str(self.archives))
+            advice = "Pulls use your `docker login`, not imagePullSecrets. --images names a folder of image archives."
+            raise NotWorkingError(f"the image {name} is not available: {why}\n{advice}") from error
+        finally:
+            with keep_cancellation():
+                await store.close()
+        self._provided.update(names)
+        await asyncio.to_thread(remove_tree, unpacked)
+        await asyncio.to_thread(pulled.rename, folder / f"pulled-for-this-run-{len(self._provided)}")
+        return True

@@ -1,21 +1,19 @@
-"""Reads the manifests of an application, and adapts those parts that only the user's real cluster could serve."""
+"""Checks the manifests of an application, and adapts those parts that only the user's real cluster could serve."""
 
 from __future__ import annotations
 
 import copy
-import shlex
-import shutil
-import subprocess
-from collections.abc import Iterator, Sequence
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
+from chaos.app.exports import is_derived, is_exported, strip_assigned
+from chaos.app.hooks import events_of, stages_of
 from chaos.cluster.target import WorkloadName
 from controlplane.base.errors import ConfigError
-from controlplane.cli.manifests import parse_manifests, read_manifests
 from controlplane.kube.encoding.envelope import message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.encoding.values import at
@@ -24,21 +22,23 @@ from controlplane.kube.ingresses import OLD_CLASS
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 
 __all__ = [
+    "CERT_MANAGER",
     "DEFINITION",
+    "GATEWAY_API",
     "Application",
     "Manifest",
     "application_of",
     "items",
+    "key_of",
     "name_of",
     "namespace_of",
-    "read_application",
+    "some",
 ]
 
 Manifest = dict[str, Any]
 
 _WORKLOADS: Final = ("Deployment", "StatefulSet", "DaemonSet")
-_KUSTOMIZATIONS: Final = ("kustomization.yaml", "kustomization.yml", "Kustomization")
-_KUSTOMIZE_S: Final = 120.0
+GATEWAY_API, CERT_MANAGER = "gateway.networking.k8s.io", "cert-manager.io"
 DEFINITION: Final = "CustomResourceDefinition"
 #: Objects are applied in the order of these groups. Other built-in kinds come after the first group.
 _FIRST: Final = (DEFINITION, "Namespace")
@@ -62,10 +62,30 @@ class Application:
         objects: each object with its file, in the order in which they are applied. Every object names a namespace,
             which the server ignores for kinds without one.
         notes: sentences about objects that were changed or left out.
+        undefined: the custom resources that are not applied, because nothing defines their kinds.
+        without_namespace: the keys of the objects whose files name no namespace.
+        generated: the number of pods of each workload that only the running application shows, such as an operator's.
     """
 
     objects: tuple[tuple[str, Manifest], ...]
     notes: tuple[str, ...] = ()
+    undefined: tuple[Manifest, ...] = ()
+    without_namespace: frozenset[str] = frozenset()
+    generated: Mapping[WorkloadName, int] = dataclasses.field(default_factory=dict)
+
+    @property
+    def custom(self) -> list[Manifest]:
+        """The custom resources that are applied."""
+        return [one for _, one in self.objects if not _is_built_in(one)]
+
+    @property
+    def may_generate(self) -> bool:
+        """Whether the running application may have other workloads than :attr:`workloads`."""
+        return bool(self.custom or self.of_kind("ReplicaSet", "ReplicationController"))
+
+    def of_custom_kind(self, group: str, kind: str) -> list[Manifest]:
+        """Return the objects of a custom kind, whether they are applied or not."""
+        return [one for one in (*self.custom, *self.undefined) if (_group(one), one["kind"]) == (group, kind)]
 
     def of_kind(self, *kinds: str) -> list[Manifest]:
         """Return the objects of these built-in kinds."""
@@ -106,96 +126,98 @@ def namespace_of(manifest: Manifest) -> str:
 
 
 def items(values: Any, *path: str) -> list[Any]:
-    """Return the entries of the list at a path of fields, without null entries."""
-    return [one for one in at(values, *path) or () if one is not None]
+    """Return the entries of the list at a path of fields, without null entries. Another type has no entries."""
+    return [one for one in found if one is not None] if isinstance(found := at(values, *path), list) else []
 
 
-def read_application(paths: Sequence[str], namespace: str) -> Application:
-    """Read files, folders, kustomizations and standard input (``-``).
-
-    Raises:
-        ConfigError: some input is invalid, or there is no workload.
-    """
-    found: list[tuple[str, Manifest]] = []
-    faults: list[str] = []
-    unread: list[Path] = []
-    for path in paths:
-        folder = _kustomization(path)
-        if folder is None and path != "-" and (Path(path) / "Chart.yaml").is_file():
-            raise ConfigError(f"{path} is a Helm chart; try: helm template {shlex.quote(path)} | qd chaos app -")
-        read = read_manifests([path]) if folder is None else parse_manifests(path, _kustomize(folder))
-        found += read.found
-        faults += read.faults
-        unread += {file.parent for file in Path(path).glob("*/*.y*ml")} if folder is None else ()
-    if faults:
-        raise ConfigError("\n".join(faults))
-    application = application_of(found, namespace)
-    if names := ", ".join(map(str, sorted(set(unread) - set(map(Path, paths))))):
-        return replace(application, notes=(*application.notes, f"subfolders are read only if you name them: {names}"))
-    return application
+def key_of(manifest: Manifest) -> str:
+    """Return ``NAMESPACE/KIND/NAME`` of an object, as causes name it."""
+    return str(WorkloadName(namespace_of(manifest), manifest["kind"], name_of(manifest)))
 
 
-def _kustomization(path: str) -> Path | None:
-    """Return the folder of the kustomization that a path names, or None if it names plain manifests."""
-    place = Path(path)
-    if place.name in _KUSTOMIZATIONS and place.is_file():
-        return place.parent
-    return place if any((place / name).is_file() for name in _KUSTOMIZATIONS) else None
+def some(names: Sequence[str]) -> str:
+    """Join the first three names, and count the others."""
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
 
 
-def _kustomize(folder: Path) -> str:
-    command = next((one for one in (("kubectl", "kustomize"), ("kustomize", "build")) if shutil.which(one[0])), None)
-    if command is None:
-        raise ConfigError(
-            f"{folder} is a kustomization, but neither kubectl nor kustomize is installed; install one of them, or "
-            "give the rendered manifests"
-        )
-    shown = f"{' '.join(command)} {folder}"
-    try:
-        done = subprocess.run(
-            [*command, str(folder.absolute())], capture_output=True, text=True, timeout=_KUSTOMIZE_S, check=False
-        )
-    except subprocess.TimeoutExpired as error:
-        raise ConfigError(f"`{shown}` did not end within {_KUSTOMIZE_S:g} s") from error
-    if done.returncode != 0:
-        raise ConfigError(f"`{shown}` failed: {done.stderr.strip()}")
-    return done.stdout
-
-
-def application_of(found: Sequence[tuple[str, Manifest]], namespace: str) -> Application:
-    """Check, order and adapt the objects. ``namespace`` is for those that name none.
+def application_of(
+    found: Sequence[tuple[str, Manifest]],
+    namespace: str,
+    definitions: Sequence[Manifest] = (),
+    *,
+    needs_pods: bool = True,
+) -> Application:
+    """Check, order and adapt the objects. ``namespace`` is for those that name none, and ``definitions`` are the
+    CustomResourceDefinitions of the prerequisites.
 
     Raises:
-        ConfigError: an object is invalid, or there is no workload.
+        ConfigError: an object is invalid, or nothing can have pods although the application ``needs_pods``.
     """
     objects = [(file, copy.deepcopy(one)) for file, one in found]
     for number, (_, one) in enumerate(objects, 1):
         if isinstance(prefix := at(one, "metadata", "generateName"), str) and not at(one, "metadata", "name"):
             one["metadata"]["name"] = f"{prefix[:_PREFIX_MAX]}{number:05}"  # only a named object can be applied
+    if unnamed := [file for file, one in objects if not _is_named(one)]:
+        raise ConfigError(
+            "\n".join(f"{one}: every manifest needs apiVersion, kind and metadata.name" for one in unnamed)
+        )
+    implicit = [one for _, one in objects if not one["metadata"].get("namespace")]
+    for one in implicit:
+        one["metadata"]["namespace"] = namespace
+    definitions = [*definitions, *Application(tuple(objects)).of_kind(DEFINITION)]
+    defined = [(at(one, "spec", "group"), at(one, "spec", "names", "kind")) for one in definitions]
+    undefined = [one for _, one in objects if not _is_built_in(one) and (_group(one), one["kind"]) not in defined]
+    notes: list[str] = []
+    objects = _installed([(file, one) for file, one in objects if one not in undefined], notes)
     if faults := [f"{file}: {fault}" for file, one in objects for fault in _faults_of(one)]:
         raise ConfigError("\n".join(faults))
-    for _, one in objects:
-        one["metadata"]["namespace"] = one["metadata"].get("namespace") or namespace
-    given = Application(tuple(objects))
-    if not given.workloads:
-        raise ConfigError("the manifests have no Deployment, StatefulSet or DaemonSet with pods, so nothing can fail")
-    defined = {(at(one, "spec", "group"), at(one, "spec", "names", "kind")) for one in given.of_kind(DEFINITION)}
-    undefined = [one for _, one in objects if not _is_built_in(one) and (_group(one), one["kind"]) not in defined]
-    notes = [f"{one['kind']} {name_of(one)} was not applied: the manifests do not define its kind" for one in undefined]
+    if lost := [f"{one['kind']} {name_of(one)}" for one in undefined if _group(one) not in (GATEWAY_API, CERT_MANAGER)]:
+        notes.append(f"{some(lost)} was not applied: nothing defines its kind; --install can add its operator")
+    given = Application(
+        tuple(sorted(objects, key=lambda each: _rank(each[1]))), (), tuple(undefined), frozenset(map(key_of, implicit))
+    )
+    if needs_pods and not (given.workloads or given.may_generate):
+        what = "the manifests have no Deployment, StatefulSet or DaemonSet with pods, so nothing can fail"
+        raise ConfigError("\n".join([what, *notes]))
     idle = [one for one in given.of_kind(*_WORKLOADS) if at(one, "spec", "replicas") == 0]
     notes += [f"{one['kind']} {name_of(one)} was not tested: it has 0 replicas" for one in idle]
     notes += [*_use_local_storage(given), *_use_built_in_ingress(given)]
     _drop_load_balancers(given)
-    kept = sorted(((file, one) for file, one in objects if one not in undefined), key=lambda each: _rank(each[1]))
-    return Application(tuple(kept), tuple(dict.fromkeys(notes)))
+    return replace(given, notes=tuple(dict.fromkeys(notes)))
+
+
+def _installed(objects: Sequence[tuple[str, Manifest]], notes: list[str]) -> list[tuple[str, Manifest]]:
+    """Return one copy of each object that an installation applies. Add sentences about the others to ``notes``."""
+    applied = {(one["kind"], name_of(one)) for _, one in objects if not (is_exported(one) and is_derived(one, ()))}
+    kept: dict[object, tuple[str, Manifest]] = {}
+    hooks, derived = [], []
+    for file, one in objects:
+        shown = f"{one['kind']} {name_of(one)}"
+        if not stages_of(one):
+            hooks.append(f"{shown} ({', '.join(events_of(one))})")
+        elif is_exported(one) and is_derived(one, applied):
+            derived.append(shown)
+        else:
+            if is_exported(one):
+                strip_assigned(one, applied)
+            key = (_group(one), key_of(one), stages_of(one))
+            if key in kept and kept[key][1] != one:
+                notes.append(f"{shown} differs in {kept[key][0]} and {file}; the last copy was used")
+            kept[key] = file, one
+    notes += [f"hooks that an installation does not run were left out: {some(hooks)}"] * bool(hooks)
+    notes += [f"exported objects that a cluster creates itself were left out: {some(derived)}"] * bool(derived)
+    return list(kept.values())
+
+
+def _is_named(manifest: Manifest) -> bool:
+    names = manifest.get("apiVersion"), manifest.get("kind"), at(manifest, "metadata", "name")
+    return all(isinstance(one, str) and one for one in names)
 
 
 def _faults_of(manifest: Manifest) -> Iterator[str]:
-    """Yield the errors that need no server: missing names, unknown built-in kinds, unknown fields and wrong types."""
-    version, kind, name = manifest.get("apiVersion"), manifest.get("kind"), at(manifest, "metadata", "name")
-    if not all(isinstance(one, str) and one for one in (version, kind, name)):
-        yield "every manifest needs apiVersion, kind and metadata.name"
-    elif (descriptor := message_of(str(version), str(kind))) is not None:
+    """Yield the errors that need no server: unknown built-in kinds, unknown fields and wrong types."""
+    version, kind, name = manifest["apiVersion"], manifest["kind"], name_of(manifest)
+    if (descriptor := message_of(version, kind)) is not None:
         reader = MessageReader()
         fields = {field: value for field, value in manifest.items() if field not in ("apiVersion", "kind")}
         reader.read(fields, GetMessageClass(descriptor)())

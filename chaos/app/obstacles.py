@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -15,6 +16,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 __all__ = ["NotWorkingError", "StartObstacle", "is_final", "obstacle_of"]
 
 _IMAGE_REASONS: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
+_MISSING: Final = re.compile(r'(secret|configmap) "[^"]+" not found', re.IGNORECASE)
 #: The time without progress after which a pod that has no node, or no configuration, is given up.
 _STUCK_S: Final = 8.0
 #: The same for a container that keeps exiting. It covers the restart after the first back-off of 10 s.
@@ -53,6 +55,9 @@ def obstacle_of(pod: Pod) -> StartObstacle | None:
         about = f"container {status.name} of {name}"
         if waiting.reason in _IMAGE_REASONS:
             return StartObstacle(f"{about} has no image: {waiting.message}", 0.0, pod=pod)
+        if _MISSING.search(waiting.message):
+            advice = "add it to the manifests, or --install the operator that creates it"
+            return StartObstacle(f"{about} cannot start: {waiting.message}; {advice}", _CRASHING_S, pod=pod)
         if waiting.reason.endswith("Error"):
             return StartObstacle(f"{about} cannot start: {waiting.message}", _STUCK_S, pod=pod)
         if waiting.reason == "CrashLoopBackOff" or state.terminated.exitCode:

@@ -4,7 +4,7 @@ does no I/O."""
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -29,6 +29,8 @@ _KILL_DOWNTIME_S: Final = 0.8
 _BEYOND_BUDGET_S: Final = 1.5
 _STEADY_S: Final = 1.0
 _CHECK_WITHIN_S: Final = 3.0
+#: All of these runs miss one of two pods in less than one of a hundred trials.
+_CHECKS_AGAIN: Final = 7
 _WITHIN_S_MAX: Final = 3600.0
 #: A replacement may take this much longer to start than the whole application did.
 _REPLACED_S: Final = 3.0
@@ -64,16 +66,23 @@ class PlannedTrial:
 
 
 def plan_steps(
-    application: Application, nodes: Sequence[str], only: Sequence[str], *, has_restic: bool
+    application: Application,
+    nodes: Sequence[str],
+    only: Sequence[str],
+    *,
+    has_restic: bool,
+    shared: Collection[str] = (),
 ) -> tuple[list[PlannedTrial], list[str]]:
     """Return the trials that ``only`` names, or all of them, and a sentence for each trial that is impossible.
+    ``shared`` are the namespaces in which prerequisites run.
 
     Raises:
         ConfigError: an entry of ``only`` names no trial, or no chosen trial is possible.
     """
     workloads = {str(name): one for name, one in application.workloads.items()}
+    workloads |= {str(name): {} for name in sorted(application.generated)}
     subjects = {fault: list(nodes if fault in NODE_FAULTS else workloads) for fault in FAULTS}
-    subjects["restore"] = sorted({name.namespace for name in application.workloads})
+    subjects["restore"] = sorted({name.partition("/")[0] for name in workloads})
     steps = [PlannedTrial(fault, subject) for fault in FAULTS for subject in subjects[fault]]
     for choice in only:
         if (fault := choice.lower().partition(":")[0]) not in FAULTS:
@@ -81,7 +90,7 @@ def plan_steps(
         if not any(step.is_named(choice) for step in steps):
             raise ConfigError(f"--only {choice}: the subject must be one of {', '.join(subjects[fault])}")
     reasons = {
-        step: _why_impossible(step, workloads, has_restic)
+        step: _why_impossible(step, workloads, has_restic, shared)
         for step in steps
         if not only or any(step.is_named(choice) for choice in only)
     }
@@ -91,7 +100,13 @@ def plan_steps(
     return [step for step, why in reasons.items() if not why], notes
 
 
-def _why_impossible(step: PlannedTrial, workloads: Mapping[str, Manifest], has_restic: bool) -> str:
+def _why_impossible(
+    step: PlannedTrial, workloads: Mapping[str, Manifest], has_restic: bool, shared: Collection[str]
+) -> str:
+    if step.fault == "rollout" and not workloads[step.subject]:
+        return "it is not a Deployment, StatefulSet or DaemonSet of the manifests"
+    if step.fault == "restore" and step.subject in shared:
+        return "it would also delete a prerequisite"
     if step.fault == "rollout" and at(workloads[step.subject], "spec", "updateStrategy", "type") == "OnDelete":
         return "its update strategy is OnDelete"
     if step.fault == "rollout" and at(workloads[step.subject], "spec", "paused"):
@@ -114,6 +129,7 @@ class Conditions:
         start_s: the time that the application needed to become ready.
         within_s: the time limit of a rollout, or the time for which budgets may refuse a drain.
         check: the user's command, and ``environment`` its variables. Empty: there is no check.
+        may_split_data: several pods may have different data, so one run of the check is not enough.
     """
 
     on_machines: bool = True
@@ -122,23 +138,27 @@ class Conditions:
     slack: float = 1.0
     check: str = ""
     environment: Mapping[str, str] | None = None
+    has_urls: bool = True
+    may_split_data: bool = False
 
 
 def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
     """Return the experiment of a trial."""
     method, budgets = _method_of(step, given)
-    method += [_action("recover"), _probe("urls_answer")]
+    method += [_action("recover"), *[_probe("urls_answer")] * given.has_urls]
     if given.check:
         variables = {**(given.environment or {}), "QD_FAULT": step.fault, "QD_SUBJECT": step.subject}
-        method.append(_probe("check_passes", command=given.check, environment=variables, within_s=_CHECK_WITHIN_S))
+        limits = {"within_s": _CHECK_WITHIN_S, "again": _CHECKS_AGAIN * given.may_split_data}
+        method.append(_probe("check_passes", command=given.check, environment=variables, **limits))
     settings = {
-        "name": "quarterdeck", "workload": ["urls", "objects"], "steady_s": _STEADY_S,
+        "name": "quarterdeck", "workload": ["urls"] * given.has_urls + ["objects"], "steady_s": _STEADY_S,
         "budgets": {"downtime": True, "pods_restarted": None, **budgets},
     }  # fmt: skip
     raw = {"title": str(step), "description": "A trial of qd chaos app.", "method": method, "extensions": [settings]}
     name = f"{step.fault}-{step.subject.replace('/', '.')}"
     found = parse(raw, name, name, catalogue(), allow_commands=True)
-    found = replace(found, settings=replace(found.settings, app={"fault": step.fault, "subject": step.subject}))
+    about = {"fault": step.fault, "subject": step.subject} | ({"checked": "yes"} if given.check else {})
+    found = replace(found, settings=replace(found.settings, app=about))
     return found if given.slack == 1 else eased(found, given.slack)
 
 

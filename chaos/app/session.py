@@ -3,38 +3,64 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import shutil
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from chaos.app.answers import UrlFinder
+from chaos.app.certificates import with_certificates
 from chaos.app.cluster import FOLDER, ClusterSize, node_names, own_folder, temporary_cluster
 from chaos.app.conductor import AppConductor, check_without_fault
 from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
+from chaos.app.evidence import observed_facts
 from chaos.app.gateway import gateway, qd_environment
-from chaos.app.images import provide_images
-from chaos.app.manifests import Application
+from chaos.app.images import ImageSupply
+from chaos.app.manifests import Application, some
 from chaos.app.obstacles import NotWorkingError
-from chaos.app.plan import Conditions, experiment_of, plan_steps
+from chaos.app.operated import is_live, with_generated
+from chaos.app.patches import patch_text, patched
+from chaos.app.plan import Conditions, PlannedTrial, experiment_of, plan_steps
+from chaos.app.pod_reports import pod_states
+from chaos.app.proof import prove
 from chaos.app.startup import Startup
 from chaos.app.volumes import with_own_volumes
+from chaos.causes import AppResult, TrialCause, explain
+from chaos.causes.advice import may_split_data
+from chaos.causes.cause import short
 from chaos.cluster.target import Target
+from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, workload_of
+from chaos.faults.objects import rollout_progress
+from chaos.history import load
+from chaos.judge.urls import shown_url
+from chaos.report import write_all
 from chaos.run import runner
 from chaos.run.commands import cluster_environment
 from chaos.workload.load import Rates
-from chaos.workload.urls import URLS_MAX
+from chaos.workload.objects import workload_facts
+from chaos.workload.urls import URLS_MAX, unanswered_urls
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.private_files import write_private_text
 from controlplane.client import GrpcClient
+from controlplane.client.http_client import HttpClient
+from controlplane.local.cluster import LocalCluster
 from controlplane.local.hosts import missing as hosts_missing
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["AppRequest", "run_session"]
+__all__ = ["PATCH_FILE", "AppRequest", "run_session"]
 
 #: The part of ``--budget`` that is set aside for the report and the removal of the cluster.
 _ENDING_S: Final = 6.0
+_POLL_S: Final = 0.25
+#: After a change, each URL must answer this often in a row, so that the requests reach all pods.
+_ANSWERS: Final = 10
+PATCH_FILE: Final = "advice.patch.yaml"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +80,8 @@ class AppRequest:
     deadline_s: float = math.inf
     slack: float = 1.0
     may_use_machines: bool = True
+    prerequisites: Sequence[Application] = ()
+    proves: bool = False
 
 
 async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner.RunResult:
@@ -64,65 +92,170 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
         NotWorkingError: the application does not work without faults, or not within the budget.
         QuarterdeckError: the cluster could not be set up.
     """
-    root = request.folder / FOLDER
-    host_paths = root / "host-paths"
-    application = with_own_volumes(with_probe_services(request.application), host_paths)
+    root, deadline_s = request.folder / FOLDER, request.deadline_s - _ENDING_S
+    host_paths, now_ms = root / "host-paths", SystemClock().wall_ms()
+    parts = [
+        with_own_volumes(with_certificates(one, now_ms), host_paths)
+        for one in (*request.prerequisites, with_probe_services(request.application))
+    ]
+    *prerequisites, application = parts
     no_machines = hosts_missing() if request.may_use_machines else "--no-machines was given"
     on_machines = no_machines is None
-    routes, notes = _routes(application, request.urls)
-    names = node_names(request.nodes, on_machines=on_machines)
-    steps, impossible = plan_steps(application, names, request.only, has_restic=shutil.which("restic") is not None)
-    notes += [*impossible, *(f"{note[0].upper()}{note[1:]}." for note in application.notes)]
+    if not application.may_generate:  # refuse wrong options before a cluster starts
+        _plan(request, application, on_machines=on_machines)
+    notes = [f"{note[0].upper()}{note[1:]}." for one in parts for note in one.notes]
     if not on_machines:
         notes.append(
             f"No test machines ({no_machines}): unplug only kills a node's processes, and requests bypass Ingresses."
         )
     for note in notes:
         say(note)
-    deadline_s = request.deadline_s - _ENDING_S
     async with AsyncExitStack() as stack:
         stack.enter_context(own_folder(root, say))
         host_paths.mkdir(mode=0o711)
+        images = ImageSupply(root, request.images or request.folder / "images", request.folder / "registries.yaml", say)
+        images.link_archives()
         try:
             async with asyncio.timeout(min(deadline_s - time.monotonic(), 1e9)):
-                archives, registries = request.images or request.folder / "images", request.folder / "registries.yaml"
-                await provide_images(root, application.images, archives=archives, registries=registries, say=say)
+                has_images = await images.provide([name for one in parts for name in one.images])
                 local = await stack.enter_async_context(
-                    temporary_cluster(
-                        root, request.nodes, on_machines=on_machines, has_images=bool(application.images), say=say
-                    )
+                    temporary_cluster(root, request.nodes, on_machines=on_machines, has_images=has_images, say=say)
                 )
-                client = GrpcClient(local.spec.endpoints, credentials=local.credentials())
-                startup = Startup(local, await stack.enter_async_context(client), application, say)
+                endpoints, credentials = local.spec.endpoints, local.credentials()
+                client = await stack.enter_async_context(GrpcClient(endpoints, credentials=credentials))
+                http = await stack.enter_async_context(HttpClient(endpoints, credentials))
+                startup = Startup(local, client, http, images.provide, request.wait_s, say)
                 await startup.prepare_cluster()
-                await startup.apply()
-                given = Conditions(on_machines, await startup.wait_for_pods(request.wait_s), slack=request.slack)
-                urls = await startup.wait_for_urls(routes, are_guessed=not request.urls, slack=request.slack)
-                if request.check:
-                    variables = await stack.enter_async_context(
-                        gateway(local, urls[0], lambda url: startup.locate(route_of(application, url)))
-                    )
-                    variables |= cluster_environment(local) | qd_environment(local)
-                    given = replace(given, check=request.check, environment=variables)
-                    say(f"running {request.check}")
-                    if why := await check_without_fault(given):
-                        raise NotWorkingError(f"--check fails: {why}")
+                for one in prerequisites:
+                    await startup.install(one, is_prerequisite=True)
+                given = Conditions(on_machines, await startup.install(application), slack=request.slack)
+                running = _RunningApp(request, local, client, startup, application, given, say)
+                steps = await running.examine(stack, notes)
         except TimeoutError:
             raise NotWorkingError("--budget was used up before the application was ready") from None
+        found = await running.play(steps, "app", notes)
+        if request.proves:
+            await running.prove(found)
+        return found
+
+
+class _RunningApp:
+    """An application that has started on the temporary cluster."""
+
+    def __init__(
+        self, request: AppRequest, local: LocalCluster, client: GrpcClient, startup: Startup, application: Application,
+        given: Conditions, say: Callable[[str], None],
+    ) -> None:  # fmt: skip
+        self._request, self._local, self._client, self._startup = request, local, client, startup
+        self._original = self._applied = application
+        self._given, self._say = given, say
+        self._target = Target(())
+
+    async def examine(self, stack: AsyncExitStack, notes: list[str]) -> list[PlannedTrial]:
+        """Find the workloads and URLs, and run the check. Return the trials, and add to ``notes`` what is left out."""
+        request, local, application = self._request, self._local, self._original
+        if application.may_generate:
+            application = await with_generated(self._client, application, self._startup.earlier)
+        routes, steps, left_out = _plan(request, application, on_machines=self._given.on_machines)
+        finder = UrlFinder(local, self._client, application, request.slack)
+        if routes:
+            self._say(f"waiting for {some([shown_url(route.url) for route in routes])}")
+        urls = await finder.wait(routes, are_guessed=not request.urls)
+        notes[:0] = [*finder.notes, *left_out, *dict.fromkeys(self._startup.notes)]
+        if request.check:
+            variables = await stack.enter_async_context(
+                gateway(local, next(iter(urls), None), lambda url: finder.locate(route_of(application, url)))
+            )
+            variables |= cluster_environment(local) | qd_environment(local)
+            self._given = replace(self._given, check=request.check, environment=variables, has_urls=bool(urls))
+            self._say(f"running {request.check}")
+            if why := await check_without_fault(self._given):
+                states = await pod_states(self._client, application.namespaces)
+                raise NotWorkingError("\n".join([f"--check fails: {why}", *states]))
+        facts = await observed_facts(local, self._client, urls)
+        facts |= {str(name): {"is_prerequisite": True} for name in self._startup.earlier}
+        counts = {name: count for name, count in application.generated.items() if name.kind not in MESSAGES}
+        self._target = Target((*application.workloads, *application.generated), tuple(urls), counts=counts, facts=facts)
+        for name in application.workloads:
+            own = replace(workload_facts(await read_workload(self._client, name)), **facts.get(str(name), {}))
+            if may_split_data(str(name), own):
+                self._given = replace(self._given, may_split_data=True)
+        return steps
+
+    async def play(self, steps: Sequence[PlannedTrial], name: str, notes: list[str]) -> runner.RunResult:
+        """Play trials as one run with its own reports."""
+        request = self._request
         return await runner.run(
-            local, [experiment_of(step, given) for step in steps], name="app", seed=request.seed, say=say,
-            rates=Rates(path_timeout_s=request.slack * Rates().path_timeout_s),
-            target=Target(tuple(application.workloads), tuple(urls)),
-            conductor=AppConductor(steps, given, [*notes, *startup.notes], deadline_s),
+            self._local, [experiment_of(step, self._given) for step in steps], name=name, seed=request.seed,
+            say=self._say, rates=Rates(path_timeout_s=request.slack * Rates().path_timeout_s), target=self._target,
+            conductor=AppConductor(steps, self._given, notes, request.deadline_s - _ENDING_S),
         )  # fmt: skip
 
+    async def prove(self, first: runner.RunResult) -> None:
+        """Try the advice of a run, and add the outcome and the patch to its folder."""
 
-def _routes(application: Application, urls: Sequence[str]) -> tuple[list[UrlRoute], list[str]]:
-    """Return the routes to request, and a sentence about those beyond the limit. Raises ConfigError."""
-    if len(urls) > URLS_MAX:
-        raise ConfigError(f"--url was given {len(urls)} times, but the limit is {URLS_MAX}")
-    routes = [route_of(application, url) for url in urls] or guess_routes(application)
-    if not routes:
-        raise ConfigError("no request can be judged; give a workload a Service with a TCP port, or a readiness probe")
-    beyond = [f"Only the first {URLS_MAX} of {len(routes)} URLs were requested."] if len(routes) > URLS_MAX else []
-    return routes[:URLS_MAX], beyond
+        def result_of(run: runner.RunResult) -> AppResult:
+            return explain(run.report, load(run.folder / "history.jsonl"))
+
+        async def replay(steps: Sequence[PlannedTrial]) -> AppResult:
+            run = await self.play(steps, "advice", [])
+            return result_of(replace(run, folder=run.folder.rename(first.folder / run.folder.name)))
+
+        self._given = replace(self._given, may_split_data=True)
+        proof = await prove(result_of(first), self._change, replay)
+        if proof.proven:
+            write_private_text(first.folder / PATCH_FILE, patch_text(self._original, proof.proven))
+        write_private_text(first.folder / "proof.json", json.dumps(proof.as_dict(), indent=2) + "\n")
+        await asyncio.to_thread(write_all, first.folder, first.report)
+
+    async def _change(self, causes: Sequence[TrialCause]) -> dict[str, set[str]]:
+        """Give the cluster the manifests with these changes. Return the nodes of each workload when it is ready."""
+        self._say(f"trying the advice for {some([f'{short(one.subject)} ({one.id})' for one in causes])}")
+        old, self._applied = self._applied, patched(self._original, causes)
+        least = {one.subject: one.patch["replicas"] for one in causes if "replicas" in one.patch}
+        within_s = min(self._request.wait_s, self._request.deadline_s - _ENDING_S - time.monotonic())
+        state = "no time was left"
+        try:
+            async with asyncio.timeout(within_s):
+                await self._startup.apply([one for one in self._applied.objects if one not in old.objects])
+                while state := await self._unfinished(least):
+                    await asyncio.sleep(_POLL_S)
+        except TimeoutError:
+            raise NotWorkingError(f"--wait or --budget was used up: {state}") from None
+        if why := await check_without_fault(self._given):
+            raise NotWorkingError(f"--check fails, so pods may keep their own data: {why}")
+        nodes: dict[str, set[str]] = {}
+        for pod in filter(is_live, (await self._client.list(Pod)).items):
+            nodes.setdefault(str(workload_of(pod)), set()).add(pod.spec.nodeName)
+        return nodes
+
+    async def _unfinished(self, least: Mapping[str, int]) -> str:
+        """Describe a rollout that is not complete, or a URL that fails. An autoscaler adds its pods a little later."""
+        for name in self._applied.workloads:
+            workload = await read_workload(self._client, name)
+            text, is_complete = rollout_progress(workload)
+            if not is_complete or pods_wanted(workload) < least.get(str(name), 0):
+                return f"{name}: {text}"
+        failures = await unanswered_urls(self._target.urls, self._local, times=_ANSWERS)
+        return "; ".join(f"{shown_url(url)}: {why}" for url, why in failures.items())
+
+
+def _plan(
+    request: AppRequest, application: Application, *, on_machines: bool
+) -> tuple[list[UrlRoute], list[PlannedTrial], list[str]]:
+    """Return the routes to request, the trials, and sentences about what is left out. Raises ConfigError."""
+    if len(request.urls) > URLS_MAX:
+        raise ConfigError(f"--url was given {len(request.urls)} times, but the limit is {URLS_MAX}")
+    routes = [route_of(application, url) for url in request.urls] or guess_routes(application)
+    if not routes and not request.check:
+        raise ConfigError("no request can be judged; give a workload a Service with a TCP port, or use --check")
+    steps, notes = plan_steps(
+        application, node_names(request.nodes, on_machines=on_machines), request.only,
+        has_restic=shutil.which("restic") is not None,
+        shared={name.namespace for one in request.prerequisites for name in one.workloads},
+    )  # fmt: skip
+    if len(routes) > URLS_MAX:
+        notes.append(f"Only the first {URLS_MAX} of {len(routes)} URLs were requested.")
+    if any(route.path for route in routes):
+        notes.append("Requests for HTTPRoutes went straight to their Services, so no Gateway was tested.")
+    return routes[:URLS_MAX], steps, notes

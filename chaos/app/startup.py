@@ -3,36 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import math
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import Any, Final
-from urllib.parse import urlsplit
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
 
-from chaos.app.discovery import UrlRoute
-from chaos.app.manifests import Application, Manifest, items, name_of, namespace_of
+from chaos.app.hooks import AFTER, BEFORE, MAIN, hook_order, is_deleted_after_success, stages_of
+from chaos.app.manifests import DEFINITION, Application, Manifest, key_of, namespace_of, some
 from chaos.app.obstacles import NotWorkingError, StartObstacle, is_final, obstacle_of
+from chaos.app.operated import generated_workloads, is_live, path_of, unready_resources
+from chaos.app.pod_reports import REPORTS_MAX, explained, last_warning
 from chaos.cluster.machine_cluster import CLIENT, MachineCluster
-from chaos.cluster.target import TargetUrl
-from chaos.cluster.workloads import list_messages, pods_wanted, read_workload
-from chaos.judge.urls import shown_url
+from chaos.cluster.target import WorkloadName
+from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload, workload_of
 from chaos.workload.application import container, manifest, replicated
-from chaos.workload.objects import workload_facts
-from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.base.low_ports import on_host
+from controlplane.cli.kinds import discover
 from controlplane.cli.manifests import refusal_text
 from controlplane.client import ApiError, GrpcClient, NotFoundError, UnavailableError
-from controlplane.kube.encoding.values import at
+from controlplane.client.http_client import HttpClient
 from controlplane.kube.ingress_annotations import RESTRICTED
-from controlplane.kube.ingresses import INGRESS_CLASSES, INGRESSES, addresses_of
-from controlplane.kube.labels import selector_matches_labels
+from controlplane.kube.ingresses import INGRESS_CLASSES
 from controlplane.kube.objects import node_is_ready
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.batch_v1_pb2 import Job
-from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
-from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
 __all__ = ["Startup"]
 
@@ -40,26 +39,38 @@ _NODES_S: Final = 90.0
 _POLL_S: Final = 0.25
 #: The time for which a refused object is applied again, because its definition or its webhook may not be ready.
 _REFUSED_S: Final = 5.0
-#: The time in which the URLs must answer after all pods are Ready. A guessed URL gets less if another one answers.
-_ANSWER_S: Final = 30.0
-_GUESS_S: Final = 5.0
+#: An operator has finished if it adds no pod for this time.
+_QUIET_S: Final = 5.0
 #: The time for which unfinished Jobs are waited for after all workloads are ready.
 _JOBS_S: Final = 30.0
 _NO_PODS_S: Final = 10.0
-_LOG_LINES: Final = 10
-_OBSTACLES_MAX: Final = 5
 _CLIENTS_NAMESPACE: Final = "kube-system"
 _ZONE: Final = "topology.kubernetes.io/zone"
 
+#: The obstacles that prevent the trials, and those that only delay them, by the name of their object.
+_Waiting = tuple[dict[str, StartObstacle], dict[str, StartObstacle]]
 
+
+@dataclass(slots=True)
 class Startup:
-    """Brings an application up on a new cluster. ``notes`` receives sentences about what was left out."""
+    """Brings an application up on a new cluster.
 
-    def __init__(
-        self, local: LocalCluster, client: GrpcClient, application: Application, say: Callable[[str], None]
-    ) -> None:
-        self._local, self._client, self._application, self._say = local, client, application, say
-        self.notes: list[str] = []
+    Attributes:
+        _provide: makes images available, and returns whether one of them was new. Only its pod names the image that
+            an operator has chosen.
+        notes: sentences about what was left out.
+        earlier: the workloads that ran before the application.
+    """
+
+    _local: LocalCluster
+    _client: GrpcClient
+    _http: HttpClient
+    _provide: Callable[[Sequence[str]], Awaitable[bool]]
+    _wait_s: float
+    _say: Callable[[str], None]
+    notes: list[str] = dataclasses.field(default_factory=list)
+    earlier: frozenset[WorkloadName] = frozenset({WorkloadName(_CLIENTS_NAMESPACE, "DaemonSet", CLIENT)})
+    _pulled_s: float = -math.inf
 
     # -- the cluster and the objects ---------------------------------------------------------------------------------
 
@@ -89,20 +100,43 @@ class Startup:
             return False
         return sum(node_is_ready(node) and not node.spec.taints for node in nodes) == count
 
-    async def apply(self) -> None:
-        """Create the namespaces and the objects. Raises ConfigError if the server refuses an object."""
-        for name in self._application.namespaces:
+    async def install(self, application: Application, *, is_prerequisite: bool = False) -> float:
+        """Apply the objects and hooks in Helm's order. Return the seconds that the workloads needed to be ready.
+
+        Raises:
+            ConfigError: the server refuses an object.
+            NotWorkingError: a hook fails, or the pods are not Ready in time.
+        """
+        for name in application.namespaces:
             await self._client.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}})
-        left, deadline_s = list(self._application.objects), math.inf
-        self._say(f"applying {len(left)} objects")
-        while True:
-            refused = [(file, one, why) for file, one in left if (why := await self._refusal(file, one))]
-            if not refused:
-                return
-            if time.monotonic() > deadline_s:
+        self._say(f"applying {len(application.objects)} objects{' of a prerequisite' * is_prerequisite}")
+        before, main, after = (
+            [each for each in application.objects if stage in stages_of(each[1])] for stage in (BEFORE, MAIN, AFTER)
+        )
+        await self.apply([each for each in main if each[1]["kind"] == DEFINITION])
+        await self._run_hooks(before)
+        await self.apply([each for each in main if each[1]["kind"] != DEFINITION])
+        installed, began_s = replace(application, objects=tuple(main)), time.monotonic()
+        if after:
+            # Some hooks need the pods, and some pods need a hook. The second wait reports pods that stay unready.
+            with suppress(NotWorkingError):
+                await self.wait_for_pods(installed, min(self._wait_s, _JOBS_S))
+        start_s = time.monotonic() - began_s
+        await self._run_hooks(after)
+        start_s += await self.wait_for_pods(installed, self._wait_s, needs_pods=not is_prerequisite)
+        if is_prerequisite:
+            self.earlier |= {workload_of(pod) for pod in (await self._client.list(Pod)).items}
+        return start_s
+
+    async def apply(self, objects: Sequence[tuple[str, Manifest]]) -> None:
+        """Create or change objects. Raises ConfigError if the server refuses one."""
+        first_s = math.inf
+        while refused := [(file, one, why) for file, one in objects if (why := await self._refusal(file, one))]:
+            needs_webhook = all("failed calling webhook" in why for _, _, why in refused)
+            if time.monotonic() - first_s > (self._wait_s if needs_webhook else _REFUSED_S):
                 raise ConfigError("\n".join(why for _, _, why in refused))
-            deadline_s = min(deadline_s, time.monotonic() + _REFUSED_S)  # the first round may have taken long
-            left = [(file, one) for file, one, _ in refused]
+            first_s = min(first_s, time.monotonic())  # the first round may have taken long
+            objects = [(file, one) for file, one, _ in refused]
             await asyncio.sleep(_POLL_S)
 
     async def _refusal(self, file: str, one: Manifest) -> str:
@@ -115,59 +149,94 @@ class Startup:
             return refusal_text(error, file, one)
         return ""
 
+    async def _run_hooks(self, hooks: Sequence[tuple[str, Manifest]]) -> None:
+        """Apply hooks one after the other, and wait until each Job or Pod among them has succeeded."""
+        for file, hook in sorted(hooks, key=lambda each: hook_order(each[1])):
+            await self.apply([(file, hook)])
+            if hook["kind"] in ("Job", "Pod"):
+                await self._until_clear(partial(self._open_hook, hook), self._wait_s)
+        for hook in (one for _, one in hooks if is_deleted_after_success(one) and one["kind"] != DEFINITION):
+            path = path_of(hook, await discover(self._http))
+            with suppress(NotFoundError):  # a Job may have expired
+                await self._http.ask("DELETE", path, {"propagationPolicy": "Background"}, is_repeatable=True)
+
     # -- pods --------------------------------------------------------------------------------------------------------
 
-    async def wait_for_pods(self, within_s: float) -> float:
+    async def wait_for_pods(self, application: Application, within_s: float, *, needs_pods: bool = False) -> float:
         """Wait until the workloads are ready and the Jobs complete. Return the seconds until the workloads were ready.
 
         Raises:
             NotWorkingError: waiting cannot help, or the time is over.
         """
+
+        async def obstacles(pods: Sequence[Pod]) -> _Waiting:
+            generated = generated_workloads(pods, self.earlier) if application.may_generate else ()
+            names = list(dict.fromkeys((*application.workloads, *generated)))
+            needed = {str(name): one for name in names if (one := await self._unready(name, pods))}
+            if needs_pods and not names:
+                needed["pods"] = StartObstacle("no pod was created; does --install name the operator?")
+            wanted = await self._open_jobs(application.of_kind("Job"), pods)
+            for key, why in (await unready_resources(self._http, application.custom)).items():
+                group = needed if key in map(str, names) else wanted
+                group.setdefault(key, StartObstacle(f"{key} is not ready: {why}"))
+            for pod in pods if application.custom else ():
+                if (owner := workload_of(pod)).kind == "Job" and is_live(pod):
+                    wanted.setdefault(str(owner), obstacle_of(pod) or StartObstacle(f"{owner} is not complete"))
+            return needed, wanted
+
+        return await self._until_clear(obstacles, within_s, _QUIET_S * application.may_generate)
+
+    async def _until_clear(
+        self, find: Callable[[Sequence[Pod]], Awaitable[_Waiting]], within_s: float, quiet_s: float = 0.0
+    ) -> float:
+        """Wait until ``find`` returns no obstacle, and no pod has appeared or become Ready for ``quiet_s``."""
         began_s = progress_s = time.monotonic()
-        ready_s, shown, fewest = 0.0, "", len(self._application.objects) + 1
+        ready_s, shown = 0.0, ""
+        seen: set[tuple[str, bool]] = set()
         while True:
             pods = (await self._client.list(Pod)).items
-            workloads, jobs, now_s = await self._unready_workloads(pods), await self._open_jobs(pods), time.monotonic()
-            waiting = workloads | jobs
-            ready_s = ready_s or (0.0 if workloads else now_s - began_s)
-            if not workloads and (not jobs or now_s - progress_s > _JOBS_S):
-                self.notes += [f"The faults began before {name} was complete." for name in jobs]
+            (needed, wanted), now_s = await find(pods), time.monotonic()
+            waiting, is_late = needed | wanted, now_s - began_s > within_s
+            ready_s = 0.0 if needed else ready_s or now_s - began_s
+            if not (states := {(pod.metadata.uid, obstacle_of(pod) is None) for pod in pods}) <= seen:
+                seen, progress_s = seen | states, now_s
+            if not needed and (is_late or now_s - progress_s >= (_JOBS_S if wanted else quiet_s)):
+                self.notes += [f"The faults began before {name} was complete." for name in wanted]
                 return ready_s
-            if len(waiting) < fewest:
-                fewest, progress_s = len(waiting), now_s
-            if shown != (shown := f"waiting for {_some(list(waiting))}"):
+            if waiting and shown != (shown := f"waiting for {some(list(waiting))}"):
                 self._say(shown)
-            obstacles = list(waiting.values())
-            if (is_late := now_s - began_s > within_s) or is_final(obstacles, now_s - progress_s):
-                worst = sorted(obstacles, key=lambda one: one.patience_s)[:_OBSTACLES_MAX]
-                lines = [await self._explained(one) for one in worst]
+            if await self._provide(
+                [one.image for pod in pods for one in (*pod.spec.initContainers, *pod.spec.containers)]
+            ):
+                self._pulled_s = time.monotonic()
+                began_s += self._pulled_s - now_s
+            elif is_late or (now_s - self._pulled_s > _JOBS_S and is_final(list(waiting.values()), now_s - progress_s)):
+                worst = sorted(waiting.values(), key=lambda one: one.patience_s)[:REPORTS_MAX]
+                lines = [await explained(self._client, one) for one in worst]
                 lines += [f"The time of --wait ({within_s:g} s) is over."] if is_late else []
                 raise NotWorkingError("\n".join(lines))
             await asyncio.sleep(_POLL_S)
 
-    async def _unready_workloads(self, pods: Sequence[Pod]) -> dict[str, StartObstacle]:
-        found = {}
-        for name in self._application.workloads:
-            workload = await read_workload(self._client, name)
-            own = _selected(workload, pods)
-            obstacles = [one for pod in own if (one := obstacle_of(pod)) is not None]
-            if obstacles:
-                found[str(name)] = min(obstacles, key=lambda one: one.patience_s)
-            elif len(own) < pods_wanted(workload) or workload.status.observedGeneration < workload.metadata.generation:
-                why = await self._last_warning(name.namespace, name.name)
-                text = f"{name} has {len(own)} of {pods_wanted(workload)} pods"
-                found[str(name)] = StartObstacle(f"{text}: {why}", _NO_PODS_S) if why else StartObstacle(text)
-        return found
+    async def _unready(self, name: WorkloadName, pods: Sequence[Pod]) -> StartObstacle | None:
+        own = _owned(str(name), pods)
+        if obstacles := [one for pod in own if (one := obstacle_of(pod)) is not None]:
+            return min(obstacles, key=lambda one: one.patience_s)
+        if name.kind not in MESSAGES:
+            return None
+        workload = await read_workload(self._client, name)
+        if len(own) >= pods_wanted(workload) and workload.status.observedGeneration >= workload.metadata.generation:
+            return None
+        why = await last_warning(self._client, name.namespace, name.name)
+        text = f"{name} has {len(own)} of {pods_wanted(workload)} pods"
+        return StartObstacle(f"{text}: {why}", _NO_PODS_S) if why else StartObstacle(text)
 
-    async def _open_jobs(self, pods: Sequence[Pod]) -> dict[str, StartObstacle]:
-        found = {}
-        own = {(namespace_of(one), name_of(one)) for one in self._application.of_kind("Job")}
+    async def _open_jobs(self, jobs: Sequence[Manifest], pods: Sequence[Pod]) -> dict[str, StartObstacle]:
+        found, own = {}, set(map(key_of, jobs))
         for job in await list_messages(self._client, Job) if own else ():
-            if (job.metadata.namespace, job.metadata.name) not in own:
+            if (name := f"{job.metadata.namespace}/job/{job.metadata.name}") not in own:
                 continue
-            name = f"{job.metadata.namespace}/job/{job.metadata.name}"
             ended = {each.type: each.message for each in job.status.conditions if each.status == "True"}
-            last = next(filter(None, map(obstacle_of, reversed(_selected(job, pods)))), None)
+            last = next(filter(None, map(obstacle_of, reversed(_owned(name, pods)))), None)
             if "Failed" in ended:
                 found[name] = replace(
                     last or StartObstacle(""), text=f"{name} has failed: {ended['Failed']}", patience_s=0
@@ -176,139 +245,14 @@ class Startup:
                 found[name] = last or StartObstacle(f"{name} is not complete")
         return found
 
-    async def _explained(self, obstacle: StartObstacle) -> str:
-        """Add the end of the container's log, or the pod's last warning."""
-        if obstacle.pod is None:
-            return obstacle.text
-        meta = obstacle.pod.metadata
-        if not obstacle.crashed:
-            why = await self._last_warning(meta.namespace, meta.name) if obstacle.patience_s > _NO_PODS_S else ""
-            return f"{obstacle.text}: {why}" if why else obstacle.text
-        request = LogsRequest(
-            namespace=meta.namespace, pod=meta.name, container=obstacle.crashed, tail_lines=_LOG_LINES
-        )
-        try:
-            log = b"".join([piece async for piece in self._client.logs(request)]).decode(errors="replace")
-        except ApiError as error:
-            return f"{obstacle.text}; its log cannot be read: {error.message}"
-        lines = "".join(f"\n    {line[:200]}" for line in log.splitlines())
-        return f"{obstacle.text}; its log {f'ends with:{lines}' if lines else 'is empty'}"
-
-    async def _last_warning(self, namespace: str, name: str) -> str:
-        """Return the last warning about an object, or about a ReplicaSet that is named after it."""
-        warnings = [
-            event
-            for event in await list_messages(self._client, Event, namespace)
-            if event.type == "Warning" and event.reason != "FieldsIgnored"
-            if (about := event.involvedObject).name == name
-            or (about.kind, about.name.rpartition("-")[0]) == ("ReplicaSet", name)
-        ]
-        return max(warnings, key=lambda event: event.lastTimestamp.seconds).message if warnings else ""
-
-    # -- URLs --------------------------------------------------------------------------------------------------------
-
-    async def wait_for_urls(self, routes: Sequence[UrlRoute], *, are_guessed: bool, slack: float) -> list[TargetUrl]:
-        """Return the URLs when they answer. A guess that does not answer is replaced by its fallback, or dropped.
-
-        Raises:
-            NotWorkingError: a given URL does not answer, or none of the guessed ones.
-        """
-        began_s = time.monotonic()
-        self._say(f"waiting for {_some([shown_url(route.url) for route in routes])}")
-        while True:
-            urls, failures = await self._request(routes, slack)
-            waited_s = (time.monotonic() - began_s) / slack
-            if not failures:
-                return urls
-            if waited_s > (_GUESS_S if are_guessed and urls else _ANSWER_S):
-                break
-            await asyncio.sleep(_POLL_S)
-        others = {one.url: replace(one, url=one.fallback) for one in routes if one.url in failures and one.fallback}
-        urls += (await self._request(list(others.values()), slack))[0]
-        if not (are_guessed and urls):
-            lines = [f"{shown_url(url)} does not answer: {why}" for url, why in failures.items()]
-            services = sorted({route.service for route in routes if route.url in failures and route.service})
-            raise NotWorkingError("\n".join([*lines, *[await self._behind(one) for one in services[:_OBSTACLES_MAX]]]))
-        for url, why in failures.items():
-            is_replaced = url in others and any(one.url == others[url].url for one in urls)
-            instead = f"; {others[url].url} was requested instead" if is_replaced else ""
-            self.notes.append(f"{url} was not judged, because it fails without faults ({why}){instead}.")
-            self._say(self.notes[-1])
-        return urls
-
-    async def _behind(self, key: str) -> str:
-        """Describe a pod behind the Service ``NAMESPACE/NAME``, with the end of its log."""
-        namespace, name = key.split("/")
-        try:
-            service = await self._client.get(Service, name, namespace=namespace)
-        except NotFoundError:
-            return f"the Service {key} does not exist"
-        selector = ",".join(f"{label}={value}" for label, value in sorted(service.spec.selector.items()))
-        pods = (await self._client.list(Pod, namespace=namespace, label_selector=selector)).items if selector else ()
-        if not pods:
-            return f"the selector of the Service {key} ({selector or 'none'}) matches no pod"
-        text = f"the Service {key} leads to the pod {pods[0].metadata.name}"
-        return await self._explained(
-            StartObstacle(text, pod=pods[0], crashed=workload_facts(pods[0], [service]).container)
-        )
-
-    async def _request(self, routes: Sequence[UrlRoute], slack: float) -> tuple[list[TargetUrl], dict[str, str]]:
-        """Return the URLs that answer, and the failure of each other URL."""
-        located, failures = {}, {}
-        for route in routes:
-            try:
-                located[route.url] = await self.locate(route)
-            except (NotWorkingError, NotFoundError) as error:
-                failures[route.url] = str(error)
-        errors = await unanswered_urls(list(located.values()), self._local, 2 * slack, times=3)
-        failures |= {asked: errors[url.url] for asked, url in located.items() if url.url in errors}
-        return [url for asked, url in located.items() if asked not in failures], failures
-
-    async def locate(self, route: UrlRoute) -> TargetUrl:
-        """Find the address for a route. Raises NotWorkingError or NotFoundError if it has none yet."""
-        machines, url = self._local if isinstance(self._local, MachineCluster) else None, route.url
-        if route.ingress and machines is not None:
-            namespace, name = route.ingress.split("/")
-            if machines.address not in addresses_of(await self._client.get(INGRESSES, name, namespace=namespace)):
-                raise NotWorkingError(f"the Ingress {route.ingress} has no address")
-            return TargetUrl(url, (machines.address, 443 if urlsplit(url).scheme == "https" else 80), route.service)
-        if not route.service:
-            raise NotWorkingError("its backend is not a Service")
-        if route.ingress:  # the Ingress server of a local cluster has no address that outlives a node
-            url = urlsplit(url)._replace(scheme="http").geturl()
-        namespace, name = route.service.split("/")
-        service = await self._client.get(Service, name, namespace=namespace)
-        port = next((one.port for one in service.spec.ports if route.port in (one.port, one.name)), None)
-        if port is None:
-            raise NotWorkingError(f"the Service {route.service} has no port {route.port}")
-        if service.spec.clusterIP == "None":
-            service = await self._with_address(route.service)
-        if machines is None:
-            return TargetUrl(url, on_host(service.spec.clusterIP, port), route.service)
-        return TargetUrl(url, (service.spec.clusterIP, port), route.service, inside=True)
-
-    async def _with_address(self, key: str) -> Service:
-        """Return a Service with an address for the Ready pods of a headless Service, which are those that DNS names."""
-        namespace, name = key.split("/")
-        headless = next(
-            one for one in self._application.of_kind("Service") if f"{namespace_of(one)}/{name_of(one)}" == key
-        )
-        spec = {"selector": at(headless, "spec", "selector"), "ports": items(headless, "spec", "ports")}
-        applied = await self._client.apply(manifest("Service", f"{name[:57]}-chaos", spec, namespace))
-        return applied.object.service
+    async def _open_hook(self, hook: Manifest, pods: Sequence[Pod]) -> _Waiting:
+        if hook["kind"] == "Job":
+            return await self._open_jobs([hook], pods), {}
+        name = key_of(hook)
+        pod = next((one for one in _owned(name, pods) if one.status.phase != "Succeeded"), None)
+        return {name: obstacle_of(pod) or StartObstacle(f"the hook {name} is not complete")} if pod else {}, {}
 
 
-def _selected(owner: Any, pods: Sequence[Pod]) -> list[Pod]:
+def _owned(workload: str, pods: Sequence[Pod]) -> list[Pod]:
     """Return the pods of a workload or a Job that are not being deleted."""
-    return [
-        pod
-        for pod in pods
-        if pod.metadata.namespace == owner.metadata.namespace and not pod.metadata.HasField("deletionTimestamp")
-        if selector_matches_labels(owner.spec.selector, pod.metadata.labels)
-        if isinstance(owner, Job) or not any(one.kind == "Job" for one in pod.metadata.ownerReferences)
-    ]
-
-
-def _some(names: Sequence[str]) -> str:
-    """Join the first three names, and count the others."""
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if names[3:] else "")
+    return [pod for pod in pods if str(workload_of(pod)) == workload and not pod.metadata.HasField("deletionTimestamp")]

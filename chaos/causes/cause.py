@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Any, Final
 
-__all__ = ["POD_SPEC", "TITLES", "TrialCause", "short"]
+import yaml
+
+__all__ = ["POD_SPEC", "TITLES", "TrialCause", "flow", "pod_patch", "short"]
 
 POD_SPEC: Final = "spec.template.spec"
 #: The id of each cause, which report.json and junit.xml contain, and its title.
@@ -16,6 +19,7 @@ TITLES: Final[Mapping[str, str]] = {
     "one-node": "All replicas on one node",
     "pinned": "Pods are tied to a node",
     "volume-on-node": "A volume stays on the lost node",
+    "failover": "A Service leads to only one of the pods",
     "recreate": "The strategy Recreate",
     "max-unavailable": "A rollout may end all pods at once",
     "no-readiness-probe": "A slow start without a readiness probe",
@@ -44,12 +48,14 @@ class TrialCause:
         subject: ``NAMESPACE/KIND/NAME`` of the object to change. It is empty if the cause is unknown.
         evidence: the recorded events that show the cause.
         change: the field and the value that remove the cause. If the cause is unknown: where to look.
+        patch: the change as a strategic merge patch of the subject's ``spec``. Empty: a person must make the change.
     """
 
     id: str
     subject: str
     evidence: str
     change: str
+    patch: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
     @property
     def title(self) -> str:
@@ -60,6 +66,16 @@ class TrialCause:
     def key(self) -> tuple[str, str]:
         """Causes with equal keys are reported once. Unknown causes differ in where to look."""
         return self.id, self.subject or self.change
+
+
+def pod_patch(**fields: Any) -> dict[str, Any]:
+    """Return the patch that sets fields in the spec of a workload's pods."""
+    return {"template": {"spec": fields}}
+
+
+def flow(value: Mapping[str, Any]) -> str:
+    """Return a mapping as one line of YAML."""
+    return yaml.safe_dump(value, default_flow_style=True, sort_keys=False, width=math.inf).strip()
 
 
 def short(name: str) -> str:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from chaos.causes.cause import POD_SPEC, TrialCause
+from chaos.causes.cause import TrialCause
 from chaos.causes.scene import Scene
 from chaos.judge.objects import RecordedWorkload
 
 __all__ = ["data_causes", "lost_all_pods"]
 
-_CLAIM = "a persistentVolumeClaim, or keep the data in a database"
+
+#: ``advice`` says how.
+_KEEP = "keep the data in a place that outlives the pod"
 
 
 def lost_all_pods(scene: Scene, workload: str) -> bool:
@@ -61,17 +63,15 @@ def _cause(scene: Scene, name: str, facts: RecordedWorkload, said: str) -> Trial
         change = f"init container {facts.init_writers[0]}: write to the claim only if it is empty"
         return TrialCause("overwritten-data", name, seen, change)
     if facts.empty_dirs and replaced:
-        volumes = " or ".join(facts.empty_dirs)
-        return TrialCause("empty-dir", name, seen, f"volume {volumes}: replace emptyDir with {_CLAIM}")
+        return TrialCause("empty-dir", name, f"{seen} (volume {' or '.join(facts.empty_dirs)})", _KEEP)
     nodes = {new.node for _, _, _, new in scene.changes(name) if new.node} - {p.node for p in scene.pods_before(name)}
     if facts.host_paths and replaced and nodes:
-        return TrialCause("host-path", name, seen, f"volume {facts.host_paths[0]}: replace hostPath with {_CLAIM}")
+        return TrialCause("host-path", name, f"{seen} (volume {facts.host_paths[0]})", _KEEP)
     if facts.claims or facts.host_paths or not (replaced or restarted):
         return None
     # A restart keeps all volumes, so the data was in the container even if the pod has an emptyDir.
     seen = seen or f"{restarted[0]} restarted, and then {said}"
-    change = f"its memory and files end with it; add to {POD_SPEC}.volumes {_CLAIM}"
-    return TrialCause("container-data", name, seen, change)
+    return TrialCause("container-data", name, seen, _KEEP)
 
 
 def _replaced(scene: Scene, workload: str) -> list[str]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from chaos.causes.advice import LOSES_DATA, advised, may_split_data
 from chaos.causes.cause import TrialCause, short
 from chaos.causes.data import data_causes, lost_all_pods
 from chaos.causes.placement import budget_causes, pending_causes
@@ -15,8 +16,8 @@ from chaos.causes.timers import kubernetes_notes
 from chaos.history import History, Op
 from chaos.judge.availability import Timeline
 from chaos.judge.findings import Finding, Verdict
-from chaos.judge.objects import Objects
-from chaos.judge.urls import URL_PARTS, shown_url, url_results
+from chaos.judge.objects import Objects, RecordedWorkload
+from chaos.judge.urls import URL_PARTS, UrlResult, shown_url, url_results
 from chaos.judge.verdict import Report, TrialReport
 
 __all__ = ["AppResult", "AppTrial", "explain", "is_app_run"]
@@ -30,8 +31,15 @@ _UNAVOIDABLE_NS: Final = 2 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class AppTrial:
-    """One fault and its effect. ``downtime_s`` is that of the worst URL, and the requests are those of all URLs.
-    ``doubt`` says why the trial is INCONCLUSIVE."""
+    """One fault and its effect.
+
+    Attributes:
+        downtime_s: that of the worst URL. It is 0 for a restore, which deletes the application on purpose.
+        requests, failed: those of all URLs.
+        doubt: why the trial is INCONCLUSIVE.
+        hit: the workloads of the application whose pods the fault hit.
+        is_checked, failed_check: the user's check followed the fault, and it failed.
+    """
 
     fault: str
     subject: str
@@ -42,18 +50,38 @@ class AppTrial:
     duration_s: float
     causes: Sequence[TrialCause] = ()
     doubt: str = ""
+    hit: Sequence[str] = ()
+    is_checked: bool = False
+    failed_check: bool = False
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the trial passed without touching the application, and so shows nothing."""
+        return self.verdict is Verdict.PASS and not self.hit
+
+
+@dataclass(frozen=True, slots=True)
+class JudgedUrl:
+    """The requests to one URL during all trials but restores. ``downtime_s`` is that of its worst trial."""
+
+    url: str
+    requests: int
+    failed: int
+    downtime_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class AppResult:
     """The result of an application's run. ``problems`` are the findings about the whole history that did not pass, and
-    ``kubernetes`` the differences to Kubernetes."""
+    ``kubernetes`` the differences to Kubernetes. ``warnings`` name data that several pods may split or damage."""
 
     verdict: Verdict
     trials: Sequence[AppTrial]
     left_out: Sequence[str] = ()
     kubernetes: Sequence[str] = ()
     problems: Sequence[str] = ()
+    urls: Sequence[JudgedUrl] = ()
+    warnings: Sequence[str] = ()
 
 
 def is_app_run(history: History) -> bool:
@@ -68,18 +96,25 @@ def explain(report: Report, history: History) -> AppResult:
     scenes = [scene for _, scene in played if scene.mark("fault")]
     cleared = _cleared(scenes)
     trials = []
+    by_url: dict[str, list[UrlResult]] = {}
     for trial, scene in played:
         results = url_results(timeline.touching(trial.window), trial.window).values()
+        is_judged = scene.fault != "restore"
+        for result in results:
+            by_url.setdefault(result.url, []).extend([result] * is_judged)
         doubts = [_said(finding) for finding in trial.findings if finding.verdict is Verdict.INCONCLUSIVE]
         trials.append(
             AppTrial(
                 scene.fault, scene.subject, trial.verdict,
-                downtime_s=max((result.downtime_s for result in results), default=0.0),
+                downtime_s=max((result.downtime_s for result in results if is_judged), default=0.0),
                 requests=sum(result.requests for result in results),
                 failed=sum(result.failed for result in results),
                 duration_s=trial.duration_s,
                 causes=_causes(trial, scene, cleared) if trial.verdict is Verdict.FAIL else (),
                 doubt=doubts[0] if doubts and trial.verdict is Verdict.INCONCLUSIVE else "",
+                hit=[name for name, facts in scene.workloads().items() if not facts.is_prerequisite],
+                is_checked=scene.is_checked,
+                failed_check=any(str(mark.detail.get("text")).startswith(_CHECK) for mark in scene.marks),
             )
         )  # fmt: skip
     left_out = [
@@ -89,7 +124,45 @@ def explain(report: Report, history: History) -> AppResult:
     problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
     if any(mark.name == "left-out" and mark.detail.get("incomplete") for mark in history.marks):
         problems = [one for one in problems if not one.startswith("the run was cut short")]  # left_out says why
-    return AppResult(report.verdict, trials, left_out, kubernetes_notes(scenes), problems)
+    urls = [
+        JudgedUrl(
+            shown_url(url), sum(one.requests for one in own), sum(one.failed for one in own),
+            max((one.downtime_s for one in own), default=0.0),
+        )
+        for url, own in by_url.items()
+    ]  # fmt: skip
+    first_ns = scenes[0].fault_ns if scenes else 0
+    names = sorted({pod.last.workload for pod in objects.pods})
+    workloads = {name: facts for name in names if (facts := objects.workload(name, first_ns))}
+    return AppResult(
+        report.verdict, _with_advice(trials, workloads, cleared), left_out, kubernetes_notes(scenes), problems, urls,
+        _warnings(workloads),
+    )  # fmt: skip
+
+
+def _with_advice(
+    trials: Sequence[AppTrial], workloads: Mapping[str, RecordedWorkload], cleared: _Cleared
+) -> list[AppTrial]:
+    """Let the evidence of all trials shape each change. If a failed check has no known cause, every workload that its
+    fault hit may have kept the data."""
+    lost = {cause.subject for trial in trials for cause in trial.causes if cause.id in LOSES_DATA}
+    unexplained = [trial for trial in trials if any(cause.change == _LOOK_AT_DATA for cause in trial.causes)]
+    lost |= {name for trial in unexplained for name in trial.hit if name not in cleared.stateless}
+
+    def safe(cause: TrialCause) -> TrialCause:
+        facts = workloads.get(cause.subject)
+        return advised(cause, facts, lost_data=cause.subject in lost) if facts else cause
+
+    return [replace(trial, causes=tuple(map(safe, trial.causes))) for trial in trials]
+
+
+def _warnings(workloads: Mapping[str, RecordedWorkload]) -> list[str]:
+    return [
+        f"{short(name)} has {facts.replicas} pods, and {why}. Unless they replicate, each has other data, or they "
+        "damage a shared volume. Only --check can find that."
+        for name, facts in workloads.items()
+        if (why := may_split_data(name, facts))
+    ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,33 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
-import yaml
-
-from chaos.causes.cause import POD_SPEC, TrialCause
+from chaos.causes.cause import POD_SPEC, TrialCause, flow, pod_patch
 from chaos.causes.scene import Scene
 from chaos.judge.objects import RecordedWorkload
 from chaos.judge.replacements import UnplacedPod, pending_pods
 
 __all__ = ["budget_causes", "lost_with_node", "pending_causes", "second_replica"]
 
-_SPREAD = (
-    f"{POD_SPEC}.topologySpreadConstraints: [{{topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: "
-    "DoNotSchedule, nodeTaintsPolicy: Honor, matchLabelKeys: [pod-template-hash], labelSelector: SELECTOR}]"
-)
-
 
 def second_replica(facts: RecordedWorkload) -> str:
-    """Return the change that gives a workload a second replica. Two processes must never write one volume's data."""
-    replicas = f"spec.minReplicas: 2 in the autoscaler {facts.autoscaler}" if facts.autoscaler else "spec.replicas: 2"
-    if facts.own_claims:
-        return f"{replicas}, and let the program copy its data between the replicas"
-    if facts.claims or facts.host_paths:
-        return (
-            "a StatefulSet with spec.replicas: 2 and spec.volumeClaimTemplates, whose program copies its data between "
-            f"the replicas; two pods must not write {(*facts.claims, *facts.host_paths)[0]}"
-        )
-    return replicas
+    """Return the change that gives a workload a second replica. ``advice`` replaces it if the workload keeps data."""
+    return f"spec.minReplicas: 2 in the autoscaler {facts.autoscaler}" if facts.autoscaler else "spec.replicas: 2"
 
 
 def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -> TrialCause | None:
@@ -45,9 +31,13 @@ def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) 
         return _volume_on_node(name, facts, seen)
     if pins:
         fields = " and ".join(f"{POD_SPEC}.{field}" for field in pins)
+        affinities = dict.fromkeys(field.removeprefix("affinity.") for field in pins if "." in field)
+        removed: dict[str, Any] = dict.fromkeys(field for field in pins if "." not in field)
+        patch = pod_patch(**removed, **({"affinity": affinities} if affinities else {}))
         if count == 1 and not is_daemon:
-            return TrialCause("pinned", name, seen, f"remove {fields}, and use {second_replica(facts)}")
-        return TrialCause("one-node", name, seen, f"remove {fields}, or let it allow several nodes")
+            change = f"remove {fields}, and use {second_replica(facts)}"
+            return TrialCause("pinned", name, seen, change, {"replicas": 2, **patch})
+        return TrialCause("one-node", name, seen, f"remove {fields}, or let it allow several nodes", patch)
     if facts.claims and count > 1 and not facts.own_claims and not moved:
         change = (
             f"all pods share the claim {facts.claims[0]}, whose volume is on one node; use a StatefulSet with "
@@ -57,14 +47,18 @@ def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) 
     if count == 1:
         return None
     labels = dict(label.partition("=")[::2] for label in facts.labels)
-    selector = " ".join(yaml.safe_dump({"matchLabels": labels}, default_flow_style=True).split())
-    return TrialCause("one-node", name, seen, _SPREAD.replace("SELECTOR", selector))
+    spread = {
+        "topologyKey": "kubernetes.io/hostname", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule",
+        "nodeTaintsPolicy": "Honor", "matchLabelKeys": ["pod-template-hash"], "labelSelector": {"matchLabels": labels},
+    }  # fmt: skip
+    change = f"{POD_SPEC}.topologySpreadConstraints: [{flow(spread)}]"
+    return TrialCause("one-node", name, seen, change, pod_patch(topologySpreadConstraints=[spread]))
 
 
 def _volume_on_node(name: str, facts: RecordedWorkload, seen: str) -> TrialCause:
     claim = f"the claim {facts.claims[0]}" if facts.claims else "its claim"
     change = (
-        f"{claim} has its only copy on one node; run a StatefulSet with spec.replicas: 2 or more that copies its data, "
+        f"{claim} has its only copy on one node; let the program replicate its data, "
         "or give the claim a storageClassName of network storage"
     )
     return TrialCause("volume-on-node", name, seen, change)
@@ -93,9 +87,9 @@ def _pending_cause(scene: Scene, pod: UnplacedPod, facts: RecordedWorkload) -> T
     if scene.fault == "rollout" and name == scene.subject and facts.surges:
         strategy = "updateStrategy" if is_daemon else "strategy"
         change = f"spec.{strategy}.rollingUpdate: {{maxSurge: 0, maxUnavailable: 1}}"
-        if facts.replicas == 1 and not is_daemon:
-            change += f"; to keep serving, it also needs {second_replica(facts)}"
-        return TrialCause("no-surge-room", name, seen, change)
+        change += "; its only pod is then down during a rollout" * (facts.replicas == 1 and not is_daemon)
+        patch = {strategy: {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}}
+        return TrialCause("no-surge-room", name, seen, change, patch)
     is_tied = any(word in reasons for word in ("PersistentVolume", "node affinity", "pod affinity", "node name"))
     on_node = {state.node for state in scene.pods_before(name)} == {scene.subject}
     if is_tied and on_node and (cause := lost_with_node(scene, name, facts, f"{pod.name} stayed Pending")):
@@ -134,8 +128,9 @@ def budget_causes(scene: Scene) -> list[TrialCause]:
         if budget is not None and 0 < budget.expected <= budget.required:
             seen = f"{budget.rule} requires {budget.required} of {budget.expected} pods, so the eviction was refused"
             change = "spec.maxUnavailable: 1" + ", instead of spec.minAvailable" * budget.rule.startswith("min")
-            change += "; to keep serving, its workload also needs a second replica" * (budget.expected == 1)
-            causes.append(TrialCause("blocking-budget", _budget_name(name), seen, change))
+            change += "; its only pod is then down during a drain" * (budget.expected == 1)
+            patch = {"maxUnavailable": 1, "minAvailable": None}
+            causes.append(TrialCause("blocking-budget", _budget_name(name), seen, change, patch))
     waiting = [cause for cause in pending_causes(scene, blocked.at_ns, is_stuck=True) if _owns(scene, cause, pods)]
     if not causes and not waiting and len(names) > len(pods) > 0:
         seen = f"{' and '.join(names)} overlap on {' or '.join(pods)}, so the eviction was refused"

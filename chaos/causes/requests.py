@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence, Sized
-from typing import Final
+from typing import Any, Final
 
-from chaos.causes.cause import POD_SPEC, TrialCause
+from chaos.causes.cause import POD_SPEC, TrialCause, flow, pod_patch
 from chaos.causes.placement import lost_with_node, second_replica
 from chaos.causes.scene import SECOND, PodEnd, Scene
 from chaos.history import Op
@@ -56,6 +56,7 @@ def request_causes(
     for burst in _bursts(scene.failures):
         found = (
             [cause for name, facts in workloads for cause in _outage_causes(scene, name, facts, burst)]
+            or [cause for name, _ in workloads for cause in _failover_causes(scene, name, burst)]
             or list(_end_causes(scene, burst, graceful))
             or [cause for name, facts in workloads for cause in _start_causes(scene, name, facts, burst)]
         )
@@ -124,25 +125,34 @@ def _outage_cause(scene: Scene, name: str, facts: RecordedWorkload, seen: str) -
     if scene.fault == "restore":
         return None
     if scene.fault == "rollout" and facts.strategy == "Recreate":
-        change = _overlap_change(facts, "spec.strategy.type: RollingUpdate")
-        return TrialCause("recreate", name, f"all old pods ended first; {seen}", change)
+        seen, change = f"all old pods ended first; {seen}", "spec.strategy.type: RollingUpdate"
+        return TrialCause("recreate", name, seen, change, {"strategy": {"type": "RollingUpdate"}})
     if scene.fault == "rollout" and "/deployment/" in name:
-        change = _overlap_change(facts, "spec.strategy.rollingUpdate: {maxUnavailable: 0, maxSurge: 1}")
+        limits = {"maxUnavailable": 0, "maxSurge": 1}
+        change, patch = f"spec.strategy.rollingUpdate: {flow(limits)}", {"strategy": {"rollingUpdate": limits}}
         seen = f"maxUnavailable is {facts.max_unavailable} with {facts.replicas} wanted; {seen}"
-        return TrialCause("max-unavailable", name, seen, change) if _may_end_all(facts, facts.replicas) else None
+        return TrialCause("max-unavailable", name, seen, change, patch) if _may_end_all(facts, facts.replicas) else None
     if scene.fault == "rollout" and len(pods) > 1 and _may_end_all(facts, len(pods)):
-        return TrialCause("max-unavailable", name, seen, "spec.updateStrategy.rollingUpdate.maxUnavailable: 1")
+        patch = {"updateStrategy": {"rollingUpdate": {"maxUnavailable": 1}}}
+        return TrialCause("max-unavailable", name, seen, "spec.updateStrategy.rollingUpdate.maxUnavailable: 1", patch)
     all_hit = scene.hits_node and {pod.node for pod in pods} == {scene.subject}
     if all_hit and (cause := lost_with_node(scene, name, facts, seen)) is not None:
         return cause
-    if len(pods) == facts.replicas == 1 and name.split("/")[1] in ("deployment", "statefulset"):
-        return TrialCause("single-replica", name, seen, second_replica(facts))
+    if len(pods) == facts.replicas == 1 and name.split("/")[1] not in ("daemonset", "job"):
+        return TrialCause("single-replica", name, seen, second_replica(facts), {"replicas": 2})
     return None
 
 
-def _overlap_change(facts: RecordedWorkload, change: str) -> str:
-    """Return a change that lets old and new pods run together, unless the only pod writes a volume that outlives it."""
-    return second_replica(facts) if facts.replicas == 1 and (facts.claims or facts.host_paths) else change
+def _failover_causes(scene: Scene, name: str, burst: Sequence[Op]) -> Iterator[TrialCause]:
+    """Blame a Service that selected only the pod that the fault hit, as that of a database's primary does."""
+    pods = scene.pods_before(name)
+    for service, selector in scene.objects.selectors(name.partition("/")[0], scene.fault_ns).items():
+        if len(pods) < 2 or sum(selector <= set(pod.labels) for pod in pods) != 1:
+            continue
+        for outage in scene.outages(name, selector):
+            if any(Window(outage.begin_ns, outage.end_ns + _LAG_NS).holds(op.call_ns) for op in burst):
+                seen = f"the Service {service} had no Ready pod for {outage.seconds:.1f} s, and {_failed(burst)}"
+                yield TrialCause("failover", name, seen, "shorten the program's fail-over, and let its clients retry")
 
 
 def _may_end_all(facts: RecordedWorkload, pods: int) -> bool:
@@ -208,19 +218,25 @@ def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> Tr
     seen = f"{_failed(ends)} when {end.pod if len(set(ends)) == 1 else 'its pods'}"
     timed_out = took_s >= facts.grace_s - (_SIGKILL_LAG_S if end.exit_code == _SIGKILL else 0)
     if timed_out or facts.grace_s <= max(1, facts.pre_stop_s):
-        change = f"{POD_SPEC}.terminationGracePeriodSeconds: {max(facts.pre_stop_s + 30, 2 * facts.grace_s)}"
+        grace_s = max(facts.pre_stop_s + 30, 2 * facts.grace_s)
+        change = f"{POD_SPEC}.terminationGracePeriodSeconds: {grace_s}"
         if facts.grace_s >= 30:
             change += "; the program must close its connections and exit at SIGTERM"
-        return TrialCause("short-grace-period", name, f"{seen} ended after a grace period of {facts.grace_s} s", change)
+        seen += f" ended after a grace period of {facts.grace_s} s"
+        return TrialCause("short-grace-period", name, seen, change, pod_patch(terminationGracePeriodSeconds=grace_s))
     code = "" if end.exit_code is None else f" with code {end.exit_code}"
     sleep_s = max(5, 2 * facts.pre_stop_s)
     # The API refuses a hook with two handlers, and a sleep that exceeds the grace period.
     has_handler = facts.pre_stop and not facts.pre_stop_s
     hook = f"make lifecycle.preStop last {sleep_s} s" if has_handler else f"lifecycle.preStop.sleep.seconds: {sleep_s}"
     change = f"container {facts.container}: {hook}, and let the program finish its requests at SIGTERM"
+    lifecycle = {"preStop": {"sleep": {"seconds": sleep_s}}}
+    fields: dict[str, Any] = {"containers": [{"name": facts.container, "lifecycle": lifecycle}]}
     if sleep_s >= facts.grace_s:
+        fields["terminationGracePeriodSeconds"] = sleep_s + 30
         change += f"; {POD_SPEC}.terminationGracePeriodSeconds: {sleep_s + 30}"
-    return TrialCause("dropped-at-sigterm", name, f"{seen} exited{code}, {took_s:.1f} s after the deletion", change)
+    seen += f" exited{code}, {took_s:.1f} s after the deletion"
+    return TrialCause("dropped-at-sigterm", name, seen, change, {} if has_handler else pod_patch(**fields))
 
 
 def _broke_at(op: Op, end: PodEnd, facts: RecordedWorkload) -> bool:
@@ -244,9 +260,7 @@ def _start_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Seque
             continue
         seen = f"{_failed(later)} ({commonest_error(later)}) after {pod} was Ready"
         if facts.unprobed:
-            probe = f"readinessProbe: {{httpGet: {{path: /, port: {facts.port or 'PORT'}}}, periodSeconds: 2}}"
-            change = f"container {facts.unprobed}: {probe}, with a path that answers 200; without HTTP, use tcpSocket"
-            yield TrialCause("no-readiness-probe", name, seen, change)
+            yield _probe_cause(name, facts, seen)
         elif len(later) >= _EARLY_FAILURES_MIN and failing_s >= _EARLY_S_MIN and not _was_outage(scene, name):
             change = f"container {facts.container}: use a readinessProbe that fails until the program can serve"
             yield TrialCause(
@@ -256,6 +270,16 @@ def _start_causes(scene: Scene, name: str, facts: RecordedWorkload, burst: Seque
             continue
         yield from _probe_kills(scene, name, facts)
         return
+
+
+def _probe_cause(name: str, facts: RecordedWorkload, seen: str) -> TrialCause:
+    """Propose an HTTP probe only for a path that the port is known to answer."""
+    port, (scheme, _, path) = facts.port or "PORT", facts.answers.partition(":")
+    handler = {"httpGet": {"path": path, "port": port}} if scheme == "http" else {"tcpSocket": {"port": port}}
+    probe = {**handler, "periodSeconds": 2}
+    patch = pod_patch(containers=[{"name": facts.unprobed, "readinessProbe": probe}]) if facts.port else {}
+    change = f"container {facts.unprobed}: readinessProbe: {flow(probe)}"
+    return TrialCause("no-readiness-probe", name, seen, change, patch)
 
 
 def _was_outage(scene: Scene, name: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
@@ -10,6 +10,7 @@ from typing import Final
 from chaos.history import Mark, Op
 from chaos.judge.availability import Window
 from chaos.judge.objects import Life, Objects, RecordedPod, RecordedWorkload
+from controlplane.kube.encoding.values import at
 
 __all__ = ["SECOND", "PodEnd", "Scene"]
 
@@ -59,6 +60,11 @@ class Scene:
         return mark.at_ns if (mark := self.mark("healed")) else self.window.end_ns
 
     @property
+    def is_checked(self) -> bool:
+        """Whether the user's check follows the fault."""
+        return bool(at(begin.detail, "app", "checked")) if (begin := self.mark("begin")) else False
+
+    @property
     def hits_node(self) -> bool:
         """Whether the subject is a node."""
         return self.fault in ("drain", "unplug")
@@ -86,22 +92,22 @@ class Scene:
                 if self.fault_ns <= at_ns <= self.window.end_ns:
                     yield pod, at_ns, old, new
 
-    def outages(self, workload: str) -> list[Window]:
-        """Return the periods since the fault in which no pod of the workload could get a request."""
+    def outages(self, workload: str, labels: Collection[str] = ()) -> list[Window]:
+        """Return the periods since the fault in which no pod of the workload with these labels could get a request."""
         pods, end_ns = self.objects.pods_of(workload), self.window.end_ns
         moments = {at_ns for _, at_ns, _, _ in self.changes(workload)} | {pod.gone_ns or 0 for pod in pods}
         moments = {at_ns for at_ns in moments | {self.fault_ns, self.healed_ns} if self.fault_ns <= at_ns < end_ns}
         found: list[Window] = []
         for begin_ns, until_ns in pairwise([*sorted(moments), end_ns]):
-            if not any(self._serves(pod, begin_ns) for pod in pods):
+            if not any(self._serves(pod, begin_ns, labels) for pod in pods):
                 continues = found and found[-1].end_ns == begin_ns
                 found.append(Window(found.pop().begin_ns if continues else begin_ns, until_ns))
         return found
 
-    def _serves(self, pod: Life[RecordedPod], at_ns: int) -> bool:
+    def _serves(self, pod: Life[RecordedPod], at_ns: int, labels: Collection[str]) -> bool:
         """The API shows the end of a killed pod late, so the fault's own time counts for its victims."""
         state, before = pod.at(at_ns), pod.at(self.fault_ns)
-        if state is None or not state.ready or state.deleting:
+        if state is None or not state.ready or state.deleting or set(labels) - set(state.labels):
             return False
         if self.fault == "unplug" and state.node == self.subject:
             return at_ns >= self.healed_ns

@@ -165,7 +165,10 @@ class TestCluster:
 
     async def read_wanted(self) -> dict[str, int]:
         """Return how many pods each workload of the target requests now. Raises ApiError."""
-        return {str(name): pods_wanted(await read_workload(self.client, name)) for name in self.target.workloads}
+        return {
+            str(name): self.target.counts.get(name) or pods_wanted(await read_workload(self.client, name))
+            for name in self.target.workloads
+        }
 
     async def count_wanted(self) -> int:
         """Return how many pods the target requests, and store the numbers in ``seen``. Raises ApiError."""

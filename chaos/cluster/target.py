@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 __all__ = ["DEFAULT_TARGET", "Target", "TargetUrl", "WorkloadName"]
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class WorkloadName:
-    """The name of a Deployment, a StatefulSet or a DaemonSet."""
+    """The name of a Deployment, a StatefulSet, a DaemonSet, or another owner of pods."""
 
     namespace: str
     kind: str
@@ -25,11 +26,13 @@ class TargetUrl:
     """A URL that the load requests with GET.
 
     Attributes:
-        url: gives the scheme, the ``Host`` header and the path. The scheme ``tcp`` only opens a connection.
+        url: gives the scheme, the ``Host`` header and the path. The scheme ``tcp`` only opens a connection, and
+            ``grpc`` calls the health service.
         address: where to connect. None: resolve the URL's host.
         service: ``NAMESPACE/NAME`` of the Service that answers, if it is known.
         inside: on test machines, the requests come from the network of a pod, on a machine that no fault has hit.
         statuses: the statuses of a good answer. Empty: 200 to 399.
+        path: the path to send instead of the URL's, because a route rewrites it.
     """
 
     url: str
@@ -37,16 +40,25 @@ class TargetUrl:
     service: str = ""
     inside: bool = False
     statuses: tuple[int, ...] = ()
+    path: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
     """Only faults of nodes may touch pods that do not belong to ``workloads``. A fault of one workload takes the first,
-    unless it names another. ``is_replicated``: each workload wanted several pods when the target was chosen."""
+    unless it names another.
+
+    Attributes:
+        is_replicated: each workload wanted several pods when the target was chosen.
+        counts: the wanted pods of each workload whose kind has no known field for them, such as a custom resource.
+        facts: workload -> the fields of its ``RecordedWorkload`` that the API does not show.
+    """
 
     workloads: tuple[WorkloadName, ...]
     urls: tuple[TargetUrl, ...] = ()
     is_replicated: bool = field(default=False, compare=False)
+    counts: Mapping[WorkloadName, int] = field(default_factory=dict, compare=False)
+    facts: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False)
 
     @property
     def is_default(self) -> bool:

@@ -1,7 +1,8 @@
 """Reads the workloads of a target from the API, and keeps a live view of their pods.
 
-Invariant: the view has a pod only if it matches a workload's selector, and that workload controls it or the fault
-``pod-add`` has created it for that workload. Faults of pods choose their victims from this view and nowhere else.
+Invariant: the view has a pod only if it matches a workload's selector, if there is one, and that workload owns it or
+the fault ``pod-add`` has created it for that workload.
+Faults of pods choose their victims from this view and nowhere else.
 """
 
 from __future__ import annotations
@@ -26,7 +27,16 @@ from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, Deployment, ReplicaSet, S
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 
-__all__ = ["ADDED_TO", "MESSAGES", "TargetPods", "Workload", "list_messages", "pods_wanted", "read_workload"]
+__all__ = [
+    "ADDED_TO",
+    "MESSAGES",
+    "TargetPods",
+    "Workload",
+    "list_messages",
+    "pods_wanted",
+    "read_workload",
+    "workload_of",
+]
 
 M = TypeVar("M", bound=Message)
 
@@ -60,6 +70,16 @@ def pods_wanted(workload: Workload) -> int:
     return workload.status.desiredNumberScheduled if isinstance(workload, DaemonSet) else workload.spec.replicas
 
 
+def workload_of(pod: Pod) -> WorkloadName:
+    """Return the workload that owns a pod, or the pod's own name. Some operators mark no owner as the controller."""
+    meta = pod.metadata
+    owners = sorted(meta.ownerReferences, key=lambda one: not one.controller)
+    kind, name = (owners[0].kind, owners[0].name) if owners else ("Pod", meta.name)
+    if kind == "ReplicaSet" and name.endswith(f"-{meta.labels.get('pod-template-hash')}"):
+        kind, name = "Deployment", name.rpartition("-")[0]
+    return WorkloadName(meta.namespace, kind, name)
+
+
 def _selector_text(selector: LabelSelector) -> str:
     terms = [f"{key}={value}" for key, value in sorted(selector.matchLabels.items())]
     terms += (_OPERATORS[term.operator].format(term.key, ",".join(term.values)) for term in selector.matchExpressions)
@@ -81,7 +101,7 @@ class _WorkloadPods:
         self._is_missing = False
 
     async def run(self) -> None:
-        selector = await self._selector()  # the selector of a workload is immutable
+        selector = await self._selector() if self.name.kind in MESSAGES else ""  # a selector is immutable
         self._pods = self._informer(Pod, selector)
         self._sets = self._informer(ReplicaSet, selector) if self.name.kind == "Deployment" else None
         async with TaskGroup() as tasks:
@@ -116,6 +136,8 @@ class _WorkloadPods:
                 yield pod
 
     def _owns(self, pod: Pod) -> bool:
+        if self.name.kind not in MESSAGES:
+            return workload_of(pod) == self.name
         owner = _controller(pod)
         if owner is None:
             return pod.metadata.annotations.get(ADDED_TO) == str(self.name)

@@ -29,7 +29,7 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
-__all__ = ["FAULTS", "workload_in"]
+__all__ = ["FAULTS", "rollout_progress", "workload_in"]
 
 _PODS_MAX: Final = 500
 _ROLLOUT_TIMEOUT_S: Final = 60.0
@@ -119,7 +119,7 @@ class Rollout(Fault):
         spec = {"template": {"metadata": {"annotations": {_RESTARTED_AT: stamp}}}}
         await cluster.patiently(lambda: _patch(cluster, workload, spec))
         while True:
-            text, complete = _rollout_state(await cluster.patiently(read))
+            text, complete = rollout_progress(await cluster.patiently(read))
             if complete:
                 return {"rollout_s": round(cluster.clock.monotonic() - began_s, 3)}
             if cluster.clock.monotonic() - began_s > within_s:
@@ -299,7 +299,7 @@ def _never_rolls(workload: Workload) -> str:
     return "its update strategy is OnDelete" if workload.spec.updateStrategy.type == "OnDelete" else ""
 
 
-def _rollout_state(workload: Workload) -> tuple[str, bool]:
+def rollout_progress(workload: Workload) -> tuple[str, bool]:
     """Describe a rollout, and say whether it is complete. Raises DeviationError after its progress deadline."""
     match workload:
         case Deployment():

@@ -22,7 +22,7 @@ from hpack import Decoder, Encoder
 __all__ = ["CallFailedError", "H2Client", "connect"]
 
 _DATA, _HEADERS, _RST, _SETTINGS, _PING, _GOAWAY, _WINDOW = 0, 1, 3, 4, 6, 7, 8
-_END_STREAM, _ACK, _END_HEADERS, _PADDED = 1, 1, 4, 8
+_END_STREAM, _ACK, _END_HEADERS, _PADDED, _PRIORITY = 1, 1, 4, 8, 32
 _HEADER: Final = struct.Struct(">HBBBI")
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _OUR_WINDOW: Final = (1 << 30) - 1
@@ -196,6 +196,7 @@ class H2Client(asyncio.Protocol):
         elif kind == _HEADERS:
             if flags & _PADDED or not flags & _END_HEADERS:
                 raise ValueError("this client reads header blocks of one unpadded frame")
+            payload = payload[5:] if flags & _PRIORITY else payload
             if flags & _END_STREAM and (call := self._calls.pop(stream_id, None)) is not None:
                 call.done(self._status(payload), call.count, call.first)
             elif not flags & _END_STREAM:

@@ -18,7 +18,7 @@ __all__ = ["Life", "Objects", "RecordedBudget", "RecordedPod", "RecordedService"
 
 @dataclass(frozen=True, slots=True)
 class RecordedWorkload:
-    """A Deployment, a StatefulSet, a DaemonSet, a Job, or a pod without a controller.
+    """A Deployment, a StatefulSet, a DaemonSet, a Job, another owner of pods, or a pod without an owner.
 
     Attributes:
         labels: ``KEY=VALUE`` for each label of its pods.
@@ -33,6 +33,12 @@ class RecordedWorkload:
         own_claims: each pod has its own claims.
         init_writers: the init containers that may write files in a claim.
         autoscaler: the name of the HorizontalPodAutoscaler that sets the replicas.
+        scratch_dirs: the ``empty_dirs`` that are mounted where temporary files, caches or logs belong.
+        store: the name of a well-known program that keeps data, if the pods run one.
+        open_file: a file that a process held open for writing before the faults, other than logs and temporary files.
+        answers: the URL's scheme and path, as ``http:/cart``, that ``port`` answered well before the faults.
+        operated_by: ``KIND/NAME`` of the custom resource that owns the workload, or that is the workload.
+        is_prerequisite: the workload was installed before the application, and is not a part of it.
     """
 
     replicas: int = 1
@@ -55,6 +61,12 @@ class RecordedWorkload:
     own_claims: bool = False
     init_writers: Sequence[str] = ()
     autoscaler: str = ""
+    scratch_dirs: Sequence[str] = ()
+    store: str = ""
+    open_file: str = ""
+    answers: str = ""
+    operated_by: str = ""
+    is_prerequisite: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +79,7 @@ class RecordedPod:
         exit_code, reason: of the container that terminated last.
         waiting: the reason why a container does not run, such as ``CrashLoopBackOff``.
         killed_by: ``liveness`` or ``startup``, if such a probe has ended a container.
+        labels: ``KEY=VALUE`` for each label. An operator changes them to move a Service to another pod.
     """
 
     workload: str = ""
@@ -80,6 +93,7 @@ class RecordedPod:
     reason: str = ""
     waiting: str = ""
     killed_by: str = ""
+    labels: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +147,7 @@ _FACTS: Final[Mapping[str, type[Any]]] = {
     "Pod": RecordedPod,
     "Service": RecordedService,
     "PodDisruptionBudget": RecordedBudget,
-    **dict.fromkeys(("Deployment", "StatefulSet", "DaemonSet", "Job", "BarePod"), RecordedWorkload),
+    **dict.fromkeys(("Deployment", "StatefulSet", "DaemonSet", "Job", "BarePod", "Owner"), RecordedWorkload),
 }
 
 
@@ -156,7 +170,8 @@ class Objects:
         for life in lives.values():
             if life.kind != "Pod":
                 kind = "pod" if life.kind == "BarePod" else life.kind.lower()
-                self._named.setdefault(f"{life.namespace}/{kind}/{life.name}", []).append(life)
+                name = life.name if life.kind == "Owner" else f"{kind}/{life.name}"  # an owner's name has its kind
+                self._named.setdefault(f"{life.namespace}/{name}", []).append(life)
 
     def _latest(self, name: str, at_ns: int) -> Any:
         states = [state for life in self._named.get(name, ()) for state in life.states]
@@ -176,11 +191,21 @@ class Objects:
         """Return all pods that the workload has had."""
         return [pod for pod in self.pods if pod.last.workload == workload]
 
+    def selectors(self, namespace: str, at_ns: int) -> dict[str, set[str]]:
+        """Return the selector of each Service of a namespace that has one, by the Service's name."""
+        prefix = f"{namespace}/service/"
+        services = {name: self._latest(name, at_ns) for name in self._named if name.startswith(prefix)}
+        return {
+            name.removeprefix(prefix): set(one.selector)
+            for name, one in services.items()
+            if isinstance(one, RecordedService) and one.selector
+        }
+
     def has_service(self, workload: str, at_ns: int) -> bool:
-        """Report whether a Service selects the pods of the workload."""
-        facts, prefix = self.workload(workload, at_ns), f"{workload.partition('/')[0]}/service/"
-        services = [self._latest(name, at_ns) for name in self._named if name.startswith(prefix)]
-        return facts is not None and any(s and s.selector and set(s.selector) <= set(facts.labels) for s in services)
+        """Report whether a Service selects pods of the workload."""
+        labelled = [self.workload(workload, at_ns), *(pod.at(at_ns) for pod in self.pods_of(workload))]
+        selectors = self.selectors(workload.partition("/")[0], at_ns).values()
+        return any(selector <= set(one.labels) for one in labelled if one for selector in selectors)
 
 
 def _facts_of(seen: ObjectSeen) -> Any:

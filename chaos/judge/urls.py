@@ -49,8 +49,11 @@ class UrlResult:
 
 
 def only_requests_urls(workload: Collection[str]) -> bool:
-    """Report whether a load requests URLs and uses no keys. The rules for keys do not apply to such a load."""
-    return "urls" in workload and not {"kv", "watch", "txn", "lease", "lock"} & set(workload)
+    """Report whether a load requests URLs or only records objects, and uses no keys. The rules for keys do not apply
+    to such a load."""
+    return ("urls" in workload or set(workload) == {"objects"}) and not {"kv", "watch", "txn", "lease", "lock"} & set(
+        workload
+    )
 
 
 def shown_url(url: str) -> str:

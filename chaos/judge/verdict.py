@@ -262,6 +262,8 @@ class _Trial:
         findings = self._traces()
         recovered = self._last["recovered"]
         before, after = Window(self._begin.at_ns, self._faults[0].at_ns), Window(recovered.at_ns, self.window.end_ns)
+        if set(self._workload) == {"objects"}:  # a worker gets no requests, and only its check judges it
+            return findings
         if "urls" not in self._workload or {"kv", "txn", "http", "paths"} & set(self._workload):
             findings += [self._steady("before", before), self._steady("after", after)]
         if "urls" in self._workload:

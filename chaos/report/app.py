@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from chaos.causes import AppResult, AppTrial, TrialCause, explain
@@ -27,11 +27,13 @@ _PLURALS: Final = {"kill": "workloads", "rollout": "workloads", "drain": "nodes"
 
 @dataclass(frozen=True, slots=True)
 class NumberedCause:
-    """A cause with all objects that need the same change. ``cause`` is the first of them."""
+    """A cause with all objects that need the same change. ``cause`` is the first of them, and ``seen`` has the
+    evidence for each."""
 
     number: int
     cause: TrialCause
     subjects: Sequence[str]
+    seen: Sequence[str]
 
 
 class AppSummary:
@@ -50,14 +52,17 @@ class AppSummary:
         groups: dict[tuple[str, str], list[TrialCause]] = {}
         for cause in sorted(first.values(), key=lambda cause: cause.id == "unknown"):
             groups.setdefault((cause.id, cause.change), []).append(cause)
-        self.causes = [
-            NumberedCause(number, same[0], [self._name(cause.subject) for cause in same if cause.subject])
-            for number, same in enumerate(groups.values(), start=1)
-        ]
+        self.causes: list[NumberedCause] = []
+        for number, same in enumerate(groups.values(), start=1):
+            cause, subjects = same[0], [self._name(one.subject) for one in same if one.subject]
+            seen = [f"{self._name(one.subject)}: " * (len(same) > 1) + one.evidence for one in same]
+            if earlier := [one for one in self.causes if (one.subjects, one.cause.change) == (subjects, cause.change)]:
+                cause = replace(cause, change=f"the same as for cause {earlier[0].number}")
+            self.causes.append(NumberedCause(number, cause, subjects, seen))
         self._numbers = {cause.key: n for n, same in enumerate(groups.values(), start=1) for cause in same}
 
-    def rows(self, fold: int = 0) -> list[tuple[Verdict, list[str]]]:
-        """Return the verdict and the cells of each row.
+    def rows(self, fold: int = 0) -> list[tuple[str, list[str]]]:
+        """Return the result and the cells of each row.
 
         Args:
             fold: which trials of one fault share a row. 0: none. 1: those that passed. 2: those with the same causes.
@@ -67,10 +72,10 @@ class AppSummary:
         for n, trial in enumerate(self.result.trials):
             alone = fold == 0 or (fold == 1 and trial.verdict is not Verdict.PASS)
             detail = n if alone else tuple(self._causes_of([trial])) if fold == 2 else None
-            groups.setdefault((trial.fault, trial.verdict, detail), []).append(trial)
+            groups.setdefault((trial.fault, trial.verdict, trial.is_void, detail), []).append(trial)
         faults = list(dict.fromkeys(trial.fault for trial in self.result.trials))
         ordered = sorted(groups.values(), key=lambda same: faults.index(same[0].fault))
-        return [(same[0].verdict, self._row(same)) for same in ordered]
+        return [("no pod hit" if same[0].is_void else same[0].verdict.value, self._row(same)) for same in ordered]
 
     def _causes_of(self, trials: Sequence[AppTrial]) -> list[int]:
         return sorted({self._numbers[cause.key] for trial in trials for cause in trial.causes})
@@ -80,13 +85,13 @@ class AppSummary:
         subject = self._name(first.subject) if len(same) == 1 else f"{len(same)} {_PLURALS.get(first.fault, 'trials')}"
         downtime_s = max(trial.downtime_s for trial in same)
         numbers = [str(number) for number in self._causes_of(same)]
-        return [
-            first.fault,
-            subject,
+        effect = [
             f"{downtime_s:.1f} s" if downtime_s else "none",
             f"{sum(trial.failed for trial in same)} of {sum(trial.requests for trial in same)}",
-            f"cause {', '.join(numbers)}" if numbers else "",
         ]
+        if first.fault == "restore" or not self.result.urls:
+            effect = ["planned" if first.fault == "restore" else "-", "-"]
+        return [first.fault, subject, *effect, f"cause {', '.join(numbers)}" if numbers else ""]
 
     def notes(self) -> list[tuple[str, str]]:
         """Return (label, sentence) for all that limits the result."""
@@ -96,6 +101,7 @@ class AppSummary:
             if trial.doubt:
                 doubts.setdefault(trial.doubt, []).append(f"{trial.fault} {self._name(trial.subject)}")
         return [
+            *(("Warning", warning) for warning in result.warnings),
             *(("Inconclusive", f"{_some(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
             *(("Note", item) for item in result.left_out),
             *(("Note", problem) for problem in result.problems),
@@ -104,9 +110,24 @@ class AppSummary:
 
     def verdict(self) -> str:
         """Return the sentence that follows the verdict."""
-        trials = self.result.trials
-        passed = sum(trial.verdict is Verdict.PASS for trial in trials)
-        return f"the application survived {passed} of {len(trials)} faults"
+        trials = [trial for trial in self.result.trials if not trial.is_void]
+        passed, void = sum(trial.verdict is Verdict.PASS for trial in trials), len(self.result.trials) - len(trials)
+        has_answers = any(not one.url.startswith("tcp:") for one in self.result.urls)
+        is_known = has_answers or any(trial.is_checked for trial in self.result.trials)
+        claim = "the application survived" if is_known else "by open ports alone, it survived"
+        return f"{claim} {passed} of {len(trials)} faults" + f"; {void} more hit no pod" * bool(void)
+
+    def judged(self) -> list[str]:
+        """Return a phrase for each kind of evidence on which the verdict rests."""
+        urls = [one.url for one in self.result.urls]
+        kinds = {"http": "the status of GET", "grpc": "gRPC's health check at", "tcp": "only that a port was open at"}
+        phrases = [
+            f"{words} {_some(own, _NAMED_MAX)}"
+            for scheme, words in kinds.items()
+            if (own := [url for url in urls if url.startswith(scheme)])
+        ]
+        is_checked = any(trial.is_checked for trial in self.result.trials)
+        return [*phrases, "your --check" if is_checked else "no data, because no --check ran"]
 
 
 def _some(names: Sequence[str], most: int) -> str:
@@ -117,19 +138,21 @@ def render_app(report: Report, history: History) -> str:
     """Return the result of an application's run in at most :data:`LINES` lines of :data:`COLUMNS` columns. A long
     result first folds its rows, then leaves out the evidence, and then the last causes and notes."""
     summary = AppSummary(explain(report, history))
+    verdict = [line for phrase in summary.judged() for line in _wrapped("Judged: ", phrase, 2)]
+    verdict.append(f"verdict: {summary.result.verdict.value}, {summary.verdict()}")
+    room = LINES - 3 - len(verdict)
     for fold, brief in ((0, False), (1, False), (2, False), (3, False), (3, True)):
         rows, causes, notes = _table(summary, fold), _causes(summary, brief=brief), _notes(summary, brief=brief)
-        if len(rows) + len(causes) + len(notes) + 4 <= LINES:
+        if len(rows) + len(causes) + len(notes) <= room:
             break
-    notes = _cut(notes, max(6, LINES - 4 - len(rows) - len(causes)))
-    causes = _cut(causes, LINES - 4 - len(rows) - len(notes))
-    verdict = [f"verdict: {summary.result.verdict.value}, {summary.verdict()}"]
+    notes = _cut(notes, max(6, room - len(rows) - len(causes)))
+    causes = _cut(causes, room - len(rows) - len(notes))
     return "\n\n".join("\n".join(part) for part in (rows, causes, notes, verdict) if part)
 
 
 def _table(summary: AppSummary, fold: int) -> list[str]:
     rows = [
-        [fault, _ellipsis(printable(subject), _SUBJECT_MAX), downtime, failed, f"{verdict.value}  {causes}"]
+        [fault, _ellipsis(printable(subject), _SUBJECT_MAX), downtime, failed, f"{verdict}  {causes}"]
         for verdict, (fault, subject, downtime, failed, causes) in summary.rows(fold)
     ]
     return [_ellipsis(line, COLUMNS) for line in table([h.upper() for h in HEADINGS], rows, gap=2).splitlines()]
@@ -142,8 +165,8 @@ def _causes(summary: AppSummary, *, brief: bool) -> list[str]:
         subjects = f": {_some(one.subjects, _NAMED_MAX)}" if one.subjects else ""
         lines += _wrapped(f"{one.number}. ", cause.title + subjects, 2)
         if not brief or cause.id == "unknown":
-            lines += _wrapped("   Seen:   ", cause.evidence, 3)
-        lines += _wrapped("   Look:   " if cause.id == "unknown" else "   Change: ", cause.change, 4)
+            lines += [line for seen in one.seen[:_NAMED_MAX] for line in _wrapped("   Seen:   ", seen, 3)]
+        lines += _wrapped("   Look:   " if cause.id == "unknown" else "   Change: ", cause.change, 5)
     return lines
 
 

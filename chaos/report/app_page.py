@@ -17,19 +17,24 @@ _STATES: Final = {Verdict.PASS: "good", Verdict.FAIL: "bad", Verdict.INCONCLUSIV
 _ROWS_MAX: Final = 16
 
 
-def app_parts(result: AppResult) -> list[Element]:
-    """Return the elements that follow the page's heading."""
+def app_parts(result: AppResult, proof: str = "") -> list[Element]:
+    """Return the elements that follow the page's heading. ``proof`` is the text of ``--prove``."""
     summary, trials = AppSummary(result), result.trials
     downtime_s = max((trial.downtime_s for trial in trials), default=0.0)
-    failed, requests = sum(trial.failed for trial in trials), sum(trial.requests for trial in trials)
+    failed, requests = sum(url.failed for url in result.urls), sum(url.requests for url in result.urls)
     tiles = [
         _tile("Verdict", result.verdict.value, f"{summary.verdict().capitalize()}.", _STATES[result.verdict]),
-        _tile("Longest downtime", f"{downtime_s:.1f} s", "Of one URL during one fault.", ""),
+        _tile("Longest downtime", f"{downtime_s:.1f} s", "Of one URL during one fault, except restores.", ""),
         _tile("Failed requests", f"{failed:,}", f"Of {requests:,}. A kill or an unplug may fail a few.", ""),
     ]
-    parts = [element("dl", *tiles, class_="tiles"), _faults(summary)]
+    judged = element("p", f"Judged: {'; '.join(summary.judged())}.")
+    parts = [element("dl", *(tiles if requests else tiles[:1]), class_="tiles"), judged]
+    parts += [element("h2", "Your requests"), _requests(result)] if requests else []
+    parts += [element("h2", "Faults"), _faults(summary)]
     if summary.causes:
         parts += [element("h2", "Causes"), element("ol", *map(_cause, summary.causes), class_="causes")]
+    if proof:
+        parts += [element("h2", "With the advice applied"), element("pre", proof)]
     if notes := summary.notes():
         parts += [element("h2", "Limits of this result"), _facts(notes)]
     return parts
@@ -40,10 +45,18 @@ def _tile(what: str, figure: str, why: str, state: str) -> Element:
     return element("div", *lines, data_state=state)
 
 
+def _requests(result: AppResult) -> Element:
+    rows = [element("tr", *(element("th", heading) for heading in ("URL", "longest downtime", "failed requests")))]
+    for one in result.urls:
+        cells = (one.url, f"{one.downtime_s:.1f} s", f"{one.failed} of {one.requests}")
+        rows.append(element("tr", *(element("td", cell) for cell in cells)))
+    return element("div", element("table", *rows, class_="faults"), class_="scroll")
+
+
 def _faults(summary: AppSummary) -> Element:
     rows = [element("tr", *(element("th", heading) for heading in HEADINGS))]
     for verdict, (*cells, causes) in summary.rows(int(len(summary.result.trials) > _ROWS_MAX)):
-        pill = element("span", verdict.value, class_=f"verdict {verdict.value}")
+        pill = element("span", verdict, class_=f"verdict {verdict}" if verdict.isupper() else "quiet")
         rows.append(element("tr", *(element("td", cell) for cell in cells), element("td", pill, f" {causes}")))
     return element("div", element("table", *rows, class_="faults"), class_="scroll")
 
@@ -51,7 +64,7 @@ def _faults(summary: AppSummary) -> Element:
 def _cause(one: NumberedCause) -> Element:
     cause = one.cause
     subjects = f": {', '.join(one.subjects)}" if one.subjects else ""
-    facts = [("Seen", cause.evidence), ("Look" if cause.id == "unknown" else "Change", cause.change)]
+    facts = [*(("Seen", seen) for seen in one.seen), ("Look" if cause.id == "unknown" else "Change", cause.change)]
     return element("li", element("h3", f"{one.number}. {cause.title}{subjects}"), _facts(facts))
 
 

@@ -50,9 +50,10 @@ def page(
     *,
     experiment: Mapping[str, Any] | None = None,
     logs: Mapping[str, str] | None = None,
+    proof: str = "",
 ) -> str:
     """Return the page as HTML text. ``experiment`` is the content of ``experiment.json``. ``logs`` maps the name of
-    each process to the end of its log."""
+    each process to the end of its log. ``proof`` is the text of ``qd chaos app --prove``."""
     experiment = experiment or {}
     window = _window(history)
     names = list(dict.fromkeys(trial.experiment for trial in report.trials))
@@ -65,7 +66,7 @@ def page(
     top: list[Element | None]
     if is_app_run(history):
         title = "the application under faults"
-        top = [*app_parts(explain(report, history))]
+        top = [*app_parts(explain(report, history), proof)]
     else:
         top = [_paragraph(descriptions.get(names[0], "") if len(names) == 1 else ""), _answer(report), *_wrong(report)]
     parts: list[Element | None] = [

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from chaos.causes import is_app_run
 from chaos.history import KEYED, History, Mark, Op
 from chaos.judge.availability import AvailabilitySecond, Window, per_second
 from chaos.report.autoscaling import demand_charts
@@ -87,6 +88,9 @@ def charts(history: History, window: Window) -> list[Element]:
     broken = [(span.begin_s, span.end_s) for span in spans if not span.prepares]
     step_s = int(window.seconds) // _BARS_MAX + 1
     seconds = per_second(history.ops, window, step_s=step_s)
+    if is_app_run(history):  # no client writes, and the leader says nothing about the application
+        served = (_answered(seconds, step_s, window, broken), _latency(history, window, broken)) if history.ops else ()
+        return [chart.figure() for chart in (*served, _faults(spans, window))]
     drawn = [
         *demand_charts(history, window, whole_s(window)),
         _leaders(history, window, broken),

@@ -25,7 +25,7 @@ _LOG_BYTES_MAX: Final = 4_000_000
 
 def write_all(folder: Path, report: Report | None = None, history: History | None = None) -> list[Path]:
     """Write ``report.json``, ``junit.xml`` and ``report.html`` from ``history.jsonl`` in the folder.
-    ``experiment.json`` and ``logs/`` are also used if they exist. Return the paths of the written files.
+    ``experiment.json``, ``proof.json`` and ``logs/`` are also used if they exist. Return the written paths.
 
     Args:
         report, history: the report and the history of the folder, if the caller has already judged or read them.
@@ -38,18 +38,20 @@ def write_all(folder: Path, report: Report | None = None, history: History | Non
     # This module is slow to import and only needed here.
     from chaos.report.page import page
 
+    experiment, proof = _object(folder / "experiment.json"), _object(folder / "proof.json")
     written = {
-        "report.json": json.dumps(as_dict(report, history), indent=2) + "\n",
+        "report.json": json.dumps(as_dict(report, history) | ({"proof": proof} if proof else {}), indent=2) + "\n",
         "junit.xml": junit(report, history),
-        "report.html": page(history, report, experiment=_experiment(folder), logs=_logs(folder)),
+        "report.html": page(
+            history, report, experiment=experiment, logs=_logs(folder), proof=str(proof.get("text", ""))
+        ),
     }
     for name, text in written.items():
         write_private_text(folder / name, text)
     return [folder / name for name in written]
 
 
-def _experiment(folder: Path) -> Mapping[str, Any]:
-    path = folder / "experiment.json"
+def _object(path: Path) -> Mapping[str, Any]:
     if not path.exists():
         return {}
     try:
@@ -111,7 +113,7 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
         tests=str(len(verdicts) + len(result.left_out)),
         failures=str(verdicts.count(Verdict.FAIL)),
         errors=str(verdicts.count(Verdict.INCONCLUSIVE)),
-        skipped=str(len(result.left_out)),
+        skipped=str(len(result.left_out) + sum(trial.is_void for trial in result.trials)),
         time=f"{sum(trial.duration_s for trial in result.trials):.3f}",
     )
     for trial in result.trials:
@@ -124,6 +126,8 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
             ET.SubElement(case, "failure", message=message, type=kind).text = _clean(text)
         elif trial.verdict is Verdict.INCONCLUSIVE:
             ET.SubElement(case, "error", message=_clean(trial.doubt), type="INCONCLUSIVE").text = numbers
+        elif trial.is_void:
+            ET.SubElement(case, "skipped", message="the fault hit no pod of the application")
         else:
             ET.SubElement(case, "system-out").text = numbers
     for item in map(_clean, result.left_out):

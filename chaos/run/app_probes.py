@@ -55,9 +55,10 @@ async def check_passes(
     within_s: float = 30.0,
     timeout_s: float = 60.0,
     environment: Mapping[str, str] | None = None,
+    again: int = 0,
 ) -> bool:
     """Repeat a shell command until it exits with 0. No run starts after ``within_s``, and each run may take
-    ``timeout_s``.
+    ``timeout_s``. The command must then pass ``again`` more times, because each run may reach another pod.
 
     Raises:
         DeviationError: the last run failed.
@@ -68,4 +69,7 @@ async def check_passes(
         if trial.at_once or trial.now_s() + _CHECK_PAUSE_S > deadline_s:
             raise DeviationError(f"the check failed: {why}")
         await trial.cluster.clock.sleep(_CHECK_PAUSE_S)
+    for _ in range(again):
+        if why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
+            raise DeviationError(f"the check passed and then failed, as if the pods had different data: {why}")
     return True

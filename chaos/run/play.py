@@ -216,7 +216,7 @@ class _Play:
         self._log.deviations.append(f"{what}: {text}")
         self._told.add(text)
         self._trial.mark("deviated", what=what, text=text)
-        self._trial.cluster.say(f"unexpected: {what}: {text}")
+        self._trial.cluster.say(text if self._experiment.settings.app else f"unexpected: {what}: {text}")
 
     async def _undo(self) -> bool:
         """Undo all faults and wait for the steady state. Return whether both succeeded."""

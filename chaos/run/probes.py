@@ -464,6 +464,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     "urls_answer": Probe("wait until every URL of the target answers", urls_answer, _WITHIN),
     CHECK_PASSES: Probe(
         "repeat a shell command until it exits with 0; needs --allow-commands", check_passes,
-        {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables"},
+        {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables",
+         "again": "number of further runs that must pass too"},
     ),
 }  # fmt: skip

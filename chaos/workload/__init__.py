@@ -7,9 +7,10 @@ Start with ``load``, which runs all parts. ``pace`` decides when a client acts.
 - The key-value API: ``fresh``, ``shared``, ``watchers``, ``leases``.
 - Pods: ``deploy``, ``stateful``, ``stateful_pod``.
 - Test machines: ``application`` runs on them, and ``paths`` and ``fleet`` have its users.
-- A user's application: ``urls`` has its users, and ``url_client`` sends their requests.
+- A user's application: ``urls`` has its users, and ``url_client`` and ``grpc_health`` send their requests.
 - The autoscaled application: ``demand`` has its users, ``demand_app`` its manifests, and ``demand_pod`` its program.
-- ``objects`` records the state of an application, from which ``chaos.causes`` explains failures.
+- ``objects`` records the state of an application, from which ``chaos.causes`` explains failures. ``stores``
+  recognizes programs that keep data.
 - ``bystanders`` are programs that must not notice an overload.
 """
 

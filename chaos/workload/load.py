@@ -176,7 +176,8 @@ class Load:
         if "objects" in self._parts:
             if api is None:
                 raise ConfigError("the workload objects needs a cluster")
-            self._objects = ObjectRecorder(api, {one.namespace for one in target.workloads}, recorder, clock, rand)
+            namespaces = {one.namespace for one in target.workloads}
+            self._objects = ObjectRecorder(api, namespaces, recorder, clock, rand, target.facts)
         self.demand: Demand | None = None
         if "demand" in self._parts:
             if api is None:

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import asdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, Final
 
+from chaos.cluster.target import WorkloadName
+from chaos.cluster.workloads import MESSAGES, workload_of
 from chaos.history import ObjectSeen, Recorder
 from chaos.judge.objects import RecordedBudget, RecordedPod, RecordedService, RecordedWorkload
+from chaos.workload.stores import is_scratch, store_of
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client import ApiClient, Informer
@@ -26,6 +29,7 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Container, Event, Pod, PodSpec, PodTemplateSpec, Service
 from controlplane.pb.k8s.intstr_pb2 import IntOrString
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["ObjectRecorder", "pod_facts", "workload_facts"]
@@ -41,12 +45,19 @@ _SIDE_PORT: Final = re.compile(r"(metrics?|prom|prometheus|exporter|healthz?|hea
 
 
 class ObjectRecorder:
-    """Watches the objects of some namespaces, and records their facts whenever these change."""
+    """Watches the objects of some namespaces, and records their facts whenever these change. ``known`` is
+    ``Target.facts``."""
 
     def __init__(
-        self, api: ApiClient, namespaces: Collection[str], recorder: Recorder, clock: Clock, rand: Rand
+        self,
+        api: ApiClient,
+        namespaces: Collection[str],
+        recorder: Recorder,
+        clock: Clock,
+        rand: Rand,
+        known: Mapping[str, Mapping[str, Any]] = {},
     ) -> None:
-        self._recorder = recorder
+        self._recorder, self._known = recorder, known
         self._recorded: dict[tuple[str, str], object] = {}
         #: Pod uid -> the probe that has ended one of its containers.
         self._killed_by: dict[str, str] = {}
@@ -86,15 +97,21 @@ class ObjectRecorder:
             [_typed(obj, kind) for obj in self._context[workload.metadata.namespace, kind].list()]
             for kind in (Service, HorizontalPodAutoscaler)
         )
-        return workload_facts(workload, services, autoscalers)
+        meta = workload.metadata
+        name = WorkloadName(meta.namespace, type(workload).__name__, meta.name)
+        known = self._known.get(str(workload_of(workload) if isinstance(workload, Pod) else name), {})
+        return replace(workload_facts(workload, services, autoscalers), **known)
 
     def _object_changed(self, kind: type[Any], read: Callable[[Any], Any], *versions: Any) -> None:
         old, new = (_typed(obj, kind) for obj in versions)
         self._changed(kind.__name__, read, old, new)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
-        if new is not None and _workload_of(new).split("/")[1] == "pod":
+        if new is not None and (owner := workload_of(new)).kind == "Pod":
             self._record("BarePod", new, self._workload_facts(new))
+        elif new is not None and owner.kind not in (*MESSAGES, "Job") and ("Owner", str(owner)) not in self._recorded:
+            meta = ObjectMeta(namespace=owner.namespace, name=f"{owner.kind.lower()}/{owner.name}", uid=str(owner))
+            self._record("Owner", Pod(metadata=meta), self._workload_facts(new))
         self._changed("Pod", lambda pod: pod_facts(pod, self._killed_by.get(pod.metadata.uid, "")), old, new)
 
     def _event_seen(self, pods: Informer[Pod], _: Event | None, event: Event | None) -> None:
@@ -139,7 +156,7 @@ def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
     refusals = (c.message for c in pod.status.conditions if c.type == "PodScheduled" and c.reason == "Unschedulable")
     waiting = (status.state.waiting.reason for status in (*pod.status.initContainerStatuses, *statuses))
     return RecordedPod(
-        workload=_workload_of(pod),
+        workload=str(workload_of(pod)),
         node=pod.spec.nodeName,
         ready=pod_is_ready(pod),
         deleting=pod.metadata.HasField("deletionTimestamp"),
@@ -150,15 +167,8 @@ def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
         reason=last.reason if last else "",
         waiting=next(filter(None, waiting), ""),
         killed_by=killed_by,
+        labels=_pairs(pod.metadata.labels),
     )
-
-
-def _workload_of(pod: Pod) -> str:
-    meta = pod.metadata
-    kind, name = next(((one.kind, one.name) for one in meta.ownerReferences if one.controller), ("Pod", meta.name))
-    if kind == "ReplicaSet" and "pod-template-hash" in meta.labels:
-        kind, name = "Deployment", name.rpartition("-")[0]
-    return f"{meta.namespace}/{kind.lower()}/{name}"
 
 
 def workload_facts(
@@ -181,6 +191,10 @@ def workload_facts(
         v.name: v.volumeSource.persistentVolumeClaim.claimName for v in _volumes(spec, "persistentVolumeClaim")
     } | {name: name for name in own}
     written = {name for container in spec.containers for name in _written(container)}
+    mounts = [mount for container in spec.containers for mount in container.volumeMounts if not mount.readOnly]
+    empty_dirs = tuple(volume.name for volume in _volumes(spec, "emptyDir") if volume.name in written)
+    custom = (one for one in workload.metadata.ownerReferences if "." in one.apiVersion)
+    operated_by = next((f"{one.kind.lower()}/{one.name}" for one in custom), "")
     serving = _serving_ports(template, services)
     unprobed = [
         (one, port) for one, port in serving if not one.HasField("readinessProbe") and not one.HasField("startupProbe")
@@ -202,10 +216,13 @@ def workload_facts(
         pre_stop_s=main.lifecycle.preStop.sleep.seconds,
         grace_s=spec.terminationGracePeriodSeconds if spec.HasField("terminationGracePeriodSeconds") else 30,
         requests=", ".join(f"{name}: {pod_amounts.written(name, amount)}" for name, amount in sorted(requests.items())),
-        empty_dirs=tuple(volume.name for volume in _volumes(spec, "emptyDir") if volume.name in written),
+        empty_dirs=empty_dirs,
+        scratch_dirs=tuple(n for n in empty_dirs if all(is_scratch(one.mountPath) for one in mounts if one.name == n)),
+        store=next(filter(None, map(store_of, spec.containers)), ""),
+        operated_by=operated_by,
         claims=tuple(claim for name, claim in claims.items() if name in written),
         host_paths=tuple(volume.name for volume in _volumes(spec, "hostPath") if volume.name in written),
-        own_claims=bool(own),
+        own_claims=bool(own or (claims and operated_by and isinstance(workload, Pod))),
         init_writers=tuple(
             one.name for one in spec.initContainers if claims.keys() & _written(one) and _may_write_data(one)
         ),

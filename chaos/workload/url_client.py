@@ -11,9 +11,10 @@ import asyncio
 import os
 import socket
 import ssl
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import Final
+from typing import Final, TypeVar
 
 from aiohttp import ClientError
 from aiohttp.client_proto import ResponseHandler
@@ -35,6 +36,8 @@ __all__ = [
     "failure_reason",
 ]
 
+P = TypeVar("P", bound=asyncio.Protocol)
+
 #: The client reads this much of a body. A longer answer is good, and its connection is not used again.
 BODY_BYTES_MAX: Final = 1024 * 1024
 _HEADER_BYTES_MAX: Final = 64 * 1024
@@ -49,7 +52,7 @@ class ClosedEarlyError(RequestError):
     """The connection ended before the first byte of the answer."""
 
 
-def checked_url(text: str, schemes: tuple[str, ...] = ("http", "https", "tcp")) -> URL:
+def checked_url(text: str, schemes: tuple[str, ...] = ("http", "https", "tcp", "grpc")) -> URL:
     """Parse a URL. Raises ConfigError, whose message has neither a password nor the query."""
     try:
         url = URL(text)
@@ -62,7 +65,7 @@ def checked_url(text: str, schemes: tuple[str, ...] = ("http", "https", "tcp")) 
     if url.scheme not in schemes or not url.raw_host or not port:
         shown = "a URL" if "@" in text else shown_url(text)
         raise ConfigError(f"{shown} must start with {' or '.join(f'{s}://' for s in schemes)}, and have a host"
-                          + (" and a port" if url.scheme == "tcp" else ""))  # fmt: skip
+                          + (" and a port" if url.scheme in ("tcp", "grpc") else ""))  # fmt: skip
     return url
 
 
@@ -108,23 +111,24 @@ class UrlClient:
     """
 
     def __init__(self, target: TargetUrl) -> None:
-        self._url = url = checked_url(target.url)
+        self.url = url = checked_url(target.url)
         self.target = target
         self.address = target.address or (url.raw_host or "", url.port or 0)
         self.only_connects = url.scheme == "tcp"
+        sent = url.with_path(target.path, keep_query=True) if target.path else url
         self._head = (
-            f"GET {url.raw_path_qs} HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
+            f"GET {sent.raw_path_qs} HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
             "User-Agent: qd-chaos\r\nAccept: */*\r\n"
         ).encode()
 
     async def connect(self, sock: socket.socket | None = None) -> UrlConnection:
         """Open a connection. ``sock`` is a new non-blocking socket to use and to close. Raises RequestError."""
+        return await self.open(lambda: UrlConnection(asyncio.get_running_loop()), sock)
+
+    async def open(self, protocol: Callable[[], P], sock: socket.socket | None) -> P:
+        """Open a connection like :meth:`connect`, for any protocol."""
         loop = asyncio.get_running_loop()
-        tls, name = (_tls(), self._url.raw_host) if self._url.scheme == "https" else (None, None)
-
-        def protocol() -> UrlConnection:
-            return UrlConnection(loop)
-
+        tls, name = (_tls(), self.url.raw_host) if self.url.scheme == "https" else (None, None)
         try:
             if sock is None:
                 return (await loop.create_connection(protocol, *self.address, ssl=tls, server_hostname=name))[1]

@@ -22,6 +22,7 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
 from chaos.history import Op, Recorder
 from chaos.judge.urls import KEPT, NEW, SLOW, shown_url
+from chaos.workload.grpc_health import HealthConnection
 from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
 from controlplane.base.cancellation import TaskGroup
@@ -79,7 +80,11 @@ class UrlUser:
                         await self._exchange(part, place, via, connection)
                         return via, ""
                 via, sock = self._socket(via)
-                await self._exchange(part, place, via, await self.client.connect(sock))
+                if (url := self.client.url).scheme == "grpc":
+                    health = await self.client.open(lambda: HealthConnection(url.raw_authority, "http"), sock)
+                    await health.check(url.path.removeprefix("/"))
+                else:
+                    await self._exchange(part, place, via, await self.client.connect(sock))
         except _NoClientPodError:
             return None
         except RequestError as error:
@@ -214,7 +219,7 @@ class UrlClients:
     async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
         """Find out which clients each server tolerates, and return them. They run until ``stopping`` is set."""
         clients = [(user, NEW) for user in self._users]
-        speakers = [user for user in self._users if not user.client.only_connects]
+        speakers = [user for user in self._users if user.client.url.scheme in ("http", "https")]
         for part in (KEPT, SLOW):
             tolerated = await asyncio.gather(*(user.tolerates(part) for user in speakers))
             for user, at_once in zip(speakers, tolerated, strict=True):

@@ -63,7 +63,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "certs": ("controlplane.cli.certs", "certs", "Make, revoke and replace certificates"),
     "local": ("controlplane.cli.local", "local", "Run a whole cluster on this machine"),
     "envtest": ("controlplane.envtest.cli", "envtest", "Run the tests of an operator on a control plane of their own"),
-    "chaos": ("chaos.cli", "chaos", "Inject faults and check what happened"),
+    "chaos": ("chaos.cli", "chaos", "Test your application, or the cluster, under faults"),
     "operator": ("controlplane.testing.operators.cli", "operator", "Find bugs of an operator by injecting faults"),
     "verify": ("chaos.verify", "verify", "Check a recorded history, also one of another store"),
     "examples": ("controlplane.cli.examples", "examples", "Write the example manifests"),

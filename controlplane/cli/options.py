@@ -28,9 +28,8 @@ namespace_option = click.option(
     "--namespace",
     "-n",
     default=_namespace,
-    show_default="default",
     shell_complete=offer_namespaces,
-    help="Namespace.",
+    help="Namespace, if not the one named default.",
 )
 all_namespaces_option = click.option("--all-namespaces", "-A", is_flag=True, help="Every namespace.")
 output_option = click.option(

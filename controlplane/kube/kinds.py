@@ -12,7 +12,18 @@ from controlplane.kube.objects import K8sObject, ObjT
 from controlplane.pb.k8s import go_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["DEFINITIONS", "KINDS", "KindInfo", "info_named", "info_of", "names_of", "unwrap", "unwrap_any", "wrap"]
+__all__ = [
+    "DEFINITIONS",
+    "KINDS",
+    "KindInfo",
+    "built_in_kinds",
+    "info_named",
+    "info_of",
+    "names_of",
+    "unwrap",
+    "unwrap_any",
+    "wrap",
+]
 
 _NAMESPACED, _CLUSTER = True, False
 #: API version → kind → its scope, its resource, and the short names of the resource.
@@ -193,6 +204,11 @@ _MEMBERS: Final = {
     for member in api_pb2.Object.DESCRIPTOR.fields
     if member.name != "unstructured"
 }
+
+
+def built_in_kinds() -> list[tuple[str, str]]:
+    """Return the API version and the kind of each built-in kind."""
+    return [(api_version, kind) for api_version, kinds in _NAMES.items() for kind in kinds]
 
 
 def names_of(api_version: str, kind: str) -> tuple[str, str, str, tuple[str, ...], bool, type[Any], str]:

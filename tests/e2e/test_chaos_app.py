@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.workload.application import container, manifest, replicated
 from tests.e2e.support import QD, Qd
 
 pytestmark = pytest.mark.timeout(900)
@@ -75,3 +76,30 @@ def test_a_run_that_left_out_trials_for_time_does_not_pass(qd: Qd) -> None:
     done = qd.run("chaos", "app", str(SHOP / "small"), "--budget", "70s", "-o", "json", timeout_s=300)
     assert (done.returncode, json.loads(done.stdout)["verdict"]) == (4, "INCONCLUSIVE")
     assert "--budget was used up" in done.stdout
+
+
+@pytest.mark.long
+def test_the_pods_of_a_custom_resource_are_a_workload(qd: Qd) -> None:
+    site = qd.folder / "site.yaml"
+    site.write_text("{apiVersion: example.com/v1, kind: Site, metadata: {name: blog}}")
+    options = ["--install", str(NOTES.with_name("sites.yaml")), "--only", "kill", "--no-machines", "--slack", "2"]
+    done = qd.run("chaos", "app", str(site), *options, timeout_s=400)
+    assert "A single replica: site/blog" in done.stdout, done.stdout + done.stderr
+    assert "GET http://blog:8080/" in done.stdout
+    assert "survived 0 of 1 faults" in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.needs("kubectl", "kubernetes-client")
+def test_proven_advice_is_a_patch_that_kubectl_applies(qd: Qd) -> None:
+    server = container(
+        "sh", "-c", "sleep 8; exec python3 -m http.server -b $POD_IP 8080",
+        readinessProbe={"tcpSocket": {"port": 8080}, "periodSeconds": 1},
+    )  # fmt: skip
+    web = qd.folder / "web.json"
+    web.write_text(before := json.dumps(manifest("Deployment", "web", replicated("web", 1, {"containers": [server]}))))
+    done = qd.run("chaos", "app", str(web), "--only=kill", "--no-machines", "--slack=3", "--prove", timeout_s=400)
+    assert (done.returncode, "Helped:" in done.stdout) == (1, True), done.stdout + done.stderr
+    (patch,) = qd.root.glob("app/chaos/*/advice.patch.yaml")
+    patched = subprocess.check_output(["kubectl", "patch", "--local", "-f", web, "--patch-file", patch, "-ojson"])
+    assert (json.loads(patched)["spec"]["replicas"], web.read_text()) == (2, before)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
+from chaos.workload.application import manifest
 from controlplane.base.errors import ConfigError
 from tests.unit.chaos.app.shop import app, ingress, service, workload
 
@@ -16,14 +17,38 @@ SHOP = app(
 )  # fmt: skip
 
 
-def test_ingresses_come_first_and_services_get_their_probe_or_a_connection() -> None:
-    assert [(route.url, route.fallback) for route in guess_routes(SHOP)] == [
+def test_ingresses_come_first_and_an_open_port_is_the_last_resort() -> None:
+    assert [(route.url, route.fallbacks[-1]) for route in guess_routes(SHOP)] == [
         ("http://shop.example/", "http://shop.example/healthz"),
         ("http://shop.example/cart", "http://shop.example/cart/ready"),
         ("http://web:80/healthz", "tcp://web:80"),
-        ("tcp://web:9090", ""),
+        ("http://web:9090/", "tcp://web:9090"),
         ("http://cart:80/cart/ready", "tcp://cart:80"),
     ]
+
+
+def test_the_name_of_a_port_gives_its_protocol() -> None:
+    ports = {"port": 1, "name": "grpc-api"}, {"port": 2, "appProtocol": "https"}
+    assert [one.url for one in guess_routes(app(workload("a"), service("a", *ports)))] == ["grpc://a:1", "https://a:2/"]
+
+
+def gateway_object(kind, **spec):
+    return manifest(kind, "entrance", spec, "shop") | {"apiVersion": "gateway.networking.k8s.io/v1"}
+
+
+def test_an_http_route_gives_the_urls_that_a_plain_get_reaches() -> None:
+    rules = [
+        {
+            "matches": [{"path": {"value": "/api"}}, {"method": "POST"}, {"headers": [{"name": "a", "value": "b"}]}],
+            "filters": [{"type": "URLRewrite", "urlRewrite": {"path": {"replacePrefixMatch": "/"}}}],
+            "backendRefs": [{"name": "canary", "port": 80}, {"name": "api", "port": 81, "weight": 9}],
+        },
+        {"filters": [{"type": "RequestRedirect"}]},
+    ]
+    route = gateway_object("HTTPRoute", parentRefs=[{"name": "entrance"}], rules=rules)
+    found = app(workload("web"), route, gateway_object("Gateway", listeners=[{"hostname": "*.example"}]))
+    assert guess_routes(found) == [UrlRoute("http://any-host.example/api", "shop/api", 81, path="/")]
+    assert route_of(found, "http://a.b.example/api/orders").path == "/orders"
 
 
 @pytest.mark.parametrize(
@@ -48,7 +73,7 @@ def test_a_wildcard_stands_for_one_label() -> None:
 
 def test_services_of_the_same_name_are_told_apart_by_their_namespace() -> None:
     found = app(*(one for n in "ab" for one in (workload("web", namespace=n), service("web", HTTP, namespace=n))))
-    assert [route.url for route in guess_routes(found)] == ["tcp://web.a:80", "tcp://web.b:80"]
+    assert [route.url for route in guess_routes(found)] == ["http://web.a:80/", "http://web.b:80/"]
     with pytest.raises(ConfigError, match="several namespaces"):
         route_of(found, "http://web/")
 

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import ssl
 from pathlib import Path
 
 import pytest
 
-from chaos.app.manifests import Manifest, read_application
+from chaos.app.certificates import with_certificates
+from chaos.app.manifests import Manifest, application_of
+from chaos.app.sources import read_application
+from chaos.workload.application import manifest
 from controlplane.base.errors import ConfigError
+from controlplane.base.pki import issued_by, read_certificate
 from controlplane.kube.ingress_annotations import REDIRECT
 from tests.unit.chaos.app.shop import app, ingress, service, workload
 
@@ -89,20 +94,70 @@ def test_a_workload_without_replicas_is_left_out_with_a_note() -> None:
     )
 
 
-def test_a_helm_chart_is_refused_with_the_command_that_renders_it(tmp_path: Path) -> None:
-    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop}")
-    with pytest.raises(ConfigError, match="helm template"):
-        read_application([str(tmp_path)], "default")
+def hook(name, events, key="helm.sh/hook", **annotations):
+    metadata = {"name": name, "annotations": {key: events, **annotations}}
+    return {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata}
 
 
-def test_a_subfolder_that_was_not_read_is_named(tmp_path: Path) -> None:
-    (tmp_path / "web.yaml").write_text(json.dumps(workload("web")))
-    (database := tmp_path / "database").mkdir()
-    (database / "db.yaml").write_text(json.dumps(workload("db")))
-    assert read_application([str(tmp_path)], "shop").notes == (
-        f"subfolders are read only if you name them: {database}",
+@pytest.mark.parametrize(
+    ("job", "runs"),
+    [
+        *((hook("a", events), False) for events in ("test", "test-success", "pre-delete", "pre-upgrade,post-rollback")),
+        *((hook("a", events), True) for events in ("pre-install", "post-upgrade, post-install")),
+        (hook("a", "PostDelete", "argocd.argoproj.io/hook"), False),
+        (hook("a", "PreSync", "argocd.argoproj.io/hook"), True),
+    ],
+)
+def test_only_the_hooks_of_an_installation_are_kept(job, runs) -> None:
+    found = app(workload("web"), job)
+    assert (bool(found.of_kind("Job")), bool(found.notes)) == (runs, not runs)
+
+
+def test_two_different_copies_of_an_object_get_a_note_and_equal_ones_do_not() -> None:
+    assert app(workload("web"), workload("web")).notes == ()
+    found = app(workload("web"), workload("web", replicas=5))
+    assert [one["spec"]["replicas"] for _, one in found.objects] == [5]
+    assert "Deployment web differs" in found.notes[0]
+
+
+def exported(one, *owner, **metadata):
+    owners = [{"apiVersion": "apps/v1", "kind": owner[0], "name": owner[1], "uid": "1"}] if owner else []
+    one["metadata"] |= {"uid": "2", "resourceVersion": "7", "ownerReferences": owners, **metadata}
+    return one | {"status": {"fieldOfALaterRelease": 1}}
+
+
+def test_an_export_loses_what_its_cluster_has_created_or_assigned() -> None:
+    entrance = service("web", {"port": 80, "nodePort": 30001})
+    entrance["spec"] |= {"clusterIP": "10.9.9.9", "clusterIPs": ["10.9.9.9"]}
+    bound = {"pv.kubernetes.io/bind-completed": "yes"}
+    found = app(
+        exported(workload("web"), "HelmRelease", "absent"),
+        exported(workload("web-1", "ReplicaSet") | {"apiVersion": "apps/v1"}, "Deployment", "web"),
+        exported(manifest("Pod", "web-2-a", {}), "ReplicaSet", "web-2"),
+        exported(entrance),
+        exported(manifest("Service", "headless", {"clusterIP": "None"})),
+        exported(manifest("Service", "kubernetes", {})),
+        exported(manifest("PersistentVolume", "pvc-1", {}), annotations={"pv.kubernetes.io/provisioned-by": "ebs"}),
+        exported(manifest("PersistentVolumeClaim", "data", {"volumeName": "pvc-1"}), annotations=bound),
     )
-    assert read_application([str(tmp_path), str(database)], "shop").notes == ()
+    entrance, headless, claim, web = (one for _, one in found.objects)
+    assert (entrance, web) == (service("web", {"port": 80}), workload("web"))
+    assert (headless["spec"], claim["spec"], claim["metadata"]["annotations"]) == ({"clusterIP": "None"}, {}, {})
+
+
+def test_a_custom_resource_is_an_application_if_a_prerequisite_defines_its_kind() -> None:
+    with pytest.raises(ConfigError, match="--install"):
+        app(ORDER)
+    assert application_of([("order.yaml", ORDER)], "default", [DEFINITION]).may_generate
+
+
+def test_a_certificate_without_cert_manager_gets_its_secret() -> None:
+    spec = {"secretName": "tls", "dnsNames": ["*.shop.example"]}
+    wanted = manifest("Certificate", "web", spec) | {"apiVersion": "cert-manager.io/v1"}
+    (secret,) = with_certificates(app(workload("web"), wanted), 1_700_000_000_000).of_kind("Secret")
+    certificate, authority = (secret["stringData"][name].encode() for name in ("tls.crt", "ca.crt"))
+    assert (secret["metadata"]["name"], read_certificate(certificate).names) == ("tls", ("*.shop.example",))
+    assert issued_by(authority, ssl.PEM_cert_to_DER_cert(certificate.decode()))
 
 
 def test_a_load_balancer_on_port_80_does_not_take_the_address_of_the_ingresses() -> None:

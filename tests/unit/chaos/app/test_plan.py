@@ -70,7 +70,7 @@ def test_graceful_faults_may_fail_no_request_and_every_trial_ends_with_the_check
     for step in steps():
         experiment = experiment_of(step, Conditions(check="true"))
         assert (experiment.settings.budgets["urls_failed"] == 0) == (step.fault in ("drain", "rollout"))
-        assert experiment.settings.app == {"fault": step.fault, "subject": step.subject}
+        assert experiment.settings.app == {"fault": step.fault, "subject": step.subject, "checked": "yes"}
         assert experiment.method[-1].arguments["environment"]["QD_FAULT"] == step.fault
 
 

@@ -17,9 +17,42 @@ UNKNOWN = [("unknown", "")]
 @pytest.mark.parametrize(
     ("fault", "facts"), [("kill", {}), ("rollout", {"strategy": "Recreate"}), ("rollout", {"max_unavailable": "1"})]
 )
-def test_no_change_lets_two_pods_write_one_claim(fault: str, facts: dict[str, Any]) -> None:
-    run = Run().workload("web", "m1", claims=("data",), **facts).trial(fault, WEB, "web-0")
-    assert run.pod(0.1, "web-0", ready=False).fail(0.2, 4).change().startswith("a StatefulSet with")
+@pytest.mark.parametrize(
+    "data",
+    [{"claims": ("a",)}, {"host_paths": ("a",)}, {"empty_dirs": ("a",)}, {"store": "redis"}, {"open_file": "/a.db"}],
+)
+def test_no_change_adds_a_pod_to_a_program_with_data(fault: str, facts: dict[str, Any], data: dict[str, Any]) -> None:
+    run = Run().workload("web", "m1", **data, **facts).trial(fault, WEB, "web-0")
+    (cause,) = run.pod(0.1, "web-0", ready=False).fail(0.2, 4).result().trials[0].causes
+    assert (cause.change.partition(":")[0], cause.patch) == ("do not just raise spec.replicas", {})
+
+
+def test_scratch_space_does_not_prevent_a_second_replica() -> None:
+    run = Run().workload("web", "m1", empty_dirs=("tmp",), scratch_dirs=("tmp",)).trial("kill", WEB, "web-0")
+    assert run.fail(0, 4).change().startswith("spec.replicas: 2")
+
+
+@pytest.mark.parametrize("facts", [{}, {"empty_dirs": ("data",)}])
+def test_downtime_and_lost_data_of_one_workload_get_the_same_change(facts: dict[str, Any]) -> None:
+    """Regression: one report advised a second replica and a claim, so that two servers ran on one data folder."""
+    run = Run().workload("web", "m1", **facts).trial("kill", WEB, "web-0").fail(0, 4).pod(4, "web-0", restarts=1)
+    run.trial("rollout", WEB).pod(1, "web-1", node="m2", ready=True).end("web-0", 1, 2).mark(16, "deviated", text=CHECK)
+    (killed,), (rolled,) = (trial.causes for trial in run.result().trials)
+    assert killed.change == rolled.change
+    assert "Recreate" in killed.change
+
+
+def test_several_pods_of_a_database_get_a_warning_and_no_shared_claim() -> None:
+    run = rollout(store="postgres", empty_dirs=("data",))
+    assert "has 2 pods, and it runs postgres" in run.result().warnings[0]
+    assert run.mark(16, "deviated", text=CHECK).change().endswith("cannot share one claim")
+
+
+def test_the_loss_of_a_primary_is_a_failover_that_its_operator_controls() -> None:
+    run = Run().workload("db", "m1", "m2", operated_by="cluster/db").pod(-4, "db-0", labels=("app=db",))
+    run.trial("unplug", "m1").fail(0, 8).pod(8, "db-1", labels=("app=db",))
+    assert run.causes() == [("failover", "db")]
+    assert run.change().startswith("through the settings of cluster/db")
 
 
 def test_a_pinned_database_is_blamed_for_its_volume() -> None:
@@ -98,6 +131,7 @@ def test_an_early_sigkill_does_not_blame_the_grace_period() -> None:
 
 def test_a_proposed_readiness_probe_also_suits_a_server_without_http() -> None:
     assert "tcpSocket" in rollout(unprobed="main").fail(1.2, 7).change()
+    assert "httpGet: {path: /a" in rollout(unprobed="main", answers="http:/a").fail(1.2, 7).change()
 
 
 def test_a_failed_check_after_the_restore_of_a_claim_does_not_blame_another_workload() -> None:

@@ -20,7 +20,8 @@ def test_an_application_without_failures_passes_whatever_its_manifests_lack() ->
 def test_a_killed_single_replica_is_the_cause() -> None:
     run = Run().workload("web", "m1").trial("kill", WEB, "web-0").fail(0, 4)
     run.pod(0.5, "web-0", ready=False).pod(4, "web-0", ready=True, restarts=1)
-    assert (run.causes(), run.change()) == ([("single-replica", "web")], "spec.replicas: 2")
+    assert run.causes() == [("single-replica", "web")]
+    assert run.change().startswith("spec.replicas: 2; but only if it keeps no data")
     assert run.result().trials[0].downtime_s == pytest.approx(4, abs=0.3)
 
 

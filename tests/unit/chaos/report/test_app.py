@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
@@ -34,7 +35,7 @@ def test_the_screen_has_a_row_for_each_fault_and_each_cause_once() -> None:
         "kill deployment/web 4.0 s 20 of 109 FAIL cause 1",
         "kill deployment/api none 0 of 109 PASS",
     ]
-    assert lines.count("1. A single replica: deployment/web") == lines.count("Change: spec.replicas: 2") == 1
+    assert lines.count("1. A single replica: deployment/web") == text.count("Change: spec.replicas: 2") == 1
     assert "2. Unknown cause" in lines
     assert "Note: Not played: restore:shop." in lines
     assert lines[-1] == "verdict: FAIL, the application survived 1 of 4 faults"
@@ -71,3 +72,23 @@ def test_all_files_have_the_causes_and_keep_an_applications_text_as_text(tmp_pat
     assert ("h3", {}, "1. A single replica: deployment/web") in elements
     assert [tag for tag, _, _ in elements].count("script") == 1
     assert any(tag == "dd" and "<script>" in text for tag, _, text in elements)
+
+
+def test_a_fault_without_a_pod_is_not_survived_and_a_restore_is_no_downtime(tmp_path: Path) -> None:
+    history = Run().workload("web", "m1").trial("drain", "m2").trial("restore", "shop").fail(0, 12).finished()
+    lines = [" ".join(line.split()) for line in render_app(judge_history(history), history).splitlines()]
+    assert lines[1:3] == ["drain m2 none 0 of 109 no pod hit", "restore shop planned - PASS"]
+    assert "Judged: the status of GET http://shop.example/" in lines
+    assert lines[-1] == "verdict: PASS, the application survived 1 of 1 faults; 1 more hit no pod"
+    write_all(tmp_path, judge_history(history), history)
+    elements = parsed((tmp_path / "report.html").read_text())
+    assert [text for _, given, text in elements if given.get("class") == "figure"] == ["PASS", "0.0 s", "0"]
+    assert next(text for tag, _, text in elements if tag == "h2") == "Your requests"
+
+
+def test_the_verdict_says_if_only_ports_were_judged() -> None:
+    history = Run().workload("db", "m1").trial("drain", "m1").finished()
+    history.ops = [replace(op, key="tcp://db:5432") for op in history.ops]
+    text = render_app(judge_history(history), history)
+    assert "only that a port was open at tcp://db:5432" in text
+    assert text.endswith("by open ports alone, it survived 1 of 1 faults")

@@ -1,0 +1,43 @@
+"""Calls the health service of a gRPC server. grpcio cannot do that here, because it cannot use a socket from the
+network of a pod."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from google.protobuf.message import DecodeError
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from hpack import HPACKError
+
+from chaos.flood.h2client import CallFailedError, H2Client
+from chaos.workload.url_client import RequestError
+
+__all__ = ["HealthConnection"]
+
+#: PERMISSION_DENIED, UNIMPLEMENTED and UNAUTHENTICATED: the server works, but does not tell us its health.
+_ANSWERED: Final = ("7", "12", "16")
+
+
+class HealthConnection(H2Client):
+    """A connection to a server that may not speak gRPC."""
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            super().data_received(data)
+        except (ValueError, HPACKError, struct.error):
+            self.close()  # the call fails
+
+    async def check(self, service: str) -> None:
+        """Ask once, and close the connection. Raises RequestError unless the server can serve."""
+        request = HealthCheckRequest(service=service).SerializeToString()
+        try:
+            answer = HealthCheckResponse.FromString(await self.unary("/grpc.health.v1.Health/Check", request))
+        except (CallFailedError, DecodeError) as error:
+            if (code := str(error).partition(":")[0]) in _ANSWERED:
+                return
+            raise RequestError(f"gRPC status {code}" if code.isdecimal() else "no gRPC answer") from error
+        finally:
+            self.close()
+        if answer.status != HealthCheckResponse.SERVING:
+            raise RequestError("gRPC status NOT_SERVING")
