@@ -6,11 +6,11 @@ import asyncio
 import time
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
 from chaos.app.discovery import UrlRoute
-from chaos.app.manifests import Application, items, name_of, namespace_of
 from chaos.app.obstacles import NotWorkingError
 from chaos.app.pod_reports import REPORTS_MAX, behind_service
 from chaos.cluster.machine_cluster import MachineCluster
@@ -20,7 +20,7 @@ from chaos.workload.application import manifest
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.low_ports import on_host
 from controlplane.client import GrpcClient, NotFoundError
-from controlplane.kube.encoding.values import at
+from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import INGRESSES, addresses_of
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Service
@@ -31,16 +31,17 @@ _POLL_S: Final = 0.25
 #: The time in which the URLs must answer after all pods are Ready. A guessed URL gets less if another one answers.
 _ANSWER_S: Final = 30.0
 _GUESS_S: Final = 5.0
-_SERVER_ERRORS: Final = ("status 5", "gRPC status")
+_SETTLED_S: Final = 15.0
+_SERVER_ERROR: Final = 500
 #: A server that expects TLS or gRPC may refuse a plain GET with these.
-_OTHER_PROTOCOL: Final = ("status 400", "status 415", "status 426")
+_OTHER_PROTOCOL: Final = (400, 415, 426)
 
 
 class UrlFinder:
     """Locates and tries the URLs of an application. ``notes`` receives sentences about the guesses that failed."""
 
-    def __init__(self, local: LocalCluster, client: GrpcClient, application: Application, slack: float) -> None:
-        self._local, self._client, self._application, self._slack = local, client, application, slack
+    def __init__(self, local: LocalCluster, client: GrpcClient, slack: float) -> None:
+        self._local, self._client, self._slack = local, client, slack
         self.notes: list[str] = []
 
     async def wait(self, routes: Sequence[UrlRoute], *, are_guessed: bool) -> list[TargetUrl]:
@@ -48,21 +49,19 @@ class UrlFinder:
         server that answers with errors is never judged by its open port.
 
         Raises:
-            NotWorkingError: a given URL does not answer, or no guessed one, or a Service answers only with errors.
+            NotWorkingError: a given URL does not answer, or no guessed one, or all answers are errors.
         """
         began_s, is_last = time.monotonic(), False
         found: dict[str, TargetUrl] = {}
         while pending := [one for one in routes if one.url not in found]:
-            asked = (self._guess(one, is_last=is_last) if are_guessed else self._request(one) for one in pending)
-            results = list(zip(pending, await asyncio.gather(*asked), strict=True))
+            is_settled = is_last or time.monotonic() - began_s > _SETTLED_S
+            ask = partial(self._guess, is_settled=is_settled) if are_guessed else self._request
+            results = list(zip(pending, await asyncio.gather(*map(ask, pending)), strict=True))
             found |= {route.url: url for route, url in results if isinstance(url, TargetUrl)}
             failures = [(route, why) for route, why in results if isinstance(why, str)]
-            working = {url.service for url in found.values() if not url.url.startswith("tcp:")}
-            has_errors = any(
-                why.startswith(_SERVER_ERRORS) and not route.ingress and route.service not in working
-                for route, why in failures
-            )
-            is_enough = are_guessed and bool(found) and not has_errors
+            has_answers = any(not url.url.startswith("tcp:") for url in found.values())
+            has_errors = any(_status(why) >= _SERVER_ERROR and not route.ingress for route, why in failures)
+            is_enough = are_guessed and bool(found) and (has_answers or not has_errors)
             if is_last and failures and not is_enough:
                 raise NotWorkingError(await self._described(failures, are_guessed=are_guessed))
             if is_last:
@@ -72,32 +71,27 @@ class UrlFinder:
             await asyncio.sleep(_POLL_S)
         return [found[one.url] for one in routes if one.url in found]
 
-    async def _guess(self, route: UrlRoute, *, is_last: bool) -> TargetUrl | str:
-        """Return the best URL of a guess that answers, or the reason why the first one does not."""
-        if isinstance(why := await self._request(route), TargetUrl):
+    async def _guess(self, route: UrlRoute, *, is_settled: bool) -> TargetUrl | str:
+        """Return the best URL of a guess that answers, or the reason why none does. A server that is still starting
+        may be silent or answer 404, so a weaker judgement is accepted only when it ``is_settled``."""
+        if isinstance(why := await self._request(route), TargetUrl) or not is_settled:
             return why
-        others = [replace(route, url=url) for url in route.fallbacks]
-        if route.ingress:  # the status may be that of the Ingress server
-            others *= is_last
-        elif why.startswith(("status", "gRPC status")):
-            others = [one for one in others if why in _OTHER_PROTOCOL and not one.url.startswith("tcp:")]
-        elif others and (is_last or route.is_blind) and isinstance(await self._request(others[-1]), TargetUrl):
-            others.insert(0, route)  # the port may have opened just now
-        else:
-            return why
-        for other in others:
+        for other in (replace(route, url=url) for url in route.fallbacks):
+            status = 0 if route.ingress else _status(why)  # it may be that of the Ingress server
+            if status and (status not in _OTHER_PROTOCOL or other.url.startswith("tcp:")):
+                break
             if isinstance(answer := await self._request(other), TargetUrl):
-                if not route.is_blind and other != route:
+                if (again := await self._request(route)) != why and (isinstance(again, TargetUrl) or _status(again)):
+                    return again  # the port has opened just now
+                if not route.is_protocol_unknown:
                     self.notes.append(f"{route.url} fails without faults ({why}), so {other.url} was judged.")
                 return answer
-            if answer.startswith(("status", "gRPC status")) and not route.ingress:
+            if _status(answer):
                 route, why = other, answer
-                if answer not in _OTHER_PROTOCOL:
-                    break
-        if route.ingress or not why.startswith("status 4"):
+        if route.ingress or not 400 <= _status(why) < _SERVER_ERROR:
             return why
         self.notes.append(f"{route.url} has {why} without faults, which counted as good; --url names a better path.")
-        return replace(await self.locate(route), statuses=(*range(200, 400), int(why.removeprefix("status "))))
+        return replace(await self.locate(route), statuses=(*range(200, 400), _status(why)))
 
     async def _request(self, route: UrlRoute) -> TargetUrl | str:
         """Return the located URL if it answers, or else its failure."""
@@ -131,17 +125,20 @@ class UrlFinder:
         if port is None:
             raise NotWorkingError(f"the Service {route.service} has no port {route.port}")
         if service.spec.clusterIP == "None":
-            service = await self._with_address(route.service)
+            service = await self._with_address(service)
         if machines is None:
             return TargetUrl(url, on_host(service.spec.clusterIP, port), route.service, path=route.path)
         return TargetUrl(url, (service.spec.clusterIP, port), route.service, inside=True, path=route.path)
 
-    async def _with_address(self, key: str) -> Service:
+    async def _with_address(self, headless: Service) -> Service:
         """Return a Service with an address for the Ready pods of a headless Service, which are those that DNS names."""
-        namespace, name = key.split("/")
-        headless = next(
-            one for one in self._application.of_kind("Service") if f"{namespace_of(one)}/{name_of(one)}" == key
-        )
-        spec = {"selector": at(headless, "spec", "selector"), "ports": items(headless, "spec", "ports")}
-        applied = await self._client.apply(manifest("Service", f"{name[:57]}-chaos", spec, namespace))
+        meta, ports = headless.metadata, [to_json(port) for port in headless.spec.ports]
+        spec = {"selector": dict(headless.spec.selector), "ports": ports}
+        applied = await self._client.apply(manifest("Service", f"{meta.name[:57]}-chaos", spec, meta.namespace))
         return applied.object.service
+
+
+def _status(failure: str) -> int:
+    """Return the HTTP status in the error of a request, or 0 if no answer came. A gRPC error is a server error."""
+    code = failure.removeprefix("status ")
+    return int(code) if code.isdecimal() else _SERVER_ERROR if failure.startswith("gRPC status") else 0

@@ -128,7 +128,16 @@ class AppConductor:
             return replace(given, within_s=await cluster.patiently(lambda: _drain_limit_s(cluster, step.subject)))
         if step.fault == "rollout":
             return replace(given, within_s=await cluster.patiently(lambda: _rollout_limit_s(cluster, step, given)))
-        return given
+        return replace(given, leaves_no_pod=_leaves_no_pod(cluster, step))
+
+
+def _leaves_no_pod(cluster: TestCluster, step: PlannedTrial) -> bool:
+    """An unplug also disturbs the address of all URLs, so it counts only for a workload that a URL leads to."""
+    pods = cluster.pods.ready()
+    if step.fault == "kill":
+        return sum(pod.workload == step.subject for pod in pods) == 1
+    lost = {pod.workload for pod in pods} - {pod.workload for pod in pods if pod.node != step.subject}
+    return any("answers" in cluster.target.facts.get(name, ()) for name in lost)
 
 
 async def _drain_limit_s(cluster: TestCluster, node: str) -> float:

@@ -6,8 +6,10 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
+from urllib.parse import quote
 
 from chaos.app.manifests import GATEWAY_API, Application, Manifest, items, name_of, namespace_of
+from chaos.judge.objects import POD_LABELS
 from chaos.judge.urls import shown_url
 from chaos.workload.application import manifest
 from chaos.workload.stores import STORE_PORTS
@@ -32,7 +34,7 @@ class UrlRoute:
         port: the number or the name of the Service's port.
         ingress: ``NAMESPACE/NAME`` of the Ingress that receives the requests. Empty: they go to the Service itself.
         fallbacks: the URLs to try, in this order, if this one is a guess and does not answer.
-        is_blind: nothing in the manifests says that the port speaks the URL's protocol.
+        is_protocol_unknown: nothing in the manifests says that the port speaks the URL's protocol.
         path: the path that an HTTPRoute sends to the Service. Empty: the URL is not that of an HTTPRoute.
     """
 
@@ -41,7 +43,7 @@ class UrlRoute:
     port: int | str
     ingress: str = ""
     fallbacks: tuple[str, ...] = ()
-    is_blind: bool = False
+    is_protocol_unknown: bool = False
     path: str = ""
 
 
@@ -57,7 +59,7 @@ def route_of(application: Application, url: str) -> UrlRoute:
     best = max(rules, key=lambda one: (one.host == host, bool(one.host), len(one.path), one.is_exact), default=None)
     named = [one for one in application.of_kind("Service") if host in _names(one)]
     if best is not None and (best.host or not named):
-        return UrlRoute(url, best.service, best.port, best.ingress, path=best.sent(parts.path))
+        return UrlRoute(url, best.service, best.port, best.ingress, path=best.sent(parts.raw_path))
     if not named:
         known = ", ".join(route.url for route in guess_routes(application)) or "none"
         raise ConfigError(
@@ -111,7 +113,7 @@ def _port_route(application: Application, service: Manifest, port: Manifest, add
     elif not named and {port["port"], port.get("targetPort")} & STORE_PORTS.keys():
         return UrlRoute(urls["tcp"], _key(service), port["port"])  # some databases block clients that send HTTP
     first = urls.pop(named or "http")
-    return UrlRoute(first, _key(service), port["port"], fallbacks=tuple(urls.values()), is_blind=not named)
+    return UrlRoute(first, _key(service), port["port"], fallbacks=tuple(urls.values()), is_protocol_unknown=not named)
 
 
 def with_probe_services(application: Application) -> Application:
@@ -156,7 +158,7 @@ class _Rule:
             return ""
         if (prefix := at(self.rewrite, "replacePrefixMatch")) is not None:
             path = str(prefix).rstrip("/") + path.removeprefix(self.path.rstrip("/"))
-        return str(at(self.rewrite, "replaceFullPath") or path or "/")
+        return quote(str(at(self.rewrite, "replaceFullPath") or path or "/"), safe="/%:@!$&'()*+,;=")
 
     def accepts(self, host: str, path: str) -> bool:
         """The wildcard of an Ingress stands for one label, and that of an HTTPRoute for several."""
@@ -226,8 +228,8 @@ def _tcp_ports(service: Manifest) -> list[Manifest]:
 def _selected(application: Application, service: Manifest) -> list[Manifest]:
     """Return the pods and pod templates that a Service selects."""
     selector, templates = at(service, "spec", "selector") or {}, []
-    if not selector or selector.keys() & {"statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index"}:
-        return []  # a Service for one pod of a StatefulSet is down by design while this pod is
+    if not selector or selector.keys() & POD_LABELS:
+        return []
     for one in (*application.workloads.values(), *application.of_kind("Pod")):
         template = at(one, "spec", "template") or one
         labels = at(template, "metadata", "labels") or {}

@@ -59,11 +59,14 @@ def strip_assigned(manifest: Any, applied: Collection[tuple[str, str]]) -> None:
     _remove(spec, *_ASSIGNED_FIELDS.get(str(kind), ()))
     _remove(at(spec, "claimRef"), "uid", "resourceVersion")
     if kind == "Service":
-        _remove(spec, "clusterIP" * (at(spec, "clusterIP") != "None"))
+        if at(spec, "clusterIP") != "None":
+            _remove(spec, "clusterIP")
         for port in _list(at(spec, "ports")):
             _remove(port, "nodePort")
     elif kind == "PersistentVolumeClaim" and ("PersistentVolume", str(at(spec, "volumeName"))) not in applied:
-        _remove(spec, "volumeName", "storageClassName" * (not at(spec, "storageClassName")))
+        _remove(spec, "volumeName")
+        if not at(spec, "storageClassName"):  # the empty class provisions nothing
+            _remove(spec, "storageClassName")
     elif manifest.get("type") == "kubernetes.io/service-account-token":
         _remove(manifest, "data")
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from typing import Final
-from urllib.parse import quote, urlsplit, urlunsplit
+from urllib.parse import urlsplit, urlunsplit
 
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
@@ -93,9 +93,7 @@ async def _proxy(local: LocalCluster, locate: Locate, client: _Streams) -> None:
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
     else:
         parts = urlsplit(target)
-        line = (
-            f"{method} {urlunsplit(('', '', quote(url.path) or parts.path or '/', parts.query, ''))} {version}".encode()
-        )
+        line = f"{method} {urlunsplit(('', '', url.path or parts.path or '/', parts.query, ''))} {version}".encode()
         kept = [one for one in headers if not one.lower().startswith(_HOP_HEADERS)]
         # The client's next request may be for another host, so it needs a new connection.
         server[1].write(b"\r\n".join([line, *kept, b"Connection: close", b"", b""]))

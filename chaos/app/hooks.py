@@ -37,5 +37,7 @@ def hook_order(manifest: Any) -> tuple[int, bool, str]:
 
 
 def is_deleted_after_success(manifest: Any) -> bool:
-    """Report whether a hook is removed when its stage has succeeded."""
-    return bool({"hook-succeeded", "hooksucceeded"} & set(_words(manifest, "hook-delete-policy", "hook-delete-policy")))
+    """Report whether an object is a hook that is removed when its stage has succeeded. Helm keeps definitions."""
+    policies = _words(manifest, "hook-delete-policy", "hook-delete-policy")
+    may_go = MAIN not in stages_of(manifest) and manifest["kind"] != "CustomResourceDefinition"
+    return may_go and not {"hook-succeeded", "hooksucceeded"}.isdisjoint(policies)

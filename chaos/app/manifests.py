@@ -11,7 +11,7 @@ from typing import Any, Final
 from google.protobuf.message_factory import GetMessageClass
 
 from chaos.app.exports import is_derived, is_exported, strip_assigned
-from chaos.app.hooks import events_of, stages_of
+from chaos.app.hooks import events_of, is_deleted_after_success, stages_of
 from chaos.cluster.target import WorkloadName
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.envelope import message_of
@@ -65,6 +65,7 @@ class Application:
         undefined: the custom resources that are not applied, because nothing defines their kinds.
         without_namespace: the keys of the objects whose files name no namespace.
         generated: the number of pods of each workload that only the running application shows, such as an operator's.
+        has_live_secrets: a Secret was exported from a cluster.
     """
 
     objects: tuple[tuple[str, Manifest], ...]
@@ -72,6 +73,12 @@ class Application:
     undefined: tuple[Manifest, ...] = ()
     without_namespace: frozenset[str] = frozenset()
     generated: Mapping[WorkloadName, int] = dataclasses.field(default_factory=dict)
+    has_live_secrets: bool = False
+
+    @property
+    def lasting(self) -> Application:
+        """The application without the hooks that are deleted after their success."""
+        return replace(self, objects=tuple(each for each in self.objects if not is_deleted_after_success(each[1])))
 
     @property
     def custom(self) -> list[Manifest]:
@@ -172,7 +179,7 @@ def application_of(
     if faults := [f"{file}: {fault}" for file, one in objects for fault in _faults_of(one)]:
         raise ConfigError("\n".join(faults))
     if lost := [f"{one['kind']} {name_of(one)}" for one in undefined if _group(one) not in (GATEWAY_API, CERT_MANAGER)]:
-        notes.append(f"{some(lost)} was not applied: nothing defines its kind; --install can add its operator")
+        notes.append(f"objects of undefined kinds were left out: {some(lost)}; --install can add their operator")
     given = Application(
         tuple(sorted(objects, key=lambda each: _rank(each[1]))), (), tuple(undefined), frozenset(map(key_of, implicit))
     )
@@ -183,7 +190,8 @@ def application_of(
     notes += [f"{one['kind']} {name_of(one)} was not tested: it has 0 replicas" for one in idle]
     notes += [*_use_local_storage(given), *_use_built_in_ingress(given)]
     _drop_load_balancers(given)
-    return replace(given, notes=tuple(dict.fromkeys(notes)))
+    has_live_secrets = any(one["kind"] == "Secret" and is_exported(one) for _, one in found)
+    return replace(given, notes=tuple(dict.fromkeys(notes)), has_live_secrets=has_live_secrets)
 
 
 def _installed(objects: Sequence[tuple[str, Manifest]], notes: list[str]) -> list[tuple[str, Manifest]]:
@@ -205,7 +213,9 @@ def _installed(objects: Sequence[tuple[str, Manifest]], notes: list[str]) -> lis
                 notes.append(f"{shown} differs in {kept[key][0]} and {file}; the last copy was used")
             kept[key] = file, one
     notes += [f"hooks that an installation does not run were left out: {some(hooks)}"] * bool(hooks)
-    notes += [f"exported objects that a cluster creates itself were left out: {some(derived)}"] * bool(derived)
+    notes += [f"exported objects that the cluster or their owners must create were left out: {some(derived)}"] * bool(
+        derived
+    )
     return list(kept.values())
 
 

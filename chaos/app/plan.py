@@ -130,6 +130,7 @@ class Conditions:
         within_s: the time limit of a rollout, or the time for which budgets may refuse a drain.
         check: the user's command, and ``environment`` its variables. Empty: there is no check.
         may_split_data: several pods may have different data, so one run of the check is not enough.
+        leaves_no_pod: the fault hits all pods of a workload, so even a short outage is the manifest's fault.
     """
 
     on_machines: bool = True
@@ -140,6 +141,7 @@ class Conditions:
     environment: Mapping[str, str] | None = None
     has_urls: bool = True
     may_split_data: bool = False
+    leaves_no_pod: bool = False
 
 
 def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
@@ -167,10 +169,16 @@ def _method_of(step: PlannedTrial, given: Conditions) -> tuple[list[dict[str, An
     subject, within_s = step.subject, min(_WITHIN_S_MAX, given.slack * given.within_s)
     ready_s = given.slack * (given.start_s + _REPLACED_S)
     graceful, unjudged = {"urls_failed": 0}, {"urls_failed": None}
+    no_outage = {"urls_downtime_s": 0.0} if given.leaves_no_pod else {}
     match step.fault:
         case "kill":
             method = [_action("kill", target=f"pod-of/{subject}"), _probe("containers_started_again")]
-            return method, {**unjudged, "urls_failing_s": _KILL_FAILING_S, "urls_downtime_s": _KILL_DOWNTIME_S}
+            return method, {
+                **unjudged,
+                "urls_failing_s": _KILL_FAILING_S,
+                "urls_downtime_s": _KILL_DOWNTIME_S,
+                **no_outage,
+            }
         case "drain":
             method = [_action("drain", target=subject, within_s=within_s), _probe("pods_replaced", within_s=ready_s)]
             return method, graceful
@@ -178,7 +186,7 @@ def _method_of(step: PlannedTrial, given: Conditions) -> tuple[list[dict[str, An
             away_s = given.slack * _UNPLUG_FAILING_S + _BEYOND_BUDGET_S
             fault = _action("pull_plug" if given.on_machines else "node_death", target=subject)
             method = [fault, _probe("pods_replaced", within_s=ready_s, at_least_s=away_s)]
-            return method, {**unjudged, "urls_failing_s": _UNPLUG_FAILING_S}
+            return method, {**unjudged, "urls_failing_s": _UNPLUG_FAILING_S, **no_outage}
         case "rollout":
             return [_action("rollout", workload=subject, within_s=within_s)], graceful
         case _:

@@ -1,8 +1,8 @@
 """Proves the advice: applies it to the temporary cluster, and repeats the trials that failed.
 
 One change can uncover the next cause, so there are several rounds. Invariant: a change counts as proven only if its
-cause was absent in a round in which the faults hit its workload, no data was newly lost, and no other changes were in
-force than the proven ones. The figures "after" are those of this round.
+cause was absent in a round in which the faults hit its workload, one of its trials was clearly better, no data was
+newly lost, and only proven changes were in force. The figures "after" are those of this round.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ async def prove(first: AppResult, change: Change, replay: Replay) -> AdviceProof
     failed = [trial for trial in first.trials if any(cause.patch for cause in trial.causes)]
     #: The causes that each failed trial has shown in any round.
     shown = [{cause.key for cause in trial.causes} for trial in failed]
-    active, why = _take_new(proof, first.trials), f"it was not settled in {_ROUNDS_MAX} rounds"
+    active, why = _take_new(proof, first.trials, ()), f"it was not settled in {_ROUNDS_MAX} rounds"
     for _ in range(_ROUNDS_MAX):
         if active == list(proof.proven):
             break
@@ -100,30 +100,27 @@ async def prove(first: AppResult, change: Change, replay: Replay) -> AdviceProof
         repeated = [
             (old, keys, played[step]) for old, keys, own in zip(failed, shown, steps, strict=True) for step in own
         ]
-        doubts = {
-            cause.key: (cause, doubt)
-            for cause in active
-            for old, keys, new in repeated
-            if cause not in proof.proven and (doubt := _doubt(cause, old, new, is_its=cause.key in keys))
-        }
-        proof.others |= doubts
-        if doubts:
-            active = [cause for cause in active if cause.key not in doubts]
-            continue
-        worst = (max((played[step] for step in own), key=_badness) for own in steps)
-        proof.proven, proof.trials = active, list(zip(failed, worst, strict=True))
+        tried = [cause for cause in active if cause not in proof.proven]
+        doubts = {cause.key: (cause, doubt) for cause in tried if (doubt := _doubt(cause, repeated, proof.proven))}
+        uncovered = [] if doubts else _take_new(proof, result.trials, active)
+        better = {key for old, keys, new in repeated if _is_better(new, old) for key in keys}
+        useless = {cause.key: (cause, "no trial became clearly better") for cause in tried if cause.key not in better}
+        if not doubts and not useless:
+            worst = (max((played[step] for step in own), key=_badness) for own in steps)
+            proof.proven, proof.trials = active, list(zip(failed, worst, strict=True))
+        proof.others |= doubts if doubts or uncovered else useless  # a change may help together with the next one
         for _, keys, new in repeated:
             keys.update(cause.key for cause in new.causes)
-        active = [*active, *_take_new(proof, result.trials)]
+        active = [*(cause for cause in active if cause.key not in proof.others), *uncovered]
     proof.others |= {cause.key: (cause, why) for cause in active if cause not in proof.proven}
     return proof
 
 
-def _take_new(proof: AdviceProof, trials: Sequence[AppTrial]) -> list[TrialCause]:
+def _take_new(proof: AdviceProof, trials: Sequence[AppTrial], active: Sequence[TrialCause]) -> list[TrialCause]:
     """Return the causes that are new to the proof and have a patch. Record those without a patch."""
     found: dict[tuple[str, str], TrialCause] = {}
     for cause in (cause for trial in trials for cause in trial.causes if cause.subject):
-        if cause.key not in proof.others and all(cause.key != one.key for one in proof.proven):
+        if cause.key not in proof.others and all(cause.key != one.key for one in active):
             found.setdefault(cause.key, cause)
     proof.others |= {key: (one, "you must make this change yourself") for key, one in found.items() if not one.patch}
     return [one for one in found.values() if one.patch]
@@ -143,17 +140,25 @@ def _badness(trial: AppTrial) -> tuple[bool, float, int]:
     return trial.verdict is not Verdict.PASS, trial.downtime_s, trial.failed
 
 
-def _doubt(cause: TrialCause, old: AppTrial, new: AppTrial, *, is_its: bool) -> str:
-    """Return why a repeated trial speaks against a change. ``is_its``: the trial had shown the change's cause."""
-    name = f"{new.fault} {short(new.subject)}"
-    # A check that failed before cannot show that a second pod does no harm.
-    if old.is_checked and (new.failed_check or not new.is_checked) and (not old.failed_check or cause.id in OVERLAPS):
-        return f"with the changes, the check failed at {name}, so pods may keep their own data"
-    if not is_its:
-        return ""
-    if new.verdict is Verdict.INCONCLUSIVE or new.is_void:
-        return f"{name} showed nothing: {new.doubt or 'it hit no pod'}"
-    is_explained = all(one.subject for one in new.causes)
-    if any(one.key == cause.key for one in new.causes) or not (is_explained or _badness(new) < _badness(old)):
-        return f"it did not help at {name}: {_effect(old)} before, and {_effect(new)} after"
+def _is_better(new: AppTrial, old: AppTrial) -> bool:
+    return new.verdict is Verdict.PASS or (2 * new.failed < old.failed and new.downtime_s <= old.downtime_s)
+
+
+def _doubt(
+    cause: TrialCause, repeated: Sequence[tuple[AppTrial, Collection[object], AppTrial]], proven: Sequence[TrialCause]
+) -> str:
+    """Return why a round speaks against a change. ``repeated`` has each failed trial with the keys of the causes that
+    it has shown, and with its repetition."""
+    for old, keys, new in repeated:
+        name, remaining = f"{new.fault} {short(new.subject)}", {one.key for one in new.causes}
+        # A check that failed before cannot show that a second pod does no harm.
+        needs_check = old.is_checked and (not old.failed_check or cause.id in OVERLAPS)
+        if needs_check and (new.failed_check or not new.is_checked):
+            return f"the check did not pass at {name}, so pods may keep their own data"
+        if any(one.key in remaining for one in proven):
+            return f"an earlier cause came back at {name}"
+        if cause.key in keys and (new.verdict is Verdict.INCONCLUSIVE or new.hit_no_pod):
+            return f"{name} showed nothing: {new.doubt or 'it hit no pod'}"
+        if cause.key in remaining:
+            return f"it did not help at {name}: {_effect(old)} before, and {_effect(new)} after"
     return ""

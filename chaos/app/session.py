@@ -31,7 +31,7 @@ from chaos.app.proof import prove
 from chaos.app.startup import Startup
 from chaos.app.volumes import with_own_volumes
 from chaos.causes import AppResult, TrialCause, explain
-from chaos.causes.advice import may_split_data
+from chaos.causes.advice import split_evidence
 from chaos.causes.cause import short
 from chaos.cluster.target import Target
 from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, workload_of
@@ -49,6 +49,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.private_files import write_private_text
 from controlplane.client import GrpcClient
 from controlplane.client.http_client import HttpClient
+from controlplane.kube.kinds import info_of
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.hosts import missing as hosts_missing
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -101,12 +102,18 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
     *prerequisites, application = parts
     no_machines = hosts_missing() if request.may_use_machines else "--no-machines was given"
     on_machines = no_machines is None
+    if request.may_use_machines and not on_machines and application.has_live_secrets:
+        raise ConfigError(
+            f"the manifests have Secrets of a running cluster, and without test machines ({no_machines}) their pods "
+            "can reach your real systems; run the command as root, or accept that with --no-machines"
+        )
     if not application.may_generate:  # refuse wrong options before a cluster starts
         _plan(request, application, on_machines=on_machines)
     notes = [f"{note[0].upper()}{note[1:]}." for one in parts for note in one.notes]
     if not on_machines:
         notes.append(
-            f"No test machines ({no_machines}): unplug only kills a node's processes, and requests bypass Ingresses."
+            f"No test machines ({no_machines}): unplug only kills a node's processes, pods have loopback addresses, "
+            "and requests bypass Ingresses."
         )
     for note in notes:
         say(note)
@@ -147,9 +154,10 @@ class _RunningApp:
         given: Conditions, say: Callable[[str], None],
     ) -> None:  # fmt: skip
         self._request, self._local, self._client, self._startup = request, local, client, startup
-        self._original = self._applied = application
+        self._original = self._applied = application.lasting
         self._given, self._say = given, say
         self._target = Target(())
+        self._multiplied: set[str] = set()
 
     async def examine(self, stack: AsyncExitStack, notes: list[str]) -> list[PlannedTrial]:
         """Find the workloads and URLs, and run the check. Return the trials, and add to ``notes`` what is left out."""
@@ -157,7 +165,7 @@ class _RunningApp:
         if application.may_generate:
             application = await with_generated(self._client, application, self._startup.earlier)
         routes, steps, left_out = _plan(request, application, on_machines=self._given.on_machines)
-        finder = UrlFinder(local, self._client, application, request.slack)
+        finder = UrlFinder(local, self._client, request.slack)
         if routes:
             self._say(f"waiting for {some([shown_url(route.url) for route in routes])}")
         urls = await finder.wait(routes, are_guessed=not request.urls)
@@ -178,7 +186,7 @@ class _RunningApp:
         self._target = Target((*application.workloads, *application.generated), tuple(urls), counts=counts, facts=facts)
         for name in application.workloads:
             own = replace(workload_facts(await read_workload(self._client, name)), **facts.get(str(name), {}))
-            if may_split_data(str(name), own):
+            if split_evidence(str(name), own):
                 self._given = replace(self._given, may_split_data=True)
         return steps
 
@@ -218,6 +226,10 @@ class _RunningApp:
         try:
             async with asyncio.timeout(within_s):
                 await self._startup.apply([one for one in self._applied.objects if one not in old.objects])
+                for name in (one for one in old.workloads if str(one) in self._multiplied - least.keys()):
+                    kind, single = info_of(MESSAGES[name.kind]).as_type, {"spec": {"replicas": 1}}
+                    await self._client.patch(kind, name.name, single, namespace=name.namespace)  # autoscalers are slow
+                self._multiplied = set(least)
                 while state := await self._unfinished(least):
                     await asyncio.sleep(_POLL_S)
         except TimeoutError:

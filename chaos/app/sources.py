@@ -7,7 +7,9 @@ import re
 import shutil
 import subprocess
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +29,9 @@ _RENDER_S: Final = 120.0
 _ENTRIES_MAX: Final = 20_000
 _FILE_BYTES_MAX: Final = 64 * MIB
 #: The API versions of tools whose settings look like manifests.
-_TOOLS: Final = re.compile(r"(skaffold|kind\.x-k8s\.io|k3d\.io|eksctl\.io|backstage\.io|kustomize\.config\.k8s\.io)/")
+_TOOLS: Final = re.compile(
+    r"(skaffold|kind\.x-k8s\.io|k3d\.io|eksctl\.io|backstage\.io|kuttl\.dev|.*(config|audit)\.k8s\.io)/"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,10 +57,26 @@ def read_application(
         ConfigError: some input is invalid, or nothing in it can have pods although it ``needs_pods``.
     """
     definitions = [one for application in installed for one in application.of_kind(DEFINITION)]
-    reader = _SourceReader(namespace, charts or ChartOptions(), definitions)
+    reading = partial(_read, paths, namespace, charts or ChartOptions(), definitions, needs_pods=needs_pods)
+    try:
+        return reading(is_deep=True)
+    except ConfigError as error:
+        # A complete application may have templates or tests in its subfolders.
+        if needs_pods and "-" not in paths and any(map(os.path.isdir, paths)):
+            with suppress(ConfigError):
+                top = reading(is_deep=False)
+                return replace(top, notes=(f"no subfolder was read, because of this error: {error}", *top.notes))
+        raise
+
+
+def _read(
+    paths: Sequence[str], namespace: str, charts: ChartOptions, definitions: Sequence[Manifest], *, needs_pods: bool,
+    is_deep: bool,
+) -> Application:  # fmt: skip
+    reader = _SourceReader(namespace, charts, definitions, is_deep=is_deep)
     for path in paths:
         reader.read(path)
-    if charts and (charts.values or charts.settings or charts.release) and not reader.has_chart:
+    if (charts.values or charts.settings or charts.release) and not reader.has_chart:
         raise ConfigError(f"--values, --set and --release need a Helm chart, but there is none in {some(paths)}")
     skipped = [f"these files are not manifests, and were skipped: {some(reader.skipped)}"] if reader.skipped else []
     if reader.faults or not reader.found:
@@ -68,7 +88,8 @@ def read_application(
 class _SourceReader:
     """Collects the objects of several paths, and the errors in their files."""
 
-    def __init__(self, namespace: str, charts: ChartOptions, definitions: Sequence[Manifest]) -> None:
+    def __init__(self, namespace: str, charts: ChartOptions, definitions: Sequence[Manifest], *, is_deep: bool) -> None:
+        self._is_deep = is_deep
         self._namespace, self._charts, self._definitions = namespace, charts, definitions
         self.found: list[tuple[str, Manifest]] = []
         self.faults: list[str] = []
@@ -106,6 +127,8 @@ class _SourceReader:
                 continue
             folders[:] = sorted(one for one in folders if not one.startswith((".", "node_modules", "__MACOSX")))
             files += [Path(name, one) for one in names if re.fullmatch(r"[^.].*\.(ya?ml|json)", one, re.IGNORECASE)]
+            if not self._is_deep:
+                break
         for package in _outermost(packages):
             self.read(str(package))
         for file in sorted(files, key=lambda one: (-len(one.parts), one)):

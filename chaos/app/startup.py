@@ -123,7 +123,7 @@ class Startup:
                 await self.wait_for_pods(installed, min(self._wait_s, _JOBS_S))
         start_s = time.monotonic() - began_s
         await self._run_hooks(after)
-        start_s += await self.wait_for_pods(installed, self._wait_s, needs_pods=not is_prerequisite)
+        start_s += await self.wait_for_pods(application.lasting, self._wait_s, needs_pods=not is_prerequisite)
         if is_prerequisite:
             self.earlier |= {workload_of(pod) for pod in (await self._client.list(Pod)).items}
         return start_s
@@ -155,7 +155,7 @@ class Startup:
             await self.apply([(file, hook)])
             if hook["kind"] in ("Job", "Pod"):
                 await self._until_clear(partial(self._open_hook, hook), self._wait_s)
-        for hook in (one for _, one in hooks if is_deleted_after_success(one) and one["kind"] != DEFINITION):
+        for hook in (one for _, one in hooks if is_deleted_after_success(one)):
             path = path_of(hook, await discover(self._http))
             with suppress(NotFoundError):  # a Job may have expired
                 await self._http.ask("DELETE", path, {"propagationPolicy": "Background"}, is_repeatable=True)
@@ -179,6 +179,8 @@ class Startup:
             for key, why in (await unready_resources(self._http, application.custom)).items():
                 group = needed if key in map(str, names) else wanted
                 group.setdefault(key, StartObstacle(f"{key} is not ready: {why}"))
+            if application.custom and needs_pods and len(names) == len(application.workloads):
+                wanted["the pods of custom resources"] = StartObstacle("no custom resource has a pod")
             for pod in pods if application.custom else ():
                 if (owner := workload_of(pod)).kind == "Job" and is_live(pod):
                     wanted.setdefault(str(owner), obstacle_of(pod) or StartObstacle(f"{owner} is not complete"))
@@ -201,7 +203,7 @@ class Startup:
             if not (states := {(pod.metadata.uid, obstacle_of(pod) is None) for pod in pods}) <= seen:
                 seen, progress_s = seen | states, now_s
             if not needed and (is_late or now_s - progress_s >= (_JOBS_S if wanted else quiet_s)):
-                self.notes += [f"The faults began before {name} was complete." for name in wanted]
+                self.notes += [f"The faults began although {one.text}." for one in wanted.values()]
                 return ready_s
             if waiting and shown != (shown := f"waiting for {some(list(waiting))}"):
                 self._say(shown)
@@ -214,6 +216,8 @@ class Startup:
                 worst = sorted(waiting.values(), key=lambda one: one.patience_s)[:REPORTS_MAX]
                 lines = [await explained(self._client, one) for one in worst]
                 lines += [f"The time of --wait ({within_s:g} s) is over."] if is_late else []
+                if any(one.crashed for one in worst) and not isinstance(self._local, MachineCluster):
+                    lines.append("If the program needs a network of its own, use test machines, which need root.")
                 raise NotWorkingError("\n".join(lines))
             await asyncio.sleep(_POLL_S)
 

@@ -13,12 +13,14 @@ from typing import Final
 from chaos.causes.cause import TrialCause
 from chaos.judge.objects import RecordedWorkload
 
-__all__ = ["LOSES_DATA", "OVERLAPS", "advised", "may_split_data", "own_data"]
+__all__ = ["LOSES_DATA", "OVERLAPS", "advised", "own_data", "split_evidence"]
 
 #: The causes whose change lets two pods run at the same time, and those that show data in the pod.
 OVERLAPS: Final = ("single-replica", "bare-pod", "pinned", "recreate", "max-unavailable")
 LOSES_DATA: Final = ("empty-dir", "host-path", "container-data")
 _UNSURE: Final = "; but only if it keeps no data of its own in memory or files, which this run cannot tell"
+_HARM: Final = "split or damage the data"
+_MAY_BE_CACHE: Final = f". This run cannot tell whether that is only a cache; if not, a second pod would {_HARM}"
 _REPLICATE: Final = "run it with an operator or a chart that replicates its data"
 
 
@@ -29,13 +31,13 @@ def own_data(name: str, facts: RecordedWorkload) -> str:
         *(f"it writes the claim {one}" for one in facts.claims),
         *(f"it writes the hostPath {one}" for one in facts.host_paths),
         *([f"it writes the file {facts.open_file}"] if facts.open_file else []),
-        *(f"it may keep data in the emptyDir {one}" for one in _data_dirs(facts)),
+        *(f"it writes the emptyDir {one}" for one in _data_dirs(facts)),
         *(["it is a StatefulSet"] if "/statefulset/" in name else []),
     ]
     return next(iter(evidence), "")
 
 
-def may_split_data(name: str, facts: RecordedWorkload) -> str:
+def split_evidence(name: str, facts: RecordedWorkload) -> str:
     """Return :func:`own_data` for a Deployment with several pods, which have no names by which to replicate."""
     is_ours = not (facts.operated_by or facts.is_prerequisite)
     return own_data(name, facts) if "/deployment/" in name and facts.replicas > 1 and is_ours else ""
@@ -56,7 +58,10 @@ def advised(cause: TrialCause, facts: RecordedWorkload, *, lost_data: bool) -> T
         return replace(cause, change=f"through the settings of {facts.operated_by}: {change}", patch={})
     if facts.is_prerequisite or cause.subject.split("/")[1] not in ("deployment", "statefulset", "daemonset"):
         cause = replace(cause, patch={})
-    why = own_data(cause.subject, facts) or "the check missed data after it lost its pod" * lost_data
+    missed = "the check missed data after it lost its pod" if lost_data else ""
+    firm = own_data(cause.subject, replace(facts, empty_dirs=(), host_paths=())) or missed
+    if why := firm or own_data(cause.subject, facts):
+        why += f", and a second pod would {_HARM}" if firm else _MAY_BE_CACHE
     if facts.host_paths and cause.id == "one-node":
         return replace(cause, change=f"its data is in a hostPath, which stays on the node; {_REPLICATE}", patch={})
     if facts.replicas > 1 or "/daemonset/" in cause.subject:
@@ -66,17 +71,15 @@ def advised(cause: TrialCause, facts: RecordedWorkload, *, lost_data: bool) -> T
         return replace(cause, change=f"{remedy}; its pods cannot share one claim")
     if why and cause.id in (*OVERLAPS, *LOSES_DATA, "volume-on-node"):
         return replace(cause, change=_for_the_only_copy(cause.subject, facts, why), patch={})
-    return replace(cause, change=cause.change + _UNSURE) if cause.id in OVERLAPS and not facts.autoscaler else cause
+    return replace(cause, change=cause.change + _UNSURE) if cause.id in OVERLAPS else cause
 
 
 def _for_the_only_copy(name: str, facts: RecordedWorkload, why: str) -> str:
     """Return the one change for all causes of a single pod with data."""
     instead = "".join(f" instead of the volume {one}" for one in (*_data_dirs(facts), *facts.host_paths)[:1])
-    needs = [] if facts.claims else [f"a persistentVolumeClaim for its data{instead}"]
+    needs = [] if facts.claims else [f"a persistentVolumeClaim{instead}"]
     needs += ["spec.strategy.type: Recreate"] if "/deployment/" in name and facts.strategy != "Recreate" else []
     kept = f", with {' and '.join(needs)}," if needs else ""
     remedy = _REPLICATE if facts.store or "/statefulset/" in name else "move its data to a replicated store first"
-    return (
-        f"do not just raise spec.replicas: {why}, and a second pod would split or damage the data. Keep one pod{kept} "
-        f"and accept its downtime, or {remedy}"
-    )
+    choice = f"To protect it, keep one pod{kept} and accept its downtime, or {remedy}"
+    return f"do not just raise spec.replicas: {why}. {choice}"

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from chaos.causes.advice import LOSES_DATA, advised, may_split_data
+from chaos.causes.advice import LOSES_DATA, advised, split_evidence
 from chaos.causes.cause import TrialCause, short
 from chaos.causes.data import data_causes, lost_all_pods
 from chaos.causes.placement import budget_causes, pending_causes
@@ -55,7 +55,7 @@ class AppTrial:
     failed_check: bool = False
 
     @property
-    def is_void(self) -> bool:
+    def hit_no_pod(self) -> bool:
         """Whether the trial passed without touching the application, and so shows nothing."""
         return self.verdict is Verdict.PASS and not self.hit
 
@@ -112,7 +112,7 @@ def explain(report: Report, history: History) -> AppResult:
                 duration_s=trial.duration_s,
                 causes=_causes(trial, scene, cleared) if trial.verdict is Verdict.FAIL else (),
                 doubt=doubts[0] if doubts and trial.verdict is Verdict.INCONCLUSIVE else "",
-                hit=[name for name, facts in scene.workloads().items() if not facts.is_prerequisite],
+                hit=[name for name, one in scene.workloads().items() if not (one.is_prerequisite or "/job/" in name)],
                 is_checked=scene.is_checked,
                 failed_check=any(str(mark.detail.get("text")).startswith(_CHECK) for mark in scene.marks),
             )
@@ -146,7 +146,7 @@ def _with_advice(
     """Let the evidence of all trials shape each change. If a failed check has no known cause, every workload that its
     fault hit may have kept the data."""
     lost = {cause.subject for trial in trials for cause in trial.causes if cause.id in LOSES_DATA}
-    unexplained = [trial for trial in trials if any(cause.change == _LOOK_AT_DATA for cause in trial.causes)]
+    unexplained = [trial for trial in trials if trial.failed_check and not all(one.subject for one in trial.causes)]
     lost |= {name for trial in unexplained for name in trial.hit if name not in cleared.stateless}
 
     def safe(cause: TrialCause) -> TrialCause:
@@ -161,7 +161,7 @@ def _warnings(workloads: Mapping[str, RecordedWorkload]) -> list[str]:
         f"{short(name)} has {facts.replicas} pods, and {why}. Unless they replicate, each has other data, or they "
         "damage a shared volume. Only --check can find that."
         for name, facts in workloads.items()
-        if (why := may_split_data(name, facts))
+        if (why := split_evidence(name, facts))
     ]
 
 
@@ -251,6 +251,8 @@ def _where_to_look(scene: Scene) -> str:
         for _, _, old, new in scene.changes(name):
             if old.ready and not (new.ready or new.deleting or new.ended or new.node == scene.subject):
                 return f"at {short(new.workload)}, whose pods lost their readiness by themselves, as under overload"
+    if not scene.workloads():
+        return "at the load of this machine, and at failures without faults, because the fault hit no pod"
     callers = "the timeouts and retries of the callers of the pods that the fault hit"
     return f"at {callers}, and at the charts and logs in report.html"
 

@@ -40,8 +40,8 @@ def lost_with_node(scene: Scene, name: str, facts: RecordedWorkload, seen: str) 
         return TrialCause("one-node", name, seen, f"remove {fields}, or let it allow several nodes", patch)
     if facts.claims and count > 1 and not facts.own_claims and not moved:
         change = (
-            f"all pods share the claim {facts.claims[0]}, whose volume is on one node; use a StatefulSet with "
-            "spec.volumeClaimTemplates, or a ReadWriteMany volume"
+            f"all pods share the claim {facts.claims[0]}, whose volume is on one node; use a ReadWriteMany volume "
+            "if the program can share its files, or else let it replicate its data"
         )
         return TrialCause("one-node", name, seen, change)
     if count == 1:
@@ -129,7 +129,7 @@ def budget_causes(scene: Scene) -> list[TrialCause]:
             seen = f"{budget.rule} requires {budget.required} of {budget.expected} pods, so the eviction was refused"
             change = "spec.maxUnavailable: 1" + ", instead of spec.minAvailable" * budget.rule.startswith("min")
             change += "; its only pod is then down during a drain" * (budget.expected == 1)
-            patch = {"maxUnavailable": 1, "minAvailable": None}
+            patch = {"maxUnavailable": 1, "minAvailable": None} if budget.expected > 1 else {}
             causes.append(TrialCause("blocking-budget", _budget_name(name), seen, change, patch))
     waiting = [cause for cause in pending_causes(scene, blocked.at_ns, is_stuck=True) if _owns(scene, cause, pods)]
     if not causes and not waiting and len(names) > len(pods) > 0:

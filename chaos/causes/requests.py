@@ -15,7 +15,7 @@ from chaos.causes.placement import lost_with_node, second_replica
 from chaos.causes.scene import SECOND, PodEnd, Scene
 from chaos.history import Op
 from chaos.judge.availability import Window
-from chaos.judge.objects import RecordedWorkload
+from chaos.judge.objects import POD_LABELS, RecordedWorkload
 
 __all__ = ["commonest_error", "is_dispensable", "probe_kills", "request_causes"]
 
@@ -147,7 +147,8 @@ def _failover_causes(scene: Scene, name: str, burst: Sequence[Op]) -> Iterator[T
     """Blame a Service that selected only the pod that the fault hit, as that of a database's primary does."""
     pods = scene.pods_before(name)
     for service, selector in scene.objects.selectors(name.partition("/")[0], scene.fault_ns).items():
-        if len(pods) < 2 or sum(selector <= set(pod.labels) for pod in pods) != 1:
+        is_for_one = any(label.startswith(POD_LABELS) for label in selector)
+        if is_for_one or len(pods) < 2 or sum(selector <= set(pod.labels) for pod in pods) != 1:
             continue
         for outage in scene.outages(name, selector):
             if any(Window(outage.begin_ns, outage.end_ns + _LAG_NS).holds(op.call_ns) for op in burst):

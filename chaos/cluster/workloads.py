@@ -75,6 +75,8 @@ def workload_of(pod: Pod) -> WorkloadName:
     meta = pod.metadata
     owners = sorted(meta.ownerReferences, key=lambda one: not one.controller)
     kind, name = (owners[0].kind, owners[0].name) if owners else ("Pod", meta.name)
+    if kind in MESSAGES and "." in owners[0].apiVersion:  # a custom kind with the name of a built-in one
+        kind += f".{owners[0].apiVersion.partition('/')[0]}"
     if kind == "ReplicaSet" and name.endswith(f"-{meta.labels.get('pod-template-hash')}"):
         kind, name = "Deployment", name.rpartition("-")[0]
     return WorkloadName(meta.namespace, kind, name)

@@ -13,7 +13,10 @@ from typing import Any, Final, Generic, TypeVar
 from chaos.history import ObjectSeen
 from controlplane.base.errors import ConfigError
 
-__all__ = ["Life", "Objects", "RecordedBudget", "RecordedPod", "RecordedService", "RecordedWorkload"]
+__all__ = ["POD_LABELS", "Life", "Objects", "RecordedBudget", "RecordedPod", "RecordedService", "RecordedWorkload"]
+
+#: A Service that selects by these labels is for one pod of a StatefulSet, and is down by design while this pod is.
+POD_LABELS: Final = ("statefulset.kubernetes.io/pod-name", "apps.kubernetes.io/pod-index")
 
 
 @dataclass(frozen=True, slots=True)

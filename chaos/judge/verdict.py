@@ -208,8 +208,9 @@ class _Trial:
             for finding, without in zip(self._failure_findings(seen), self._failure_findings(certain), strict=True)
         ]
         if "urls" in self._workload and self._faults:
-            since_fault = [op for op in ops if op.return_ns >= self._faults[0].at_ns]
-            findings += url_findings(since_fault, self.window, self._budgets, stalls)
+            # Without the earlier answers, an outage would seem to begin with the trial.
+            counted = [op for op in ops if op.return_ns >= self._faults[0].at_ns or op.outcome == "ok"]
+            findings += url_findings(counted, self.window, self._budgets, stalls)
         incident = incident_of(self._marks, self.window)
         findings += bystander_findings(ops, self._workload, incident, self._budgets, stalls)
         findings += path_findings(ops, self._marks, self.window.end_ns, self._budgets, stalls)

@@ -72,10 +72,10 @@ class AppSummary:
         for n, trial in enumerate(self.result.trials):
             alone = fold == 0 or (fold == 1 and trial.verdict is not Verdict.PASS)
             detail = n if alone else tuple(self._causes_of([trial])) if fold == 2 else None
-            groups.setdefault((trial.fault, trial.verdict, trial.is_void, detail), []).append(trial)
+            groups.setdefault((trial.fault, trial.verdict, trial.hit_no_pod, detail), []).append(trial)
         faults = list(dict.fromkeys(trial.fault for trial in self.result.trials))
         ordered = sorted(groups.values(), key=lambda same: faults.index(same[0].fault))
-        return [("no pod hit" if same[0].is_void else same[0].verdict.value, self._row(same)) for same in ordered]
+        return [("no pod hit" if same[0].hit_no_pod else same[0].verdict.value, self._row(same)) for same in ordered]
 
     def _causes_of(self, trials: Sequence[AppTrial]) -> list[int]:
         return sorted({self._numbers[cause.key] for trial in trials for cause in trial.causes})
@@ -110,7 +110,7 @@ class AppSummary:
 
     def verdict(self) -> str:
         """Return the sentence that follows the verdict."""
-        trials = [trial for trial in self.result.trials if not trial.is_void]
+        trials = [trial for trial in self.result.trials if not trial.hit_no_pod]
         passed, void = sum(trial.verdict is Verdict.PASS for trial in trials), len(self.result.trials) - len(trials)
         has_answers = any(not one.url.startswith("tcp:") for one in self.result.urls)
         is_known = has_answers or any(trial.is_checked for trial in self.result.trials)
@@ -127,7 +127,7 @@ class AppSummary:
             if (own := [url for url in urls if url.startswith(scheme)])
         ]
         is_checked = any(trial.is_checked for trial in self.result.trials)
-        return [*phrases, "your --check" if is_checked else "no data, because no --check ran"]
+        return [*phrases, "your --check" if is_checked else "not the stored data, which needs --check"]
 
 
 def _some(names: Sequence[str], most: int) -> str:

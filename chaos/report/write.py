@@ -113,7 +113,7 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
         tests=str(len(verdicts) + len(result.left_out)),
         failures=str(verdicts.count(Verdict.FAIL)),
         errors=str(verdicts.count(Verdict.INCONCLUSIVE)),
-        skipped=str(len(result.left_out) + sum(trial.is_void for trial in result.trials)),
+        skipped=str(len(result.left_out) + sum(trial.hit_no_pod for trial in result.trials)),
         time=f"{sum(trial.duration_s for trial in result.trials):.3f}",
     )
     for trial in result.trials:
@@ -126,7 +126,7 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
             ET.SubElement(case, "failure", message=message, type=kind).text = _clean(text)
         elif trial.verdict is Verdict.INCONCLUSIVE:
             ET.SubElement(case, "error", message=_clean(trial.doubt), type="INCONCLUSIVE").text = numbers
-        elif trial.is_void:
+        elif trial.hit_no_pod:
             ET.SubElement(case, "skipped", message="the fault hit no pod of the application")
         else:
             ET.SubElement(case, "system-out").text = numbers

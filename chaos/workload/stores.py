@@ -24,7 +24,7 @@ _STORES: Final = (
 #: The whole name must match, because an exporter or an operator of a database keeps no data.
 _STORE: Final = re.compile(rf"({'|'.join(_STORES)})(d|db|ql)?(-server|-stack|-[\d.]+)*")
 _SCRATCH: Final = re.compile(
-    r"^/(dev|proc|sys|run|var/run|var/lock|memfd:)\b|/\.?(tmp|temp|cache|logs?)(/|$)|\.(log|pid|lock)$"
+    r"^/(dev|etc|proc|sys|run|var/run|var/lock|memfd:)\b|/\.?(tmp|temp|cache|conf|logs?)(/|$)|\.(log|pid|lock)$"
 )
 
 
@@ -39,5 +39,5 @@ def store_of(container: Container) -> str:
 
 
 def is_scratch(path: str) -> bool:
-    """Report whether a path is one for temporary files, caches or logs."""
+    """Report whether a path is one for temporary files, caches, settings or logs."""
     return _SCRATCH.search(path) is not None

@@ -115,7 +115,7 @@ class UrlClient:
         self.target = target
         self.address = target.address or (url.raw_host or "", url.port or 0)
         self.only_connects = url.scheme == "tcp"
-        sent = url.with_path(target.path, keep_query=True) if target.path else url
+        sent = url.with_path(target.path, encoded=True, keep_query=True) if target.path else url
         self._head = (
             f"GET {sent.raw_path_qs} HTTP/1.1\r\nHost: {url.host_port_subcomponent}\r\n"
             "User-Agent: qd-chaos\r\nAccept: */*\r\n"

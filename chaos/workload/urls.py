@@ -97,7 +97,8 @@ class UrlUser:
         return "no client pod runs from which to send the request" if result is None else result[1]
 
     async def tolerates(self, part: str) -> bool:
-        """Report whether the server answers other requests while it has kept or slow connections."""
+        """Report whether the server answers other requests while it has kept or slow connections, and whether it
+        waits for a slow request."""
         began_s = self._clock.monotonic()
         if await self.failure():
             return False
@@ -116,7 +117,7 @@ class UrlUser:
                             return False
             except RequestError:
                 return False
-        return True
+        return part != SLOW or not (await self.request(SLOW) or ("", ""))[1]
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -241,7 +242,7 @@ class UrlClients:
 
     def _leave_out(self, url: str, part: str) -> None:
         kind = "kept connections" if part == KEPT else "slow requests"
-        text = f"{shown_url(url)} got no {kind}, because its server did not answer other requests beside them."
+        text = f"{shown_url(url)} got no {kind}, because its server ended them, or answered nobody else meanwhile."
         self._recorder.mark("run", 1, "clients-left-out", url=url, part=part, text=text)
 
     async def _repeat(self, user: UrlUser, part: str, rate_per_s: float, phase: float, stopping: asyncio.Event) -> None:

@@ -26,7 +26,7 @@ def no_waiting(monkeypatch):
 
 
 async def judged(port):
-    finder = answers.UrlFinder(Mock(), Mock(), APP, slack=10)
+    finder = answers.UrlFinder(Mock(), Mock(), slack=10)
     finder.locate = AsyncMock(side_effect=lambda route: TargetUrl(route.url, ("127.0.0.1", port), route.service))
     (url,) = await finder.wait(guess_routes(APP), are_guessed=True)
     return url.url, finder.notes

@@ -32,7 +32,7 @@ def test_definitions_and_configuration_precede_workloads_and_custom_resources() 
 def test_a_custom_resource_without_a_definition_is_left_out_with_a_note() -> None:
     found = app(ORDER, workload("web"))
     assert len(found.objects) == 1
-    assert "Order first was not applied" in found.notes[0]
+    assert "were left out: Order first" in found.notes[0]
 
 
 def test_objects_without_a_namespace_get_the_default_one(tmp_path: Path) -> None:

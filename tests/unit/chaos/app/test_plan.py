@@ -80,3 +80,10 @@ def test_an_unplugged_node_stays_away_longer_than_requests_may_fail(slack: int) 
     fault, wait, *_ = experiment.method
     assert fault.func == "node_death"
     assert wait.arguments["at_least_s"] > experiment.settings.budgets["urls_failing_s"] == 4 * slack
+
+
+@pytest.mark.parametrize(("fault", "subject"), [("kill", "shop/deployment/web"), ("unplug", "m1")])
+def test_a_fault_that_leaves_no_pod_may_cause_no_outage(fault: str, subject: str) -> None:
+    """Regression: a single replica that started quickly survived an unplug with three seconds of downtime."""
+    experiment = experiment_of(PlannedTrial(fault, subject), Conditions(leaves_no_pod=True, slack=3))
+    assert experiment.settings.budgets["urls_downtime_s"] == 0

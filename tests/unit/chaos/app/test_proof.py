@@ -50,7 +50,7 @@ async def test_a_cause_that_the_first_change_uncovers_is_tried_next() -> None:
 
 
 async def test_a_change_that_does_not_help_is_taken_back_before_the_others_are_measured() -> None:
-    proof, rounds = await proof_of(lambda made: trial(DROPS) if made else trial(SINGLE, DROPS))
+    proof, rounds = await proof_of(lambda made: trial(DROPS, failed=2) if made else trial(SINGLE, DROPS))
     assert rounds == [[SINGLE, DROPS], [SINGLE]]
     assert (proof.proven, list(proof.others)) == ([SINGLE], [DROPS.key])
 
@@ -61,6 +61,16 @@ async def test_a_change_that_does_not_help_is_taken_back_before_the_others_are_m
 async def test_a_repetition_that_loses_data_or_shows_nothing_proves_nothing(after) -> None:
     proof, _ = await proof_of(lambda made: trial(**after) if made else trial(SINGLE))
     assert (proof.proven, list(proof.others)) == ((), [SINGLE.key])
+
+
+async def test_a_change_that_only_trades_one_cause_for_another_is_not_proven() -> None:
+    proof, _ = await proof_of(lambda made: trial(replace(DROPS, patch={}), failed=9) if made else trial(SINGLE))
+    assert proof.proven == ()
+
+
+async def test_a_change_that_brings_an_earlier_cause_back_is_not_proven() -> None:
+    proof, _ = await proof_of(lambda made: trial(DROPS if len(made) == 1 else SINGLE, failed=1 if made else 10))
+    assert proof.proven == [SINGLE]
 
 
 async def test_the_fault_of_a_node_follows_the_pods() -> None:
@@ -77,7 +87,7 @@ async def test_an_error_in_a_later_round_keeps_what_was_proven() -> None:
     def outcome(made):
         if DROPS in made:
             raise NotWorkingError("the rollout hangs")
-        return trial(DROPS if made else SINGLE)
+        return trial(DROPS, failed=2) if made else trial(SINGLE)
 
     proof, _ = await proof_of(outcome)
     assert proof.proven == [SINGLE]

@@ -33,9 +33,11 @@ def test_subfolders_are_read_and_the_files_of_other_tools_are_skipped(tmp_path) 
 
 
 @pytest.mark.parametrize("text", ["apiVersion: v1\n\tkind: Service", "{kind: Service, metadata: {name: a}}"])
-def test_a_damaged_manifest_in_a_folder_is_an_error(tmp_path, text) -> None:
+def test_a_damaged_manifest_in_a_subfolder_is_an_error_unless_the_top_has_a_workload(tmp_path, text) -> None:
     with pytest.raises(ConfigError, match=r"bad\.yaml"):
-        read_application(folder(tmp_path, {"web.yaml": workload("web"), "a/bad.yaml": text}), "shop")
+        read_application(folder(tmp_path, {"a/web.yaml": workload("web"), "a/bad.yaml": text}), "shop")
+    (note,) = read_application(folder(tmp_path, {"complete.yaml": workload("web")}), "shop").notes
+    assert note.startswith("no subfolder was read")
 
 
 def test_a_base_is_read_only_through_its_overlay_and_two_overlays_are_refused(tmp_path, monkeypatch) -> None:

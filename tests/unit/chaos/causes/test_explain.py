@@ -255,3 +255,10 @@ def test_a_damaged_record_is_refused_with_its_field() -> None:
     run.history.objects[0] = replace(run.history.objects[0], facts={"replicas": "many"})
     with pytest.raises(ConfigError, match="Deployment web is damaged: replicas"):
         run.result()
+
+
+def test_the_time_before_a_fault_is_no_downtime() -> None:
+    """Regression: the judge added the steady period to an outage that began at the fault."""
+    run = Run().workload("web", "m1", "m2").trial("kill", WEB, "web-0").fail(0, 1)
+    run.history.marks[0].detail["budgets"]["urls_downtime_s"] = 1.5
+    assert run.result().verdict is Verdict.PASS

@@ -239,3 +239,15 @@ async def test_clients_that_would_block_a_single_threaded_server_are_left_out(
     history = load(recorder.path)
     assert {(op.part, op.error) for op in history.ops} == {(part, "") for part in parts}
     assert {mark.detail["part"] for mark in history.marks} == {NEW, KEPT, SLOW} - parts
+
+
+async def test_a_server_with_a_short_time_limit_for_headers_gets_no_slow_requests(monkeypatch) -> None:
+    """Regression: its slow requests failed without any fault, and so did every drain."""
+    monkeypatch.setattr(urls, "_SLOW_S", 30.0)
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async with asyncio.timeout(0.2):
+            await answering(OK)(reader, writer)
+
+    async with serving(handle) as address:
+        assert not await user_of(address).tolerates(SLOW)
