@@ -24,6 +24,7 @@ class LazyGroup(click.Group):
         table: maps each command's name to its module, its attribute there, and one line of help.
         hints: maps names of missing commands to advice on what to use instead.
         linux_only: the commands that other systems refuse, and never import.
+        sections: maps each heading of the help to the names of its commands. Other commands come last.
     """
 
     def __init__(
@@ -32,12 +33,14 @@ class LazyGroup(click.Group):
         table: Mapping[str, tuple[str, str, str]],
         hints: Mapping[str, str] | None = None,
         linux_only: Collection[str] = (),
+        sections: Mapping[str, Collection[str]] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self._table = table
         self._hints = hints or {}
         self._linux_only = linux_only
+        self._sections = sections or {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names in the table's order."""
@@ -76,8 +79,11 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help lines of the table, so that showing the help imports no command."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, text) for name, (_, _, text) in self._table.items()])
+        others = [name for name in self._table if all(name not in names for names in self._sections.values())]
+        width = max(map(len, self._table))
+        for heading, names in {**self._sections, "Other commands" if self._sections else "Commands": others}.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self._table[name][2]) for name in names])
 
 
 def _plain_switches(command: click.Command, words: list[str]) -> list[str]:

@@ -72,6 +72,16 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "api-resources": ("controlplane.cli.get", "api_resources", "List the kinds that the cluster serves"),
 }
 
+_SECTIONS = {
+    "Start here": ("local", "examples", "apply", "get", "status", "console"),
+    "Test applications, operators and clusters": ("chaos", "forecast", "operator", "envtest", "verify", "failpoints"),
+    "Work with objects": ("describe", "logs", "events", "scale", "rollout", "delete", "api-resources"),
+    "Set up machines": ("server", "token", "join", "address", "api-address", "doctor", "upgrade", "uninstall"),
+    "Maintain nodes": ("cordon", "uncordon", "drain", "rebalance", "images"),
+    "Maintain the control plane": ("member", "leader", "store", "certs", "prometheus"),
+    "Back up and recover": ("backup", "snapshot", "diff", "recover"),
+}
+
 #: Commands that run or manage the processes of a machine, with namespaces, cgroups and /proc.
 _LINUX_ONLY = ("server", "join", "upgrade", "doctor", "uninstall", "images", "local", "chaos", "operator")
 
@@ -97,6 +107,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     cls=LazyGroup,
     table=_COMMANDS,
     hints=_HINTS,
+    sections=_SECTIONS,
     linux_only=_LINUX_ONLY,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )

@@ -262,3 +262,8 @@ def test_the_time_before_a_fault_is_no_downtime() -> None:
     run = Run().workload("web", "m1", "m2").trial("kill", WEB, "web-0").fail(0, 1)
     run.history.marks[0].detail["budgets"]["urls_downtime_s"] = 1.5
     assert run.result().verdict is Verdict.PASS
+
+
+def test_requests_that_break_at_sigterm_are_blamed_on_it_although_the_server_exits_later() -> None:
+    run = Run().workload("web", "m1", "m2").trial("drain", "m1").end("web-0", 0.1, 5)
+    assert run.drop(1.8).causes() == [("dropped-at-sigterm", "web")]
