@@ -21,7 +21,7 @@ from chaos.run.steady_state import SteadyState
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["AppConductor", "check_without_fault"]
@@ -128,7 +128,20 @@ class AppConductor:
             return replace(given, within_s=await cluster.patiently(lambda: _drain_limit_s(cluster, step.subject)))
         if step.fault == "rollout":
             return replace(given, within_s=await cluster.patiently(lambda: _rollout_limit_s(cluster, step, given)))
-        return replace(given, leaves_no_pod=_leaves_no_pod(cluster, step))
+        victim = await cluster.patiently(lambda: _primary(cluster, step.subject)) if step.fault == "kill" else ""
+        return replace(given, leaves_no_pod=_leaves_no_pod(cluster, step), victim=victim)
+
+
+async def _primary(cluster: TestCluster, workload: str) -> str:
+    """Return a pod of the workload that is the only one behind a Service. The kill of a standby would show little."""
+    namespace = workload.partition("/")[0]
+    names = {pod.uid: pod.name for pod in cluster.pods.ready() if pod.workload == workload}
+    pods = [pod.metadata for pod in await list_messages(cluster.client, Pod, namespace) if pod.metadata.uid in names]
+    selectors = [set(one.spec.selector.items()) for one in await list_messages(cluster.client, Service, namespace)]
+    selected = ([pod for pod in pods if selector <= set(pod.labels.items())] for selector in selectors)
+    # Of two instances, the standby may have its own Service too. The primary is then usually the older one.
+    alone = sorted((own[0].creationTimestamp.seconds, names[own[0].uid]) for own in selected if len(own) == 1)
+    return alone[0][1] if alone else ""
 
 
 def _leaves_no_pod(cluster: TestCluster, step: PlannedTrial) -> bool:

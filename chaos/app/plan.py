@@ -131,6 +131,7 @@ class Conditions:
         check: the user's command, and ``environment`` its variables. Empty: there is no check.
         may_split_data: several pods may have different data, so one run of the check is not enough.
         leaves_no_pod: the fault hits all pods of a workload, so even a short outage is the manifest's fault.
+        victim: the pod to kill. Empty: any pod of the workload.
     """
 
     on_machines: bool = True
@@ -142,6 +143,7 @@ class Conditions:
     has_urls: bool = True
     may_split_data: bool = False
     leaves_no_pod: bool = False
+    victim: str = ""
 
 
 def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
@@ -172,7 +174,8 @@ def _method_of(step: PlannedTrial, given: Conditions) -> tuple[list[dict[str, An
     no_outage = {"urls_downtime_s": 0.0} if given.leaves_no_pod else {}
     match step.fault:
         case "kill":
-            method = [_action("kill", target=f"pod-of/{subject}"), _probe("containers_started_again")]
+            target = f"pod/{given.victim}" if given.victim else f"pod-of/{subject}"
+            method = [_action("kill", target=target), _probe("containers_started_again")]
             return method, {
                 **unjudged,
                 "urls_failing_s": _KILL_FAILING_S,

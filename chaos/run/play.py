@@ -21,7 +21,7 @@ from chaos.run.actions import ACTIONS, play_schedule
 from chaos.run.overload import observing_strain
 from chaos.run.probes import PROBES, states_of
 from chaos.run.providers import abridged, ask, described, is_tolerated
-from chaos.run.steady_state import ActivityResult, NotSteadyError, SteadyState, SteadyStateWatch
+from chaos.run.steady_state import ActivityResult, ClusterNotSteadyError, NotSteadyError, SteadyState, SteadyStateWatch
 from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
 from controlplane.base.cancellation import keep_cancellation
@@ -108,7 +108,7 @@ class _Play:
         except ImpossibleError as error:
             self._impossible(str(error))
         except _EXPECTED as error:
-            self._deviate(what, str(error))
+            self._failed(what, error)
         except (ConfigError, FaultError) as error:
             self._told.add(str(error))
             self._impossible(f"failed: {error}")
@@ -212,6 +212,12 @@ class _Play:
         self._trial.mark("impossible", reason=reason)
         self._trial.cluster.say(f"impossible: {reason}")
 
+    def _failed(self, what: str, error: Exception) -> None:
+        if self._experiment.settings.app and isinstance(error, ClusterNotSteadyError):
+            self._impossible(f"the temporary cluster did not recover, perhaps because this host is busy: {error}")
+        else:
+            self._deviate(what, str(error))
+
     def _deviate(self, what: str, text: str) -> None:
         self._log.deviations.append(f"{what}: {text}")
         self._told.add(text)
@@ -227,7 +233,7 @@ class _Play:
             await trial.undo_all()
             await self._steady_state.wait()
         except _EXPECTED as error:
-            self._deviate("back in the steady state", str(error))
+            self._failed("back in the steady state", error)
             return False
         except FaultError as error:
             self._deviate("undone", str(error))

@@ -26,7 +26,7 @@ from chaos.workload.paths import find_paths, request
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import QuarterdeckError, StatusError
 
-__all__ = ["ActivityResult", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
+__all__ = ["ActivityResult", "ClusterNotSteadyError", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
 
 _REPLICAS_TIMEOUT_S: Final = 45.0
 _NODES_TIMEOUT_S: Final = 30.0
@@ -42,6 +42,10 @@ _RECOUNT_S: Final = 0.5
 
 class NotSteadyError(QuarterdeckError):
     """The steady state was not reached in time. The message says what is missing, and which command shows more."""
+
+
+class ClusterNotSteadyError(NotSteadyError):
+    """A replica or a node is missing, which is not the fault of an application."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +70,7 @@ class SteadyState:
         if not await cluster.replicas.until_caught_up(_REPLICAS_TIMEOUT_S, lambda: local.check_alive(local.names)):
             answers = await cluster.replicas.statuses()
             serving = ", ".join(name for name, answer in answers.items() if answer.ready) or "none"
-            raise NotSteadyError(
+            raise ClusterNotSteadyError(
                 f"after {_REPLICAS_TIMEOUT_S:g} s, not every replica serves (serving: {serving}); see: qd status"
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
@@ -118,7 +122,7 @@ class SteadyState:
         deadline_s = self.cluster.clock.monotonic() + _NODES_TIMEOUT_S
         while not await node_ready(self.cluster.client, name):
             if self.cluster.clock.monotonic() > deadline_s:
-                raise NotSteadyError(f"after {_NODES_TIMEOUT_S:g} s, {name} is not Ready; see: qd get nodes")
+                raise ClusterNotSteadyError(f"after {_NODES_TIMEOUT_S:g} s, {name} is not Ready; see: qd get nodes")
             await self.cluster.clock.sleep(POLL_S)
 
     async def _until_pods_settled(self) -> None:
