@@ -9,12 +9,14 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from chaos.app.placement import Placement, move_address_from, placement_of, restore_placement
-from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, experiment_of, left_out
+from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, aimed, experiment_of, left_out
 from chaos.cluster.cluster import TestCluster
+from chaos.cluster.observe import ObservedPod
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload
 from chaos.experiment.file import Experiment
 from chaos.faults.objects import workload_in
 from chaos.history import Recorder
+from chaos.judge.objects import POD_LABELS
 from chaos.run.app_probes import run_check
 from chaos.run.play import TrialLog
 from chaos.run.steady_state import SteadyState
@@ -128,29 +130,22 @@ class AppConductor:
             return replace(given, within_s=await cluster.patiently(lambda: _drain_limit_s(cluster, step.subject)))
         if step.fault == "rollout":
             return replace(given, within_s=await cluster.patiently(lambda: _rollout_limit_s(cluster, step, given)))
-        victim = await cluster.patiently(lambda: _primary(cluster, step.subject)) if step.fault == "kill" else ""
-        return replace(given, leaves_no_pod=_leaves_no_pod(cluster, step), victim=victim)
+        backends = await cluster.patiently(lambda: _backends(cluster))
+        return aimed(step, given, backends, {url.service for url in cluster.target.urls})
 
 
-async def _primary(cluster: TestCluster, workload: str) -> str:
-    """Return a pod of the workload that is the only one behind a Service. The kill of a standby would show little."""
-    namespace = workload.partition("/")[0]
-    names = {pod.uid: pod.name for pod in cluster.pods.ready() if pod.workload == workload}
-    pods = [pod.metadata for pod in await list_messages(cluster.client, Pod, namespace) if pod.metadata.uid in names]
-    selectors = [set(one.spec.selector.items()) for one in await list_messages(cluster.client, Service, namespace)]
-    selected = ([pod for pod in pods if selector <= set(pod.labels.items())] for selector in selectors)
-    # Of two instances, the standby may have its own Service too. The primary is then usually the older one.
-    alone = sorted((own[0].creationTimestamp.seconds, names[own[0].uid]) for own in selected if len(own) == 1)
-    return alone[0][1] if alone else ""
-
-
-def _leaves_no_pod(cluster: TestCluster, step: PlannedTrial) -> bool:
-    """An unplug also disturbs the address of all URLs, so it counts only for a workload that a URL leads to."""
-    pods = cluster.pods.ready()
-    if step.fault == "kill":
-        return sum(pod.workload == step.subject for pod in pods) == 1
-    lost = {pod.workload for pod in pods} - {pod.workload for pod in pods if pod.node != step.subject}
-    return any("answers" in cluster.target.facts.get(name, ()) for name in lost)
+async def _backends(cluster: TestCluster) -> dict[str, list[ObservedPod]]:
+    """Return the application's Ready pods behind each Service, by its ``NAMESPACE/NAME``."""
+    labels = {pod.metadata.uid: set(pod.metadata.labels.items()) for pod in await list_messages(cluster.client, Pod)}
+    return {
+        f"{one.metadata.namespace}/{one.metadata.name}": [
+            pod
+            for pod in cluster.pods.ready()
+            if pod.namespace == one.metadata.namespace and labels.get(pod.uid, set()) >= set(one.spec.selector.items())
+        ]
+        for one in await list_messages(cluster.client, Service)
+        if one.spec.selector and not one.spec.selector.keys() & POD_LABELS
+    }
 
 
 async def _drain_limit_s(cluster: TestCluster, node: str) -> float:

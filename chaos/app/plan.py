@@ -9,13 +9,24 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from chaos.app.manifests import Application, Manifest
+from chaos.cluster.observe import ObservedPod
 from chaos.experiment.file import Experiment, parse
 from chaos.experiment.slack import eased
 from chaos.run.actions import catalogue
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at
 
-__all__ = ["FAULTS", "NODE_FAULTS", "Conditions", "PlannedTrial", "Schedule", "experiment_of", "left_out", "plan_steps"]
+__all__ = [
+    "FAULTS",
+    "NODE_FAULTS",
+    "Conditions",
+    "PlannedTrial",
+    "Schedule",
+    "aimed",
+    "experiment_of",
+    "left_out",
+    "plan_steps",
+]
 
 #: The kinds of faults, in the order of their trials. A rollout that hangs may end the run, so rollouts come late.
 FAULTS: Final = ("kill", "drain", "unplug", "rollout", "restore")
@@ -130,7 +141,7 @@ class Conditions:
         within_s: the time limit of a rollout, or the time for which budgets may refuse a drain.
         check: the user's command, and ``environment`` its variables. Empty: there is no check.
         may_split_data: several pods may have different data, so one run of the check is not enough.
-        leaves_no_pod: the fault hits all pods of a workload, so even a short outage is the manifest's fault.
+        leaves_no_pod: the fault hits all pods of a Service, so even a short outage is the manifest's fault.
         victim: the pod to kill. Empty: any pod of the workload.
     """
 
@@ -144,6 +155,21 @@ class Conditions:
     may_split_data: bool = False
     leaves_no_pod: bool = False
     victim: str = ""
+
+
+def aimed(
+    step: PlannedTrial, given: Conditions, backends: Mapping[str, Sequence[ObservedPod]], requested: Collection[str]
+) -> Conditions:
+    """Choose the victim of a kill, and find out whether a kill or an unplug leaves a Service without a pod.
+
+    A pod that is alone behind a Service is a primary, and the kill of a standby would show little. An unplug also
+    disturbs the address of all URLs, so only the ``requested`` Services count for it.
+    """
+    if step.fault == "kill":
+        alone = [pods[0].name for pods in backends.values() if [pod.workload for pod in pods] == [step.subject]]
+        return replace(given, victim=min(alone, default=""), leaves_no_pod=bool(alone))
+    nodes = [{pod.node for pod in backends.get(service, ())} for service in requested]
+    return replace(given, leaves_no_pod={step.subject} in nodes)
 
 
 def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:

@@ -76,6 +76,8 @@ def advised(cause: TrialCause, facts: RecordedWorkload, *, lost_data: bool) -> T
 
 def _for_the_only_copy(name: str, facts: RecordedWorkload, why: str) -> str:
     """Return the one change for all causes of a single pod with data."""
+    if facts.store.endswith("memcached"):  # it can neither save nor replicate its data
+        return f"do not just raise spec.replicas: {why}. Let its clients work without it, or shard their keys"
     instead = "".join(f" instead of the volume {one}" for one in (*_data_dirs(facts), *facts.host_paths)[:1])
     needs = [] if facts.claims else [f"a persistentVolumeClaim{instead}"]
     needs += ["spec.strategy.type: Recreate"] if "/deployment/" in name and facts.strategy != "Recreate" else []

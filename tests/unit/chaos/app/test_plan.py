@@ -6,7 +6,8 @@ import math
 
 import pytest
 
-from chaos.app.plan import FAULTS, Conditions, PlannedTrial, Schedule, experiment_of, plan_steps
+from chaos.app.plan import FAULTS, Conditions, PlannedTrial, Schedule, aimed, experiment_of, plan_steps
+from chaos.cluster.observe import ObservedPod
 from controlplane.base.errors import ConfigError
 from tests.unit.chaos.app.shop import app, workload
 
@@ -87,3 +88,11 @@ def test_a_fault_that_leaves_no_pod_may_cause_no_outage(fault: str, subject: str
     """Regression: a single replica that started quickly survived an unplug with three seconds of downtime."""
     experiment = experiment_of(PlannedTrial(fault, subject), Conditions(leaves_no_pod=True, slack=3))
     assert experiment.settings.budgets["urls_downtime_s"] == 0
+
+
+def test_a_kill_takes_the_primary_and_a_service_with_another_pod_is_not_left_empty() -> None:
+    standby, primary = (ObservedPod(n, f"db-{n}", f"m{n}", 0, True, False, workload="a/cluster/db") for n in "12")
+    backends = {"a/any": [standby, primary], "a/writes": [primary]}
+    assert aimed(PlannedTrial("kill", "a/cluster/db"), Conditions(), backends, ()).victim == "db-2"
+    unplugged = (aimed(PlannedTrial("unplug", "m2"), Conditions(), backends, [name]) for name in backends)
+    assert [one.leaves_no_pod for one in unplugged] == [False, True]
