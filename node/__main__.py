@@ -131,10 +131,15 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--pod-logs-dir",
     "pod_logs",
-    default="/var/log/pods",
-    show_default=True,
     type=click.Path(path_type=Path),
-    help="Container logs, for log collectors; with --runtime cri, if the agent may write there.",
+    help="Container logs for collectors, if the agent may write there; /dev/null: none.  [default: /var/log/pods, "
+    "except with --runtime process on loopback]",
+)
+@click.option(
+    "--kubelet-port",
+    type=click.IntRange(0, 65535),
+    help="Also serve the kubelet's metrics at this port, if it is free; 0: none. Needs TLS.  [default: 10250, except "
+    "on loopback]",
 )
 @click.option("--dns-address", default="", help="Address of the node's DNS for pods with their own network.")
 @click.option(
@@ -242,7 +247,8 @@ def main(
     images: Path | None,
     registries: Path | None,
     cri_socket: str,
-    pod_logs: Path,
+    pod_logs: Path | None,
+    kubelet_port: int | None,
     dns_address: str,
     discover: bool,
     start_alone: bool,
@@ -295,6 +301,7 @@ def main(
             registries=registries,
             cri_socket=cri_socket,
             pod_logs=pod_logs,
+            kubelet_port=kubelet_port,
             dns_address=dns_address,
             discover=discover,
             start_alone=start_alone,

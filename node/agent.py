@@ -136,7 +136,7 @@ class Agent:
             has_bad_disk=lambda: bool(self._disk.trouble),
         )
         if runtime is None and self._images:
-            runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.pod_logs)
+            runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.collected_logs)
         images = self._image_store(rand) if runtime is None else None
         self.runtime: Runtime = runtime or ProcessRuntime(
             self._layout,
@@ -146,6 +146,8 @@ class Agent:
             images=images,
             routing=self._network.routing,
             reserved=config.reserved,
+            pod_logs=config.collected_logs,
+            log_bytes_max=config.log_bytes_max,
         )
         self._image_server: ImageServer | None = None
         if images is not None:
@@ -377,6 +379,7 @@ class Agent:
             self._disk.start(listener)
             if self._node_http is not self._http:
                 await self._node_http.start()
+            await self._server.open_kubelet_port(self._config.kubelet_listen)
             async with standing_by(self.runtime, self.session, self._stop, self._clock) as has_started:
                 if not has_started:
                     return

@@ -13,9 +13,11 @@ from controlplane.base.process import LEVELS
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain, check_provider_id
 from controlplane.kube.quantity import to_nano
 from controlplane.network.kernel import CNI_FOLDER
+from controlplane.network.plan import KUBELET_PORT
 from controlplane.transport.tls import TlsFiles
 from node.rules.pressure import Threshold
 from node.rules.reserves import RESERVED
+from node.runtime import logs
 from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
@@ -69,8 +71,8 @@ class AgentConfig:
         registries: for ``process``, the file with mirrors, credentials and certificates of registries. None: use the
             file in ``QD_REGISTRIES``, or ``/etc/quarterdeck/registries.yaml``. See ``node.images.registries``.
         cri_socket: ``unix:///PATH`` of containerd or CRI-O, for ``cri``.
-        pod_logs: for ``cri``, the directory where log collectors look for container logs; they are in ``state_dir`` if
-            this agent may not write there.
+        pod_logs: the directory where log collectors look for container logs; see :attr:`collected_logs`.
+        kubelet_port: a second port for the kubelet's metrics; see :attr:`kubelet_listen`.
         dns_address: the address of this node's DNS server for pods with their own network; empty: ``host_ip``.
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
@@ -113,7 +115,7 @@ class AgentConfig:
     images: Path | None = None
     registries: Path | None = None
     cri_socket: str = "unix:///run/containerd/containerd.sock"
-    pod_logs: Path = Path("/var/log/pods")
+    pod_logs: Path | None = None
     dns_address: str = ""
     metrics_on_node_address: bool = False
     discover: bool = True
@@ -123,7 +125,7 @@ class AgentConfig:
     eviction: tuple[Threshold, ...] = ()
     eviction_transition_s: float = 300.0
     eviction_pod_grace_s_max: float = 0.0
-    log_bytes_max: int = 10 * 1024 * 1024
+    log_bytes_max: int = logs.BYTES_MAX
     log_files_max: int = 5
     log_level: str = "info"
     tls: TlsFiles | None = None
@@ -132,12 +134,31 @@ class AgentConfig:
     provider_id: str = ""
     start_alone: bool = True
     private_metrics: bool = False
+    kubelet_port: int | None = None
 
     @property
     def host_ip(self) -> str:
         """The IP address that ``listen`` binds. If ``listen`` binds all addresses, this is the loopback address."""
         host = split_address(self.listen)[0]
         return "127.0.0.1" if host in {"0.0.0.0", "::", "localhost"} else host
+
+    @property
+    def _shares_host(self) -> bool:
+        """Whether the agent listens on loopback, as the nodes of a local cluster do."""
+        return split_address(self.listen)[0].startswith(("127.", "localhost", "::1"))
+
+    @property
+    def collected_logs(self) -> Path | None:
+        """The directory of the logs for collectors. None: the logs are only in ``state_dir``."""
+        if self.pod_logs is None:
+            return None if self._shares_host and self.runtime != "cri" else Path("/var/log/pods")
+        return None if self.pod_logs == Path(os.devnull) else self.pod_logs
+
+    @property
+    def kubelet_listen(self) -> str:
+        """The address at which the Prometheus operator expects a kubelet's metrics. Empty: there is none."""
+        port = KUBELET_PORT if self.kubelet_port is None and not self._shares_host else self.kubelet_port
+        return f"{self.listen.rpartition(':')[0]}:{port}" if port else ""
 
     def validate(self) -> None:
         """Check every field.

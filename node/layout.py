@@ -15,6 +15,7 @@
         .agent/pod.json                 its address, and the time of its acceptance
         .agent/network.json             the helper of its network, if it has its own and runs as processes
         .agent/containers/ID.json       one run of a container: pid, pgid, start time, how it ended
+        .agent/log-copies               a link to its directory in /var/log/pods, with the default runtime
         .logs/NAME/ATTEMPT.log[.N]      output of a run; N counts rotations, 1 is the newest. With a container
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
         .words/NAME/ATTEMPT.message     termination message of a run
@@ -183,6 +184,9 @@ class Layout:
 
     def logs(self, uid: str) -> Path:
         return self.pod(uid) / ".logs"
+
+    def log_copies(self, uid: str) -> Path:
+        return self.pod(uid) / ".agent" / "log-copies"
 
     def log(self, uid: str, name: str, attempt: int) -> Path:
         return self.logs(uid) / _safe("container", name) / f"{attempt}.log"

@@ -33,7 +33,9 @@ from controlplane.local.ports import free_port
 from controlplane.local.processes import Processes
 from controlplane.local.procfs import boot_id
 from controlplane.local.spec import STORE_VARIABLE
+from node.layout import Layout
 from node.runtime import procs
+from node.runtime.pod_logs import PodLogs
 
 __all__ = ["PATIENCE_S", "Machines", "machines_on", "own_environment", "qd_program"]
 
@@ -380,4 +382,6 @@ def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator
             for name in names:
                 made.die(name)
             made.stop_etcd()
+            for pod in folder.glob("*/node/pods/*/"):  # the machines share /var/log with this host
+                PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
             unmount_below(folder)

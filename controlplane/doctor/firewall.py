@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from ipaddress import IPv4Network
 from typing import Final
@@ -16,6 +16,7 @@ from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole
 from controlplane.doctor.network import TCP_PORTS, UDP_PORTS
 from controlplane.network.commands import NetworkError
 from controlplane.network.firewall import Firewall
+from controlplane.network.plan import KUBELET_PORT
 
 __all__ = ["rules"]
 
@@ -50,9 +51,14 @@ def rules(role: MachineRole, host: Host) -> CheckReport:
         for problem in Firewall().problems(IPv4Network(role.pods)):
             what, _, fix = problem.partition(": run ")
             defects.append(Defect(what, fix.replace("`", "").replace(", and add", "  # and add")))
+    summary = "no rule of this machine blocks the cluster"
     if "-P FORWARD DROP" in iptables:
-        return CheckReport("iptables has the policy FORWARD DROP; the agent adds rules for pods", defects)
-    return CheckReport("no rule of this machine blocks the cluster", defects)
+        summary = "iptables has the policy FORWARD DROP; the agent adds rules for pods"
+    # The cluster works without this port, so it is no defect.
+    extra = [replace(needed[0], ports=range(KUBELET_PORT, KUBELET_PORT + 1))]
+    for one in (*_closed_by_iptables(extra, iptables), *_closed_by_nftables(extra, host, has_iptables=bool(iptables))):
+        summary += f"; for kube-prometheus-stack, run `{one.fix}`"
+    return CheckReport(summary, defects)
 
 
 def _openings(role: MachineRole, host: Host) -> list[_Opening]:

@@ -27,6 +27,7 @@ __all__ = [
     "ADDRESS_ANNOTATION",
     "BRIDGE",
     "FILTER_TABLE",
+    "KUBELET_PORT",
     "MASQUERADE_MARK",
     "POD_LINKS",
     "TUNNEL",
@@ -54,6 +55,8 @@ POD_LINKS: Final = "qdpod"
 #: The mark of packets whose source address must be replaced. It is kube-proxy's bit, which other programs do not use.
 MASQUERADE_MARK: Final = "0x4000"
 TUNNEL_PORT: Final = 7409
+#: The Prometheus operator scrapes this port of each node, whatever port the Node names.
+KUBELET_PORT: Final = 10250
 #: The nftables table. The names of the Service proxies' tables contain no hyphen.
 FILTER_TABLE: Final = "quarterdeck-network"
 #: The headers that the tunnel adds to each packet: IP, UDP, VXLAN and Ethernet.

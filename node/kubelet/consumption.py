@@ -138,8 +138,8 @@ class Consumption:
     ) -> int:
         uid, seen = facts.pod.metadata.uid, set[int]()
         own = {os.path.realpath(self._layout.pod(uid)), *layers}
-        if self._layout.logs(uid).is_symlink():
-            own.add(os.path.realpath(self._layout.logs(uid)))
+        links = self._layout.logs(uid), self._layout.log_copies(uid)
+        own.update(os.path.realpath(link) for link in links if link.is_symlink())
         used = sum(disk.amount(found, seen) for top in own for found in disk.walk(top))
         if facts.has_ended:
             return used  # an eviction would not free its other files

@@ -146,7 +146,8 @@ class Evictions:
         await asyncio.to_thread(_remove_written, self._layout, worker)
         if self._runtime is None or "DiskPressure" not in self.pressures:
             return
-        await asyncio.to_thread(_cut_logs, self._layout.logs(worker.uid))
+        for logs in (self._layout.logs(worker.uid), self._layout.log_copies(worker.uid)):
+            await asyncio.to_thread(_cut_logs, logs)
         for info in self._runtime.list_containers():
             if info.pod_uid == worker.uid and info.log_is_cri:  # only its removal frees a container's writable layer
                 try:

@@ -7,6 +7,6 @@
 - Commands, probes and hooks: ``entering``, ``execute``.
 - Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``.
 - Limits: ``run_limits``, ``control_groups``, ``priorities``, ``memory``, ``available_memory``.
-- Output: ``logs``, ``log_times``, ``log_watcher``.
+- Output: ``logs``, ``log_times``, ``log_watcher``. ``pod_logs`` keeps the directories for log collectors.
 - Linux: ``procs``, ``signals``, ``kernel``.
 """

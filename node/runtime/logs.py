@@ -25,8 +25,21 @@ from typing import Final
 from controlplane.base.clock import Clock
 from node.runtime.log_times import LogTimes, time_text
 
-__all__ = ["FOLLOW_POLL_S", "Reading", "follow", "generations", "head", "note_growth", "read", "rotate", "tail"]
+__all__ = [
+    "BYTES_MAX",
+    "FOLLOW_POLL_S",
+    "Reading",
+    "follow",
+    "generations",
+    "head",
+    "note_growth",
+    "read",
+    "rotate",
+    "tail",
+]
 
+#: The default size at which a log is rotated.
+BYTES_MAX: Final = 10 * 1024 * 1024
 #: The polling interval for a log that is followed.
 FOLLOW_POLL_S: Final = 0.1
 _CHUNK_BYTES: Final = 64 * 1024

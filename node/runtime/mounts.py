@@ -233,7 +233,14 @@ class MountNamespaces:
         return None
 
     def spawn(
-        self, start: ProcessStart, *, marks: Mapping[str, str], stdin: int, stdout: int, terminal: bool = False
+        self,
+        start: ProcessStart,
+        *,
+        marks: Mapping[str, str],
+        stdin: int,
+        stdout: int,
+        stderr: int = subprocess.STDOUT,
+        terminal: bool = False,
     ) -> tuple[int, int]:
         """Start a process. Return its PID, and a descriptor for a ``HelperLink``.
 
@@ -259,6 +266,7 @@ class MountNamespaces:
                     cwd="/",
                     stdin=stdin,
                     stdout=stdout,
+                    stderr=stderr,
                     terminal=terminal,
                     keep=(told, theirs, *joined),
                 )

@@ -55,6 +55,7 @@ from node.runtime.execute import ProcessCommand, resize, run_command, sweep
 from node.runtime.image_users import plan_container
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces
+from node.runtime.pod_logs import PodLogs
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from node.runtime.record import ContainerRecord
@@ -64,7 +65,7 @@ from node.runtime.runs import ContainerRun
 from node.runtime.seccomp.containers import filter_of
 from node.runtime.signals import stop_signal_number
 from node.runtime.starting import HelperStarts
-from node.runtime.stdio import open_input, open_terminal, standard_streams
+from node.runtime.stdio import container_streams, open_input, open_terminal
 
 __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
@@ -98,6 +99,8 @@ class ProcessRuntime:
         find_namespaces: Callable[[], Awaitable[MountNamespaces | None]] = MountNamespaces.find,
         routing: Callable[[], Routing | None] = lambda: None,
         reserved: Collection[str] = (),
+        pod_logs: Path | None = None,
+        log_bytes_max: int = logs.BYTES_MAX,
     ) -> None:
         """Create the runtime.
 
@@ -107,7 +110,11 @@ class ProcessRuntime:
             find_namespaces: finds the supported kind of mount namespaces. It is called once, by :meth:`start`.
             routing: returns the settings of routed pod networks; None: new pods get no such network.
             reserved: the resources that containers must leave for the machine, as in ``--reserve``.
+            pod_logs: the directory for the copies of logs that collectors read; None: new runs get no copy.
+            log_bytes_max: the size at which such a copy is rotated.
         """
+        self._pod_logs = PodLogs(layout.log_copies, pod_logs)
+        self._log_bytes_max = log_bytes_max
         self._images = images
         self._images_watch: asyncio.Task[None] | None = None
         self._find_namespaces = find_namespaces if mounts else _no_namespaces
@@ -220,10 +227,18 @@ class ProcessRuntime:
             self._layout.make_pod(config.uid)
         except OSError as error:
             raise ContainerRuntimeError(NO_SANDBOX, f"pod directory: {error}") from error
+        await self._change_log_copies(lambda: self._pod_logs.make(config.pod))  # this pod may mount /var/log/pods
         is_routed = await self._found_namespaces() is not None and await self._routed.make(config)
         if not is_routed and has_own_network(config.pod) and self._images is not None:
             await self._make_network(config)
         return config.ip
+
+    async def _change_log_copies(self, change: Callable[[], None]) -> None:
+        """Change ``/var/log``. A full or read-only disk there must not keep a pod from starting or ending."""
+        try:
+            await asyncio.to_thread(change)
+        except OSError as error:
+            log.warning("event=log_copies_not_changed why=%s", error)
 
     async def _make_network(self, config: SandboxConfig) -> None:
         """Create a network for a pod if this machine supports it."""
@@ -243,6 +258,7 @@ class ProcessRuntime:
         await self._starts.remove(uid)
         await self._networks.remove(uid)
         self._routed.remove(uid)
+        await self._change_log_copies(lambda: self._pod_logs.remove(uid))
         try:
             unmount_below(self._layout.volumes(uid))  # volumes in memory
             await asyncio.to_thread(remove_tree, self._layout.pod(uid))
@@ -337,7 +353,7 @@ class ProcessRuntime:
     ) -> str:
         """Save the record of a run that can now be started. Return its ID."""
         record = ContainerRecord(
-            id=self._rand.token(16).hex(),
+            id=self._rand.token(32).hex(),  # collectors expect 64 digits in the names in /var/log/containers
             pod_uid=uid,
             name=config.name,
             attempt=config.attempt,
@@ -378,10 +394,12 @@ class ProcessRuntime:
             network = await self._networks.path(uid, config.tell)
         if not network and has_own_network(config.pod) and (why := self._networks.why_none):
             config.tell("Warning", "NetworkProblem", f"The pod shares the ports of its host: {why}")
+        if copy := self._pod_logs.make_copy(config.pod, run.record.info):
+            run.log_copy = str(copy), str(self._log_bytes_max)
         given = -1
         try:
             if config.tty and run.root is None:
-                given, helper_pid = open_terminal(run.record, config)
+                given, helper_pid = open_terminal(run, config)
                 run.update(helper_pid=helper_pid)
             elif config.stdin and config.stdin_once and not config.tty:
                 given, helper_pid = open_input(run.record)
@@ -389,7 +407,7 @@ class ProcessRuntime:
             if run.record.namespaces:
                 why = await self._starts.start(run, config, given, network, self._runs.values())
             else:
-                self._record_start(run, config, _spawn(run.record, config, given), config.open_files_max)
+                self._record_start(run, config, _spawn(run, config, given), config.open_files_max)
                 why = ""
         except OSError as error:
             why = f"cannot run {config.argv[0]!r}: {error.strerror or error}"
@@ -467,6 +485,7 @@ class ProcessRuntime:
         self._layout.record(run.record.pod_uid, container_id).unlink(missing_ok=True)
         for path in (*logs.generations(Path(run.record.log_path)), self._last_words(run.record)):
             path.unlink(missing_ok=True)
+        await self._change_log_copies(lambda: self._pod_logs.remove_copy(run.record.info))
 
     async def wait(self, container_id: str) -> ContainerInfo:
         run = self._run(container_id)
@@ -687,14 +706,16 @@ async def _no_namespaces() -> None:
     """Return None, because the configuration disables mount namespaces."""
 
 
-def _spawn(record: ContainerRecord, config: ContainerConfig, given: int) -> int:
+def _spawn(run: ContainerRun, config: ContainerConfig, given: int) -> int:
+    record = run.record
     env = {**config.env, procs.MARKER: record.id}
-    with standard_streams(record, config, given) as (stdin, stdout):
+    with container_streams(run, config, given) as (stdin, stdout, stderr):
         return procs.spawn(
             config.argv,
             env=env,
             cwd=record.cwd,
             stdout=stdout,
+            stderr=stderr,
             stdin=stdin,
             run_as=config.run_as,
             terminal=config.tty,

@@ -31,6 +31,8 @@ class ContainerRun:
         self.starting: asyncio.Task[None] | None = None
         self.ended = asyncio.Event()
         self.pidfd = -1
+        #: The arguments COPY and BYTES of ``terminal_helper``; empty: the log gets no copy for collectors.
+        self.log_copy: tuple[str, ...] = ()
         self.out_of_memory = False
         #: Running commands of clients in this container.
         self.commands: list[ProcessCommand] = []

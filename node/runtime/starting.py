@@ -14,7 +14,7 @@ from node.runtime.helper_link import HelperLink
 from node.runtime.mounts import MountNamespaces, ProcessStart
 from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
 from node.runtime.runs import ContainerRun
-from node.runtime.stdio import hold_terminal, open_output, standard_streams
+from node.runtime.stdio import container_streams, hold_terminal
 
 __all__ = ["HelperStarts"]
 
@@ -113,7 +113,7 @@ class HelperStarts:
 
     def _take_terminal(self, run: ContainerRun, config: ContainerConfig, terminal: int) -> None:
         try:
-            run.update(helper_pid=hold_terminal(run.record, config, terminal))
+            run.update(helper_pid=hold_terminal(run, config, terminal))
         finally:
             os.close(terminal)
         self._save(run)
@@ -142,12 +142,6 @@ class HelperStarts:
         is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
         run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
         spawn = MountNamespaces(record.namespaces).spawn
-        with standard_streams(record, config, given) as (stdin, stdout):
-            if run.root is None or config.tty:
-                return spawn(start, marks=marks, stdin=stdin, stdout=stdout, terminal=config.tty and run.root is None)
-            output, writer = open_output(stdout, config.run_as)
-            run.update(writer_pid=writer)
-            try:
-                return spawn(start, marks=marks, stdin=stdin, stdout=output)
-            finally:
-                os.close(output)
+        with container_streams(run, config, given) as (stdin, stdout, stderr):
+            terminal = config.tty and run.root is None
+            return spawn(start, marks=marks, stdin=stdin, stdout=stdout, stderr=stderr, terminal=terminal)

@@ -15,21 +15,22 @@ from node.runtime import procs
 from node.runtime.base import ContainerConfig
 from node.runtime.mounts import python_environment
 from node.runtime.record import ContainerRecord
+from node.runtime.runs import ContainerRun
 
-__all__ = ["hold_terminal", "open_input", "open_output", "open_terminal", "standard_streams"]
+__all__ = ["container_streams", "hold_terminal", "open_input", "open_terminal"]
 
 _FOR_EVER_S = (1 << 31) - 1
 _TERMINAL_HELPER = Path(__file__).with_name("terminal_helper.py")
 
 
-def open_terminal(record: ContainerRecord, config: ContainerConfig) -> tuple[int, int]:
+def open_terminal(run: ContainerRun, config: ContainerConfig) -> tuple[int, int]:
     """Open a terminal for a container. Return the container's end, and the PID of the process that holds the other end.
     Raises OSError."""
     ours, theirs = os.openpty()
     try:
         if config.run_as and os.geteuid() == 0:
             os.fchown(theirs, config.run_as[0], config.run_as[1])
-        return theirs, hold_terminal(record, config, ours)
+        return theirs, hold_terminal(run, config, ours)
     except OSError:
         os.close(theirs)
         raise
@@ -37,32 +38,43 @@ def open_terminal(record: ContainerRecord, config: ContainerConfig) -> tuple[int
         os.close(ours)
 
 
-def hold_terminal(record: ContainerRecord, config: ContainerConfig, terminal: int) -> int:
+def hold_terminal(run: ContainerRun, config: ContainerConfig, terminal: int) -> int:
     """Start the process that holds the agent's end of a container's terminal. Return its PID. Raises OSError."""
-    argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(terminal)]
-    with standard_streams(record, config, -1) as (stdin, stdout):
+    argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(terminal), *run.log_copy]
+    with _standard_streams(run.record, config, -1) as (stdin, stdout):
         return procs.spawn(argv, env=python_environment(), cwd="/", stdin=stdin, stdout=stdout, keep=[terminal])
 
 
-def open_output(log_file: int, owner: Sequence[int]) -> tuple[int, int]:
-    """Open a pipe to a log. Return its writing end, and the PID of the process that copies the data to the log.
+@contextlib.contextmanager
+def container_streams(run: ContainerRun, config: ContainerConfig, given: int) -> Iterator[tuple[int, int, int]]:
+    """Yield a container's standard input, output and error, and start the process that writes its log if it needs one.
 
-    The pipe is necessary because scripts in images open /dev/stderr by name. If it were the log file, this would
-    truncate the log. Raises OSError.
+    Scripts in images open /dev/stderr by name, which would truncate a log file, so they get a pipe. The copy for
+    collectors names the stream of each line, which takes two pipes. Raises OSError.
     """
+    with _standard_streams(run.record, config, given) as (stdin, output), contextlib.ExitStack() as opened:
+        if config.tty or (run.root is None and not run.log_copy):
+            yield stdin, output, output
+            return
+        pipes = [opened.enter_context(_pipe(config.run_as)) for _ in range(2 if run.log_copy else 1)]
+        ours, theirs = zip(*pipes, strict=True)
+        argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), ",".join(map(str, ours)), *run.log_copy]
+        run.update(writer_pid=procs.spawn(argv, env=python_environment(), cwd="/", stdout=output, keep=ours))
+        yield stdin, theirs[0], theirs[-1]
+
+
+@contextlib.contextmanager
+def _pipe(owner: Sequence[int]) -> Iterator[tuple[int, int]]:
     ours, theirs = os.pipe()
     try:
         if os.geteuid() != 0:
             os.fchmod(theirs, 0o666)  # for subordinate IDs; other users of the host cannot reach the pipe
         elif owner:
             os.fchown(theirs, owner[0], owner[1])
-        argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(ours)]
-        return theirs, procs.spawn(argv, env=python_environment(), cwd="/", stdout=log_file, keep=[ours])
-    except OSError:
-        os.close(theirs)
-        raise
+        yield ours, theirs
     finally:
         os.close(ours)
+        os.close(theirs)
 
 
 def open_input(record: ContainerRecord) -> tuple[int, int]:
@@ -81,7 +93,7 @@ def open_input(record: ContainerRecord) -> tuple[int, int]:
 
 
 @contextlib.contextmanager
-def standard_streams(record: ContainerRecord, config: ContainerConfig, given: int) -> Iterator[tuple[int, int]]:
+def _standard_streams(record: ContainerRecord, config: ContainerConfig, given: int) -> Iterator[tuple[int, int]]:
     """Yield the descriptors of a container's input and output. ``given`` is its terminal or its standard input; -1: the
     container has neither."""
     if given >= 0 and config.tty:

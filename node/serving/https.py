@@ -1,5 +1,5 @@
-"""The part of the kubelet's HTTPS API that the agent serves on its gRPC port: ``/metrics``, the paths below it, and
-``/stats/summary``.
+"""The part of the kubelet's HTTPS API that the agent serves on its gRPC port and on port 10250: ``/metrics``, the
+paths below it, and ``/stats/summary``.
 
 A caller presents a client certificate or a bearer token, and needs the permission to get ``nodes/metrics`` or
 ``nodes/stats`` of this node. The replicas decide both, as for a kubelet. If no replica answers, the request is refused.

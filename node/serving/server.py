@@ -120,6 +120,7 @@ class AgentServer(AgentServicer):
             self._https = HttpsApi(tls.identity.name, Reviews(replicas, tls), usage_paths, clock, more_metrics)
         self._watching: list[asyncio.Task[None]] = []
         self._server: grpc.aio.Server | None = None
+        self._kubelet_server: grpc.aio.Server | None = None
         self.port = 0
         #: The answer of ``Identify``, which the agent fills in.
         self.identity = IdentifyResponse()
@@ -129,7 +130,8 @@ class AgentServer(AgentServicer):
         if self._https is None:
             self._server = new_server(replace(_OPTIONS, front="grpcio"))
         else:
-            self._server = new_server(_OPTIONS, http1=await self._https.start())
+            http = await self._https.start()
+            self._server, self._kubelet_server = new_server(_OPTIONS, http1=http), new_server(_OPTIONS, http1=http)
         add_AgentServicer_to_server(self, self._server)
         try:
             if self._tls is None:
@@ -145,14 +147,23 @@ class AgentServer(AgentServicer):
         await self._server.start()
         self._watching = [asyncio.create_task(self._usage.run())]
 
+    async def open_kubelet_port(self, listen: str) -> None:
+        """Serve the HTTPS paths at a second address, without gRPC. A busy port is not tried again, because that would
+        take it from a kubelet that restarts."""
+        if listen and self._kubelet_server is not None:
+            try:
+                listen_on(self._kubelet_server, listen, self._tls, accept_tokens=True)
+                await self._kubelet_server.start()
+            except ConfigError:
+                log.warning("event=kubelet_port_busy address=%s: free the port and restart the agent", listen)
+
     async def stop(self) -> None:
-        """Close the port, and end all streams."""
+        """Close the ports, and end all streams."""
         for task in self._watching:
             task.cancel()
         await asyncio.gather(*self._watching, return_exceptions=True)
-        if self._server is not None:
-            await self._server.stop(grace=0.2)
-            self._server = None
+        await asyncio.gather(*(one.stop(grace=0.2) for one in (self._server, self._kubelet_server) if one is not None))
+        self._server = self._kubelet_server = None
         if self._https is not None:
             await self._https.stop()
 

@@ -33,6 +33,7 @@ from node.ingress import connections as ingress_connections
 from node.ingress import exchange as ingress_exchange
 from node.ingress import forward as ingress_forward
 from node.ingress import server as ingress
+from node.runtime import terminal_helper
 from node.serving import exec as node_exec
 from node.serving import forward as node_forward
 from tests.manual.markdown import table
@@ -145,6 +146,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
     },
     "Nodes": {
         "revoked names; a machine has two": revocations.REVOKED_NAMES_MAX,
+        "bytes of a record in `/var/log/pods`; longer lines are split": terminal_helper._LINE_BYTES_MAX,
         "`exec` and `attach`": node_exec._OPEN_MAX,
         "`port-forward` connections": node_forward._CONNECTIONS_MAX,
         "waiting DNS queries": dns_server._QUERIES_MAX,

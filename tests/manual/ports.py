@@ -8,7 +8,7 @@ from controlplane.local import prometheus
 from controlplane.local.spec import plan
 from controlplane.machine.movable.frames import ETHERTYPE
 from controlplane.machine.settings import MachineSettings
-from controlplane.network.plan import TUNNEL_PORT
+from controlplane.network.plan import KUBELET_PORT, TUNNEL_PORT
 from tests.manual.markdown import table
 
 _CLIENT = "Kubernetes API, etcd API and the sessions of agents"
@@ -36,6 +36,11 @@ def page() -> Iterator[str]:
             (f"TCP {_ports([machine.peer])}", _PEER, "other replicas"),
             (f"TCP {_ports([machine.agent])}", _AGENT, "replicas, other agents"),
             (f"TCP {_ports([machine.agent_http])}", _AGENT_HTTP, "Prometheus"),
+            (
+                f"TCP {KUBELET_PORT}",
+                "the kubelet's metrics, if the port is free; `--port` does not move it",
+                "[kube-prometheus-stack](../operating/add-ons.md#kube-prometheus-stack), from all machines",
+            ),
             (f"UDP {TUNNEL_PORT}", "VXLAN tunnel between pods of different subnets", "all machines"),
             (f"UDP {_ports([machine.client])}", "broadcasts that find replicas at new addresses", "all machines"),
         ),

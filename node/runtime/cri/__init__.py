@@ -6,5 +6,5 @@ files.
 
 - The connection: ``client``, ``health``.
 - Mounts: ``image_volumes``, ``parts`` (``subPath``).
-- ``pod_logs`` stores logs where log collectors expect them, and ``leftovers`` kills processes that containerd has lost.
+- ``leftovers`` kills processes that containerd has lost.
 """

@@ -67,9 +67,9 @@ from node.runtime.cri.messages import (
     sandbox_config,
 )
 from node.runtime.cri.parts import hold, let_go
-from node.runtime.cri.pod_logs import PodLogs
 from node.runtime.cri.streams import StreamedCommand
 from node.runtime.last_words import make_last_words, why_ended
+from node.runtime.pod_logs import PodLogs
 
 __all__ = ["CriRuntime"]
 
@@ -141,7 +141,7 @@ class CriRuntime:
         #: The name and version of the container runtime, after its first answer.
         self.name, self.version = "cri", ""
         self._layout = layout
-        self._pod_logs = PodLogs(layout, pod_logs)
+        self._pod_logs = PodLogs(layout.logs, pod_logs)
         self._clock = clock
         self._client = CriClient(address)
         self._images = Images(self._client, clock)

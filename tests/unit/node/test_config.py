@@ -76,3 +76,19 @@ def test_taints_that_the_api_would_refuse_as_duplicates_are_refused(tmp_path: Pa
 def test_a_wrong_label_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="--label"):
         parse_labels((text,))
+
+
+@pytest.mark.parametrize(
+    ("fields", "logs", "listen"),
+    [
+        ({"listen": "10.0.0.1:7413"}, Path("/var/log/pods"), "10.0.0.1:10250"),
+        ({"listen": "[fd00::1]:7413"}, Path("/var/log/pods"), "[fd00::1]:10250"),
+        ({"listen": "10.0.0.1:7413", "pod_logs": Path("/dev/null"), "kubelet_port": 0}, None, ""),
+        ({}, None, ""),
+        ({"runtime": "cri"}, Path("/var/log/pods"), ""),
+        ({"pod_logs": Path("/logs"), "kubelet_port": 9}, Path("/logs"), "127.0.0.1:9"),
+    ],
+)
+def test_agents_on_loopback_take_the_kubelets_port_and_folder_only_if_asked(tmp_path, fields, logs, listen) -> None:
+    made = AgentConfig("n1", ("127.0.0.1:1",), tmp_path, **fields)
+    assert (made.collected_logs, made.kubelet_listen) == (logs, listen)

@@ -21,6 +21,7 @@ from controlplane.base.http import ObservabilityServer
 from controlplane.base.identity import ADMINS, USERS, Identity, member, node, user
 from controlplane.base.pki import read_certificate
 from controlplane.client import reviews
+from controlplane.local.ports import free_port
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.api_pb2 import UsageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
@@ -63,7 +64,7 @@ class Rig:
         self.stack.push_async_callback(server.stop)
         return f"127.0.0.1:{server.port}"
 
-    async def start_agent(self, *replicas: str) -> None:
+    async def start_agent(self, *replicas: str, kubelet_listen: str = "") -> None:
         pods, runtime = SimpleNamespace(workers={}), SimpleNamespace(list_containers=list)
         stats = NodeStats("n1", self.layout, pods, runtime, UsageMeter(pods, runtime, self.clock), self.clock)
         paths = UsagePaths(stats, self.clock)
@@ -71,6 +72,7 @@ class Rig:
         agent = AgentServer(pods, runtime, self.clock, self.tls(node("n1")), replicas=replicas, usage_paths=paths)
         await agent.start("127.0.0.1:0")
         self.stack.push_async_callback(agent.stop)
+        await agent.open_kubelet_port(kubelet_listen)
         self.port = agent.port
 
     async def get(self, who: Identity | None = None, token: str = "", path: str = "/metrics/resource") -> Any:
@@ -251,3 +253,20 @@ def test_an_idle_container_has_some_processor_time() -> None:
 def test_a_replaced_pod_of_the_same_name_is_left_out() -> None:
     new, old = ContainerTotals("shop", "web", "main", 2, 0, 1), ContainerTotals("shop", "web", "main", 1, 0, 9)
     assert samples(new, old) == samples(new)
+
+
+async def test_the_kubelet_port_has_the_same_paths_and_guard(rig: Rig) -> None:
+    replica, port = await rig.start_replica(), free_port()
+    await rig.start_agent(replica, kubelet_listen=f"127.0.0.1:{port}")
+    rig.port = port
+    assert [(await rig.get(who))[0] for who in (None, ALICE)] == [401, 403]
+    await rig.gate.let(READ_METRICS)
+    for path in ("", "/cadvisor", "/probes", "/resource"):
+        assert (await rig.get(ALICE, path=f"/metrics{path}"))[0] == 200
+
+
+async def test_a_busy_kubelet_port_is_only_logged(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    replica = await rig.start_replica()
+    await rig.start_agent(replica, kubelet_listen=replica)
+    assert "event=kubelet_port_busy" in caplog.text
+    assert (await rig.get(user("root", [ADMINS])))[0] == 200
