@@ -169,6 +169,10 @@ class CliSettings:
             f"`{hints.start()}`, or give the addresses of one with --endpoints HOST:PORT,HOST:PORT or QD_ENDPOINTS"
         )
 
+    def has_cluster(self) -> bool:
+        """Whether the options, the current folder or this machine name a cluster."""
+        return bool(self.endpoints or self.folder or self.tls or find_folder() or self._machine())
+
     def local_at(self, endpoints: Sequence[str]) -> LocalCluster | None:
         """Return the local cluster, if the endpoints belong to it."""
         try:

@@ -3,23 +3,38 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import logging
+import os
+import signal
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, replace
-from typing import Final
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
 
 import click
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.text import printable
-from controlplane.cli.common import EXIT_REFUSED, Client, CliSettings, coroutine, err, settings_of
+from controlplane.cli.common import (
+    EXIT_REFUSED,
+    EXIT_UNREACHABLE,
+    Client,
+    CliSettings,
+    coroutine,
+    err,
+    fail,
+    settings_of,
+)
 from controlplane.cli.status import ask_replicas
 from controlplane.forecast.majority import VotingReplicas
-from controlplane.forecast.objects import read_objects
+from controlplane.forecast.objects import ClusterObjects, read_objects
 from controlplane.forecast.predict import predict_cooperatively
 from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["announce_drain", "forecast", "lines", "read_forecast"]
 
@@ -38,27 +53,64 @@ _MARKS: Final = {Severity.LASTING: "!", Severity.TEMPORARY: "~", Severity.NOTE: 
 @click.option("--output", "-o", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @click.option("--lasting", is_flag=True, help="Leave out what the cluster repairs by itself.")
 @click.option("--check", is_flag=True, help="Exit with 1 if a fault would do harm, or the forecast is incomplete.")
+@click.option("--kubeconfig", type=click.Path(exists=True, dir_okay=False), help="Read any Kubernetes, with kubectl.")
+@click.option("--context", "kube_context", metavar="NAME", help="The context of the kubeconfig.")
+@click.option(
+    "--file", "-f", "files", multiple=True, type=click.Path(exists=True, allow_dash=True, path_type=Path),
+    help="Read a saved dump: the output of kubectl get -o yaml or json, or of kubectl cluster-info dump.",
+)  # fmt: skip
 @click.pass_context
 @coroutine
-async def forecast(context: click.Context, names: Sequence[str], output: str, lasting: bool, check: bool) -> None:
+async def forecast(
+    context: click.Context, /, names: Sequence[str], output: str, lasting: bool, check: bool, **source: Any
+) -> None:
     """Show what happens if a machine or a zone fails, or is drained. This changes nothing.
 
     The forecast names Services without endpoints, pods that fit nowhere, stranded volumes, budgets that block a drain,
     and a lost majority. It covers all namespaces. Name machines or zones to see all of their findings.
+
+    If qd finds no cluster of its own, it reads the cluster of the variable KUBECONFIG.
     """
     settings = settings_of(context)
-    async with settings.connected() as client:
-        found = await read_forecast(settings, client, names)
+    context.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(200_000)  # nearly all objects live until the end
+    if any(source.values()) or (os.environ.get("KUBECONFIG") and not settings.has_cluster()):
+        found = await _foreign_forecast(names, **source)
+    else:
+        async with settings.connected() as client:
+            found = await read_forecast(settings, client, names)
     if lasting:
         places = (replace(one, failure=_lasting(one.failure), drain=_lasting(one.drain)) for one in found.places)
         found = replace(found, places=tuple(places))
     if output == "json":
-        click.echo(json.dumps(asdict(found), indent=2))
+        click.echo(json.dumps(found, indent=2, default=lambda one: {key: getattr(one, key) for key in one.__slots__}))
     else:
         click.echo("\n".join(map(printable, lines(found, is_overview=not names, only_lasting=lasting))))
     harms = (one.severity is not Severity.NOTE for place in found.places for one in (*place.failure, *place.drain))
     if check and (found.unread or any(harms)):
         context.exit(EXIT_REFUSED)
+
+
+async def _foreign_forecast(
+    names: Sequence[str], kubeconfig: str | None, kube_context: str | None, files: Sequence[Path]
+) -> Forecast:
+    from controlplane.forecast import sources  # a slow import: aiohttp
+
+    options = [f"--{name}={value}" for name, value in (("kubeconfig", kubeconfig), ("context", kube_context)) if value]
+    if files and options:
+        raise click.UsageError("--file reads no cluster, so leave out --kubeconfig and --context")
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)  # kubectl must end too
+    try:
+        objects = sources.read_dump(files) if files else await sources.read_through_kubectl(options)
+    except sources.NoAnswerError as error:
+        fail(str(error), EXIT_UNREACHABLE)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    found = await _predict(objects, VotingReplicas.of([]), names)
+    seen = some(sorted({pod.metadata.namespace for pod in objects.lists[Pod]}), _PLACES_MAX) or "none"
+    return (
+        replace(found, notes=(*found.notes, f"the dump has the pods of these namespaces: {seen}")) if files else found
+    )
 
 
 def _lasting(effects: Sequence[Effect]) -> tuple[Effect, ...]:
@@ -71,6 +123,12 @@ async def read_forecast(
     """Read the cluster, and compute the forecast. Raises ApiError, and ConfigError for an unknown name."""
     control_plane = await _control_plane(settings)
     objects = await read_objects(client, has_majority=not control_plane.loss())
+    return await _predict(objects, control_plane, names, moves_volumes=moves_volumes)
+
+
+async def _predict(
+    objects: ClusterObjects, control_plane: VotingReplicas, names: Sequence[str], *, moves_volumes: bool = False
+) -> Forecast:
     columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
         task = progress.add_task("forecast", total=None)

@@ -268,6 +268,8 @@ def _verbs(rules: CommandRules, group: str, verbs: str) -> dict[str, CommandRule
 _FOR_ONE_NAMESPACE: Final = "To restore one namespace, use `qd backup restore` or `qd snapshot restore` with -n"
 _RESTORES_ALL: Final = Refusal("it restores the whole cluster", _FOR_ONE_NAMESPACE)
 _WITH_OTHER: Final = _if("other", IRRELEVANT, HONOURED)
+_FOREIGN: Final = Refusal("it reads the cluster that --kubeconfig, --context or --file names")
+_FORECAST: Final = _if("kubeconfig", _FOREIGN, _if("kube_context", _FOREIGN, _if("files", _FOREIGN, HONOURED)))
 _WITH_NAME: Final = _if("name", IRRELEVANT, HONOURED)
 
 #: Maps the words of each command to its rules.
@@ -282,7 +284,7 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_CLUSTER, "member", "add list promote remove update"),
     **_verbs(_CLUSTER, "token", "create list revoke"),
     "drain": _whole_cluster("it evicts the pods of all namespaces from the node"),
-    "forecast": _whole_cluster("it covers all namespaces"),
+    "forecast": CommandRules(_FORECAST, _FORECAST, _FORECAST, Refusal("it covers all namespaces")),
     "prometheus": replace(
         _CLUSTER, endpoints=_if("run", _LOCAL.endpoints, HONOURED), cert=_if("run", IRRELEVANT, HONOURED)
     ),

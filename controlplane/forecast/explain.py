@@ -10,7 +10,6 @@ from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
 from controlplane.forecast.playback import Playback
 from controlplane.forecast.result import Effect, Severity, some
 from controlplane.kube.backups import is_ephemeral
-from controlplane.kube.objects import queue_key
 from controlplane.kube.pod_mobility import is_written
 from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -71,7 +70,7 @@ def of_pods(played: Playback) -> Iterator[Effect]:
         yield Effect("not-replaced", Severity.LASTING, names, f"nothing replaces {subject}: {why}")
     groups = _grouped(played, dict.fromkeys(played.preempted.values(), ""))
     phrases = {name: subject for names, subject, _ in groups for name in names}
-    causes = {victim: phrases[queue_key(pods[uid])] for victim, uid in played.preempted.items()}
+    causes = {victim: phrases[played.index.names[uid]] for victim, uid in played.preempted.items()}
     for names, subject, winners in _grouped(played, causes):
         yield Effect("preempted", Severity.TEMPORARY, names, f"the scheduler preempts {subject} for {winners}")
     for names, subject, after in _grouped(played, {uid: f"{after_s:g} s" for uid, after_s in played.late.items()}):
@@ -87,7 +86,8 @@ def of_pods(played: Playback) -> Iterator[Effect]:
 
 def _written_host_paths(index: ClusterIndex, pod: Pod) -> Iterator[str]:
     """Yield the directories of its node to which a pod may write, directly or through a claim."""
-    for volume in (one for one in pod.spec.volumes if is_written(pod, one.name)):
+    lasting = (one for one in pod.spec.volumes if not one.volumeSource.HasField("projected"))
+    for volume in (one for one in lasting if is_written(pod, one.name)):
         path = volume.volumeSource.hostPath.path
         claim = index.storage.claims.get(f"{pod.metadata.namespace}/{claim_name(pod, volume)}")
         if claim is not None and (bound := index.storage.volumes.get(claim.spec.volumeName)) is not None:
@@ -130,10 +130,10 @@ def _grouped(played: Playback, reasons: Mapping[str, str]) -> list[tuple[tuple[s
     """Group the pods with the same controller and reason. Return their names, a phrase for them, and the reason."""
     groups: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for uid, reason in reasons.items():
-        groups[owner_uid(played.index.pods[uid]), reason].append(uid)
+        groups[played.index.owners[uid], reason].append(uid)
     return sorted((*_named(played, uids), reason) for (_, reason), uids in groups.items())
 
 
 def _named(played: Playback, uids: Iterable[str]) -> tuple[tuple[str, ...], str]:
-    names = tuple(sorted(queue_key(played.index.pods[uid]) for uid in uids))
+    names = tuple(sorted(played.index.names[uid] for uid in uids))
     return names, f"{'pod' if len(names) == 1 else 'pods'} {some(names, 1)}"

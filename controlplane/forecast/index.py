@@ -4,29 +4,47 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from controlplane.base.cooperative import let_others_run
+from controlplane.controllers.nodes.nodelifecycle_decide import has_agent
 from controlplane.controllers.ownership import controller_of
+from controlplane.controllers.storage.attachments_decide import attaches, is_for_one_node
 from controlplane.controllers.workloads import disruption_decide
 from controlplane.forecast.objects import ClusterObjects
+from controlplane.forecast.stock import StockRules, add_volume_rules
 from controlplane.kube.labels import selector_matches_labels
-from controlplane.kube.objects import MIRROR_ANNOTATION, node_relays, pod_is_finished, pod_is_ready, queue_key
+from controlplane.kube.objects import (
+    MIRROR_ANNOTATION,
+    node_is_silent,
+    node_relays,
+    pod_is_finished,
+    pod_is_ready,
+    queue_key,
+)
 from controlplane.kube.storage_tables import StorageTables
-from controlplane.kube.volumes import claim_name, default_claim, default_storage_class
+from controlplane.kube.volume_groups import claim_keys
+from controlplane.kube.volumes import LOCAL_PROVISIONER, claim_name, default_claim, default_storage_class
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
     MutatingWebhookConfiguration,
     ValidatingWebhookConfiguration,
 )
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
+from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
-from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+from controlplane.pb.k8s.storage_v1_pb2 import CSIDriver, CSINode, StorageClass
+from controlplane.scheduler.large_simulation import LargeSimulation
 from controlplane.scheduler.preemption import DisruptionBudgets
 from controlplane.scheduler.simulation import Simulation, replacement_of
 from controlplane.scheduler.snapshot import Group
 
 __all__ = ["ClusterIndex", "belongs_to_node", "owner_uid"]
+
+#: Up to this size, a preemption compares all nodes, as the scheduler does.
+_EXACT_NODES_MAX: Final = 20
+#: The sources other than CSI that Kubernetes attaches.
+_DISKS: Final = ("awsElasticBlockStore", "azureDisk", "cinder", "fc", "gcePersistentDisk", "iscsi", "vsphereVolume")
 
 
 def belongs_to_node(pod: Pod) -> bool:
@@ -52,6 +70,8 @@ class ClusterIndex:
         unserved: the Services that select pods, but have no endpoint.
         webhooks: by Service, the admission webhooks that refuse requests while that Service has no endpoint.
         budgets: copies with a current status.
+        stock: None if the control plane is Quarterdeck.
+        agents: the nodes that have our agent.
     """
 
     def __init__(self, objects: ClusterObjects, now_ms: int) -> None:
@@ -63,6 +83,14 @@ class ClusterIndex:
             for one in listed
             if one.spec.nodeName and not pod_is_finished(one) and not one.metadata.HasField("deletionTimestamp")
         }
+        self.agents = {name for name, node in self.nodes.items() if has_agent(node, None, None, 0.0)}
+        is_ours = objects.version is None or "quarterdeck" in objects.version or self.agents
+        self.stock = None if is_ours else StockRules(objects, self.nodes, listed)
+        self.owners = {uid: owner_uid(pod) for uid, pod in self.pods.items()}
+        self.names = {uid: queue_key(pod) for uid, pod in self.pods.items()}
+        self.immobile = {uid for uid, pod in self.pods.items() if belongs_to_node(pod)}
+        self.jobs = {one.metadata.uid: one for one in objects.parse(Job)}
+        self._drivers = {one.metadata.name: one for one in objects.parse(CSIDriver)}
         self.occupied = {one.spec.nodeName for one in listed if not (belongs_to_node(one) or pod_is_finished(one))}
         relaying = {name for name, node in self.nodes.items() if node_relays(node)}
         self._reachable = {uid for uid, pod in self.pods.items() if pod.spec.nodeName in relaying}
@@ -70,13 +98,15 @@ class ClusterIndex:
         self.on_node: defaultdict[str, list[str]] = defaultdict(list)
         for uid, pod in self.pods.items():
             self.on_node[pod.spec.nodeName].append(uid)
-        self._named = {queue_key(pod): uid for uid, pod in self.pods.items()}
+        self._named = {name: uid for uid, name in self.names.items()}
         self._replacements: dict[str, Pod] = {}
         sets: list[Any] = [*objects.parse(ReplicaSet), *objects.parse(StatefulSet)]
         self._sets = {one.metadata.uid: one for one in sets}
         namespaces = objects.parse(Namespace)
         self._namespaces = {one.metadata.name: one.metadata.labels for one in namespaces}
         self.storage = _storage(objects)
+        if self.stock:
+            add_volume_rules(objects.parse(CSINode), self.nodes, self.pods.values(), self.storage)
         self._knows_storage = {PersistentVolumeClaim, PersistentVolume} <= objects.lists.keys()
         self.services = {queue_key(one): one for one in objects.parse(Service)}
         self.endpoints: dict[str, list[str]] = {}
@@ -87,8 +117,10 @@ class ClusterIndex:
         self.budgets: dict[str, PodDisruptionBudget] = {}
         self.budgets_of: defaultdict[str, list[str]] = defaultdict(list)
         self._count_budgets(listed)
-        self.simulation = Simulation(
-            self.nodes.values(), self.pods.values(), namespaces=namespaces, storage=self.storage,
+        silent = {name for name, node in self.nodes.items() if node_is_silent(node)} - self.agents
+        placed = [one for one in listed if one.metadata.uid in self.pods or one.spec.nodeName in silent]
+        self.simulation = (LargeSimulation if len(self.nodes) > _EXACT_NODES_MAX else Simulation)(
+            self.nodes.values(), placed, namespaces=namespaces, storage=self.storage,
             budgets=self.budgets.values(),
         )  # fmt: skip
 
@@ -140,26 +172,37 @@ class ClusterIndex:
         if uid not in self._replacements:
             pod = self.pods[uid]
             new = self._replacements[uid] = replacement_of(pod)
+            if self.stock:
+                new.spec.ClearField("resourceClaims")
             if not self._knows_storage:  # unknown claims would look like missing ones
                 new.spec.ClearField("volumes")
                 new.spec.volumes.extend(one for one in pod.spec.volumes if not claim_name(pod, one))
         return self._replacements[uid]
 
+    def attached_claims(self, uid: str) -> list[str]:
+        """The claims of a pod whose volume must be detached from its node before the replacement can start."""
+        found = []
+        for key in claim_keys(self.replacement(uid)):
+            for volume in filter(is_for_one_node, self.storage.bound([key])):
+                source = volume.spec.persistentVolumeSource
+                is_csi = source.csi.driver not in ("", LOCAL_PROVISIONER)
+                if attaches(self._drivers.get(source.csi.driver)) if is_csi else any(map(source.HasField, _DISKS)):
+                    found.append(key)
+        return found
+
     def is_pinned(self, uid: str) -> bool:
         """Whether the template of the pod names its node."""
-        owner = self._sets.get(owner_uid(self.pods[uid]))
+        owner = self._sets.get(self.owners[uid])
         return owner is not None and bool(owner.spec.template.spec.nodeName)
 
     def predecessors(self, uid: str) -> list[tuple[str, str]]:
         """The names and uids of the pods that must be ready before a StatefulSet creates this pod again. The uid is
         empty if that pod does not run."""
-        meta = self.pods[uid].metadata
-        owner, (stem, _, ordinal) = self._sets.get(owner_uid(self.pods[uid])), meta.name.rpartition("-")
-        if (
-            not isinstance(owner, StatefulSet)
-            or owner.spec.podManagementPolicy == "Parallel"
-            or not ordinal.isdecimal()
-        ):
+        owner = self._sets.get(self.owners[uid])
+        if not isinstance(owner, StatefulSet) or owner.spec.podManagementPolicy == "Parallel":
+            return []
+        stem, _, ordinal = (meta := self.pods[uid].metadata).name.rpartition("-")
+        if not ordinal.isdecimal():
             return []
         names = [f"{stem}-{number}" for number in range(owner.spec.ordinals.start, int(ordinal))]
         return [(name, self._named.get(f"{meta.namespace}/{name}", "")) for name in names]

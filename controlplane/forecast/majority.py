@@ -21,6 +21,7 @@ class VotingReplicas:
         zones: the zones of replicas that have no node, as far as they are known.
         store: whether each member of an external etcd is reachable.
         unread: why the replicas are unknown.
+        programs: the nodes that run each program of Kubernetes' own control plane. The voters are then etcd's members.
     """
 
     voters: Sequence[str] = ()
@@ -28,6 +29,7 @@ class VotingReplicas:
     zones: Mapping[str, str] = field(default_factory=dict)
     store: Sequence[bool] = ()
     unread: str = ""
+    programs: Mapping[str, Collection[str]] = field(default_factory=dict)
 
     @staticmethod
     def of(answers: Sequence[ReplicaAnswer], zones: Mapping[str, str] | None = None) -> VotingReplicas:
@@ -45,6 +47,9 @@ class VotingReplicas:
 
     def loss(self, machines: Collection[str] = ()) -> str:
         """Why the control plane stops without these machines, or an empty string."""
+        for program, nodes in self.programs.items():
+            if set(nodes) <= set(machines):
+                return f"no {program} is left"
         left = [name for name in self.voters if name not in self.down and name not in machines]
         if self.store:
             if 2 * sum(self.store) <= len(self.store):

@@ -8,22 +8,25 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar
 
 from controlplane.base.cooperative import let_others_run
+from controlplane.base.errors import QuarterdeckError
 from controlplane.client import ApiClient, ApiError, UnavailableError
 from controlplane.client.backup_objects import list_backups, read_status
 from controlplane.kube.backups import BackupPlan, VolumeBackup
 from controlplane.kube.encoding.messages import as_message
 from controlplane.kube.kinds import info_of
+from controlplane.kube.node_kinds import has_kubelet
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
     MutatingWebhookConfiguration,
     ValidatingWebhookConfiguration,
 )
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet, StatefulSet
+from controlplane.pb.k8s.batch_v1_pb2 import Job
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
-from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
+from controlplane.pb.k8s.storage_v1_pb2 import CSIDriver, CSINode, StorageClass
 
-__all__ = ["ClusterObjects", "read_objects"]
+__all__ = ["KINDS", "ClusterObjects", "read_objects"]
 
 T = TypeVar("T")
 
@@ -42,7 +45,11 @@ _OPTIONAL: Final[Mapping[type[Any], str]] = {
     StorageClass: _VOLUMES,
     MutatingWebhookConfiguration: _WEBHOOKS,
     ValidatingWebhookConfiguration: _WEBHOOKS,
+    Job: "Jobs are assumed to replace their pods",
+    CSIDriver: "all CSI volumes are assumed to need an attachment",
+    CSINode: "limits on the volumes of a node are ignored",
 }
+KINDS: Final[Sequence[type[Any]]] = (Node, Pod, *_OPTIONAL)
 
 
 @dataclass(slots=True)
@@ -53,12 +60,21 @@ class ClusterObjects:
         lists: the objects as the API sent them, by message class. A kind that could not be read is absent.
         backups: None if they could not be read.
         unread: a sentence for each kind or object that could not be read.
+        version: the API server's version if ``sources`` has read the objects. It is empty if it is unknown.
     """
 
     lists: dict[type[Any], Sequence[Any]] = field(default_factory=dict)
     backup_plan: BackupPlan = field(default_factory=lambda: BackupPlan(enabled=False))
     backups: Sequence[VolumeBackup] | None = ()
     unread: list[str] = field(default_factory=list)
+    version: str | None = None
+
+    def lacks(self, kind: type[Any], why: str) -> None:
+        """Record that a kind is unknown. Raises QuarterdeckError if no forecast is possible without it."""
+        subject = f"cannot read {info_of(kind).resource.partition('.')[0]}"
+        if kind not in _OPTIONAL:
+            raise QuarterdeckError(f"{subject}, so there is no forecast: {why}")
+        self.unread.append(f"{subject}, so {_OPTIONAL[kind]}: {why}")
 
     def parse(self, kind: type[T]) -> list[T]:
         """The objects of a kind as typed messages. Invalid objects are added to ``unread``."""
@@ -100,12 +116,15 @@ async def read_objects(client: ApiClient, *, has_majority: bool = True) -> Clust
 
     await read(Node)
     await read(Pod)
-    subjects = [(info_of(kind).resource.partition(".")[0], lack) for kind, lack in _OPTIONAL.items()]
-    subjects.append(("backups", "their age is unknown"))
-    errors = await asyncio.gather(*map(read, _OPTIONAL), read_backups(), return_exceptions=True)
-    for (subject, lack), error in zip(subjects, errors, strict=True):
+    skipped = (CSINode,) if any(map(has_kubelet, found.lists[Node])) else (CSINode, CSIDriver, Job)
+    kinds = [kind for kind in _OPTIONAL if kind not in skipped]
+    errors = await asyncio.gather(*map(read, kinds), read_backups(), return_exceptions=True)
+    for kind, error in zip((*kinds, None), errors, strict=True):
         if isinstance(error, ApiError) and not isinstance(error, UnavailableError):
-            found.unread.append(f"cannot read {subject}, so {lack}: {error.message}")
+            if kind is None:
+                found.unread.append(f"cannot read backups, so their age is unknown: {error.message}")
+            else:
+                found.lacks(kind, error.message)
         elif error is not None:
             raise error
     return found

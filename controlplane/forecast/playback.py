@@ -7,31 +7,36 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from controlplane.api.rules.policy import is_free, may_go_unready
 from controlplane.base.cooperative import let_others_run
 from controlplane.controllers.nodes import nodelifecycle_decide as lifecycle
-from controlplane.controllers.nodes.kubelet_lifecycle_decide import Outage, outage_of
-from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
+from controlplane.controllers.nodes.kubelet_lifecycle_decide import Outage, outage_of, wanted_status
+from controlplane.controllers.storage.attachments_decide import FORCE_DETACH_S, may_run
+from controlplane.forecast.index import ClusterIndex
 from controlplane.forecast.volumes import TiedVolume
 from controlplane.kube.backups import FAILOVER_S
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import node_is_silent
-from controlplane.kube.tolerations import UNREACHABLE, patient_toleration_s
+from controlplane.kube.tolerations import UNREACHABLE, patient_toleration_s, tolerated_s
 from controlplane.kube.volume_groups import claim_keys
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.batch_v1_pb2 import Job
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Taint
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 
 __all__ = ["Playback", "stops_evictions"]
 
 _UNREACHABLE: Final = (UNREACHABLE, "", "NoExecute")
+_UNTIL: Final = "until the node returns or is marked out-of-service"
 
 
 def stops_evictions(index: ClusterIndex, lost: Collection[str]) -> bool:
     """Whether so many nodes would be silent that the node lifecycle controller replaces no pod."""
-    has_agent = {lifecycle.has_agent(index.nodes[name], None, None, 0.0) for name in lost}
+    if index.stock:
+        return set(index.stock.tainted_after_s(lost).values()) == {math.inf}
+    has_agent = {name in index.agents for name in lost}
     if False in has_agent:
         after = [_dead(node) if name in lost else node for name, node in index.nodes.items()]
         if outage_of(after) is not Outage.NORMAL:
@@ -40,7 +45,25 @@ def stops_evictions(index: ClusterIndex, lost: Collection[str]) -> bool:
 
 
 def _dead(node: Node) -> Node:
+    if not lifecycle.has_agent(node, None, None, 0.0):
+        status = wanted_status(node, silent_s=math.inf, wall_ms=0) or node.status
+        dead = Node(metadata=node.metadata, spec=node.spec, status=status)
+        dead.spec.taints.extend(Taint(key=UNREACHABLE, effect=effect) for effect in ("NoSchedule", "NoExecute"))
+        return dead
     return lifecycle.marked(node, lifecycle.NodeHealth.DEAD, reason="", evict=True, wall_ms=0) or node
+
+
+def _lingers(pod: Pod) -> bool:
+    return pod.spec.terminationGracePeriodSeconds != 0 or not pod.spec.HasField("terminationGracePeriodSeconds")
+
+
+def _retries(job: Job) -> float:
+    """How many evictions a Job survives."""
+    ignored = (
+        one.type for rule in job.spec.podFailurePolicy.rules if rule.action == "Ignore" for one in rule.onPodConditions
+    )
+    is_limited = job.spec.HasField("backoffLimit") and "DisruptionTarget" not in ignored
+    return job.spec.backoffLimit - job.status.failed if is_limited else math.inf
 
 
 def _are_agents_cut_off(index: ClusterIndex, lost: Collection[str]) -> bool:
@@ -90,6 +113,12 @@ class Playback:
         #: How many ready pods each budget has lost.
         self._missing: Counter[str] = Counter()
         self._now_s = 0.0
+        #: How many pods each controller has lost.
+        self._deleted: Counter[str] = Counter()
+        #: The pods that stay terminating, because no kubelet confirms their end.
+        self._lingering: set[str] = set()
+        #: Why each of these replacements gets a node, but cannot start.
+        self._unattached: dict[str, str] = {}
 
     # -- the two faults ----------------------------------------------------------------------------------------------
 
@@ -101,17 +130,21 @@ class Playback:
         self._stop(self._displaced)
         claims = {one.claim for one in failing_over}
         due: defaultdict[float, list[str]] = defaultdict(list)
+        tainted_s = index.stock.tainted_after_s(self.lost) if index.stock else {}
         for uid in self._displaced:
             let_others_run()
             pod = index.pods[uid]
             if claims and claims.intersection(claim_keys(pod)):
                 due[FAILOVER_S].append(uid)
-            elif not replaces or belongs_to_node(pod):
+            elif not replaces or uid in index.immobile:
                 continue
-            elif lifecycle.waits_for_its_node(pod):
-                self.stuck[uid] = "a StatefulSet waits until the node returns or is marked out-of-service"
-            elif (stays_s := self._stays_s(pod)) == math.inf:
+            elif (stays_s := self._stays_s(pod, tainted_s)) == math.inf and not self._waiting_owner(uid):
                 self.stuck[uid] = "a toleration has no time limit for an unreachable node"
+            elif pod.spec.nodeName not in index.agents and stays_s < math.inf:
+                self._lingering.update([uid] if _lingers(pod) else [])
+                due[stays_s + self._detach_s(uid)].append(uid)
+            elif why := self._waiting_owner(uid):
+                self.stuck[uid] = why
             else:
                 due[stays_s].append(uid)
         for one in failing_over:
@@ -119,7 +152,7 @@ class Playback:
         for self._now_s, uids in sorted(due.items()):
             for uid in uids:
                 # A fail-over also creates a pod without a controller again.
-                self._delete(uid, is_recreated=bool(claims.intersection(claim_keys(index.pods[uid]))))
+                self._delete(uid, is_recreated=bool(claims and claims.intersection(claim_keys(index.pods[uid]))))
             self._replace()
 
     def drain(self, moving: Sequence[TiedVolume] = ()) -> None:
@@ -132,7 +165,7 @@ class Playback:
             index.simulation.set_node(cordoned)
         for one in moving:
             index.simulation.replace_volume(one.moved())
-        left = [uid for uid in self._displaced if not belongs_to_node(index.pods[uid])]
+        left = [uid for uid in self._displaced if uid not in index.immobile]
         self.pinned = [uid for uid in left if index.is_pinned(uid)]
         self.ambiguous = [uid for uid in left if len(index.budgets_of[uid]) > 1 and not is_free(index.pods[uid])]
         left = [uid for uid in left if uid not in self.ambiguous and uid not in self.pinned]
@@ -151,9 +184,32 @@ class Playback:
         """The number of ready pods of a budget now."""
         return self.index.budgets[budget].status.currentHealthy - self._missing[budget]
 
-    def _stays_s(self, pod: Pod) -> float:
+    def _waiting_owner(self, uid: str) -> str:
+        """Why the controller does not replace a pod on a silent node, or an empty string."""
+        pod, job = self.index.pods[uid], self.index.jobs.get(self.index.owners[uid])
+        has_agent = pod.spec.nodeName in self.index.agents
+        if lifecycle.waits_for_its_node(pod) and (has_agent or _lingers(pod)):
+            return f"a StatefulSet waits {_UNTIL}"
+        waits = job is not None and (job.spec.podReplacementPolicy == "Failed" or job.spec.HasField("podFailurePolicy"))
+        return f"the Job replaces only failed pods, and waits {_UNTIL}" if waits and not has_agent else ""
+
+    def _detach_s(self, uid: str) -> float:
+        """How long a replacement waits for its volumes. If it waits for ever, record that, and return 0."""
+        index = self.index
+        if not (claims := index.attached_claims(uid)):
+            return 0.0
+        forces = index.stock is None or index.stock.forces_detach
+        if forces and not (uid in self._lingering and may_run(index.pods[uid])):
+            return FORCE_DETACH_S
+        other_way = f", or for {FORCE_DETACH_S:g} s after you force the pod's deletion" if forces else ""
+        self._unattached[uid] = f"volume {claims[0]} can move, but stays attached {_UNTIL}{other_way}"
+        return 0.0
+
+    def _stays_s(self, pod: Pod, tainted_s: Mapping[str, float]) -> float:
         nodes, own = self.index.nodes, pod.spec.nodeName
-        if not lifecycle.has_agent(nodes[own], None, None, 0.0):
+        if own in tainted_s:
+            return tainted_s[own] + tolerated_s(pod.spec.tolerations, _UNREACHABLE)
+        if own not in self.index.agents:
             return lifecycle.LEASE_GRACE_S + patient_toleration_s(pod.spec.tolerations, _UNREACHABLE)
         others = (node for name, node in nodes.items() if name != own)
         return lifecycle.stays_s(pod, lambda one: any(selects_node(one.spec, node) for node in others))
@@ -181,7 +237,8 @@ class Playback:
         for uid in uids:
             self.down.add(uid)
             self.moved.pop(uid, None)
-            self._missing.update(index.budgets_of[uid] if uid in index.ready else ())
+            for key in index.budgets_of[uid] if uid in index.ready else ():
+                self._missing[key] += 1
             services.update(index.services_of[uid])
         self.gaps.update({key: math.inf for key in services if self.down.issuperset(index.endpoints[key])})
 
@@ -192,17 +249,22 @@ class Playback:
         self.moved[uid] = node
         if self._now_s:
             self.late[uid] = self._now_s
-        self._missing.subtract(index.budgets_of[uid] if uid in index.ready else ())
+        for key in index.budgets_of[uid] if uid in index.ready else ():
+            self._missing[key] -= 1
         self.gaps.update({key: self._now_s for key in index.services_of[uid] if self.gaps.get(key) == math.inf})
 
     def _delete(self, uid: str, *, is_recreated: bool = False) -> None:
-        pod = self.index.pods[uid]
-        self.index.simulation.remove_pod(uid)
-        if self.index.is_pinned(uid):
+        index, lingers = self.index, uid in self._lingering
+        self._lingering.discard(uid)
+        (index.simulation.terminate_pod if lingers else index.simulation.remove_pod)(uid)
+        self._deleted[index.owners[uid]] += 1
+        if lingers and (why := self._waiting_owner(uid)):
+            self.stuck[uid] = why
+        elif index.is_pinned(uid):
             self.stuck[uid] = "the template names the node in nodeName"
-        elif not (owner_uid(pod) or is_recreated):
+        elif not (index.owners[uid] or is_recreated):
             self.stuck[uid] = "there is no controller, so the pod is deleted for good"
-        elif not belongs_to_node(pod):
+        elif uid not in index.immobile:
             self._wanted[uid] = None
 
     def _replace(self) -> None:
@@ -218,9 +280,10 @@ class Playback:
                     self.stuck[uid] = why
             self.unplaced |= outcome.failures
             for uid, node in outcome.nodes.items():
-                if index.simulation.is_down(node):
+                if uid in self._unattached or index.simulation.is_down(node):
                     del self._wanted[uid]
-                    self.stuck[uid] = f"tolerations let the scheduler choose {node}, which is down"
+                    why = f"tolerations let the scheduler choose {node}, which is down"
+                    self.stuck[uid] = self._unattached.get(uid, why)
                 else:
                     self.pinned += [uid] if node in self.lost else []
                     self._start(uid, node)
@@ -236,6 +299,9 @@ class Playback:
     def _obstacle(self, uid: str) -> str:
         """Why the replacement of a pod cannot be created now, or an empty string."""
         index = self.index
+        job = index.jobs.get(index.owners[uid])
+        if job and self._deleted[job.metadata.uid] > _retries(job):
+            return "the Job exceeds its backoffLimit, and fails"
         for service, webhooks in index.webhooks.items():
             is_down = self.gaps.get(service) == math.inf or index.lacks_endpoints(service)
             for webhook in webhooks if is_down else ():

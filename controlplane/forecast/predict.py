@@ -6,6 +6,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, Final
 
 from controlplane.base.cooperative import call_cooperatively, let_others_run
@@ -26,6 +27,8 @@ from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER
 __all__ = ["predict", "predict_cooperatively"]
 
 _ZONE: Final = "topology.kubernetes.io/zone"
+_OLD_ZONE: Final = "failure-domain.beta.kubernetes.io/zone"
+_KNOWN_OWNERS: Final = frozenset({"DaemonSet", "Job", "Node", "ReplicaSet", "ReplicationController", "StatefulSet"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ def predict(
         ConfigError: a name is unknown.
     """
     index = ClusterIndex(objects, now_ms)
+    control_plane = index.stock.control_plane() if index.stock else control_plane
     volumes, places = TiedVolumes(index), _places(index, control_plane)
     places = [one for one in places if with_zones or one.kind != "zone"]
     chosen, found = _chosen(places, names), list[PlaceForecast]()
@@ -78,13 +82,13 @@ async def predict_cooperatively(
 
 
 def _places(index: ClusterIndex, control_plane: VotingReplicas) -> list[_Place]:
-    voters = control_plane.voters
+    voters = dict.fromkeys(chain(control_plane.voters, *control_plane.programs.values()))
     machines = [_Place(n, "node", [n], [n] if n in voters else []) for n in sorted(index.nodes, key=natural)]
     machines += [_Place(name, "replica", [], [name]) for name in voters if name not in index.nodes]
     zones: defaultdict[str, list[_Place]] = defaultdict(list)
     for one in machines:
         labels = index.nodes[one.name].metadata.labels if one.nodes else {}
-        if zone := labels.get(_ZONE) or control_plane.zones.get(one.name):
+        if zone := labels.get(_ZONE) or labels.get(_OLD_ZONE) or control_plane.zones.get(one.name):
             zones[zone].append(one)
     return machines + [
         _Place(
@@ -115,6 +119,8 @@ def _failure(
         yield Effect("majority", Severity.LASTING, tuple(place.replicas), text)
     elif is_braked and any(not belongs_to_node(index.pods[uid]) for name in place.nodes for uid in index.on_node[name]):
         text = f"at least {100 * LifecycleConfig().down_fraction:.0f} % of the nodes are down, so no pod is replaced"
+        if index.stock:
+            text = "kube-controller-manager evicts no pod: too many nodes are down, or its flags turn evictions off"
         yield Effect("no-evictions", Severity.LASTING, tuple(place.nodes), text)
     stranded = list(volumes.stranded(place.nodes))
     played = Playback(index, place.nodes)
@@ -181,3 +187,13 @@ def _notes(index: ClusterIndex, control_plane: VotingReplicas, places: Sequence[
         yield f"the zone of {some(unzoned)} is unknown, so the failure of a zone may cost more than shown"
     if others := sorted({pod.spec.schedulerName for pod in index.pods.values()} - {"", DEFAULT_SCHEDULER}):
         yield f"pods of the scheduler {some(others)} are placed by the rules of the default scheduler"
+    if index.stock:
+        yield from index.stock.notes()
+        owners = {one.kind for pod in index.pods.values() for one in pod.metadata.ownerReferences if one.controller}
+        if kinds := sorted(owners - _KNOWN_OWNERS):
+            yield f"unknown: whether the operators of {some(kinds)} replace their pods; the forecast assumes it"
+        sources = (one.spec.persistentVolumeSource for one in index.storage.volumes.values())
+        if drivers := sorted({one.csi.driver for one in sources} - {""}):
+            yield f"unknown: where {some(drivers)} keeps its data; volumes are assumed to move within their topology"
+        if claiming := sorted(index.names[uid] for uid, pod in index.pods.items() if pod.spec.resourceClaims):
+            yield f"unknown: which nodes have devices for the ResourceClaims of {some(claiming)}"

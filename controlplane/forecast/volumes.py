@@ -78,10 +78,11 @@ class TiedVolumes:
         for group in volume_groups(local, lambda one: users[claim_of(one)], self._backup):
             obstacles |= dict.fromkeys((one.metadata.name for one in group), self._no_failover(group))
         self._on_node: defaultdict[str, list[TiedVolume]] = defaultdict(list)
+        default = "no other node is in its topology" if index.stock else "fail-over is off"
         for one in volumes:
             rows = rows_of(matching(snapshot, list(one.spec.nodeAffinity.required.nodeSelectorTerms)))
             nodes = frozenset(snapshot.names[row] for row in rows)
-            tied = TiedVolume(one, nodes, self._age(one), obstacles.get(one.metadata.name, "fail-over is off"))
+            tied = TiedVolume(one, nodes, self._age(one), obstacles.get(one.metadata.name, default))
             for name in nodes:
                 self._on_node[name].append(tied)
 

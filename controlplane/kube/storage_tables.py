@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from controlplane.kube.volumes import fits, is_for, is_free, smallest
+from controlplane.kube.volumes import fits, is_bound, is_for, is_free, smallest
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
@@ -30,3 +30,8 @@ class StorageTables:
         reserved = smallest(one for one in there if is_for(one, claim))
         wanted = [reserved] if reserved is not None else filter(is_free, there)
         return [one for one in wanted if not fits(one, claim)]
+
+    def bound(self, claim_keys: Iterable[str]) -> list[PersistentVolume]:
+        """The volumes to which these claims are bound."""
+        claims = filter(is_bound, filter(None, map(self.claims.get, claim_keys)))
+        return list(filter(None, (self.volumes.get(claim.spec.volumeName) for claim in claims)))

@@ -5,6 +5,7 @@
 - ``table`` keeps the nodes and their pods; a ``snapshot`` of it consists of ``nodesets`` and ``resources``.
 - ``claim_rules`` turns the claims of a pod into constraints; ``volumes`` applies them, and requests volumes.
 - ``simulation`` applies all these rules to a copy of a cluster in which nodes and pods come and go.
+  ``large_simulation`` does that faster for many trials on the same nodes.
 - ``preemptor`` evicts the pods that ``preemption`` chooses.
 - ``metrics`` has kube-scheduler's metrics.
 """

@@ -34,6 +34,7 @@ from controlplane.scheduler.plugins.base import (
     as_key,
     excluded,
 )
+from controlplane.scheduler.plugins.capacity import NodeResourcesFit
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
 
 __all__ = ["Candidate", "Failure", "Placement", "PodClass", "SchedulingPlan", "Strategy", "message_of", "plan"]
@@ -217,6 +218,7 @@ class PodClass:
         self._snapshot = snapshot
         self._spreads = strategy is Strategy.LEAST_ALLOCATED
         context, present = PluginContext(snapshot, strategy), snapshot.present
+        self._context = context
         # The results of the plugins that read only nodes. They hold for the whole plan.
         self._static_failing: list[Exclusion] = []
         self._static_tiers: Tiers = {0: present}
@@ -267,6 +269,34 @@ class PodClass:
         self._tied = self._tied & ~(1 << row) if self._spreads else 0
         self._tied_valid_at = len(changed) + 1
         return row
+
+    def read_nodes(self, other: PodClass) -> None:
+        """Adopt the results of a newer class that has the same keys for the plugins that read only nodes."""
+        self._static_failing, self._static_tiers = other._static_failing, other._static_tiers
+        self._static_fit = other._static_fit
+        self._context.excluded_by.update(other._context.excluded_by)
+        for rule in self._between_pods:
+            rule.read_nodes()
+
+    def best_now(self) -> int:
+        """The best nodes in the current state of the snapshot. Pods may have been removed from it."""
+        self._fit, self._seen = self._static_fit, -1
+        self._fit_again(())
+        return self._fit and self._best(self._related())
+
+    def allowed_by_pods(self, nodes: int) -> int:
+        """The nodes among ``nodes`` that host ports and the constraints between pods allow."""
+        for rule in self._conflicts():
+            nodes &= ~excluded(rule.filter(nodes))
+        return nodes
+
+    def involves(self, others: Iterable[PodFacts]) -> bool:
+        """Whether the removal of one of these pods may change :meth:`allowed_by_pods`."""
+        rules = self._conflicts()
+        return bool(rules) and any(rule.involves(other) for other in others for rule in rules)
+
+    def _conflicts(self) -> list[Plugin[Any]]:
+        return [rule for rule in self._node_filters if not isinstance(rule, NodeResourcesFit)] + self._related()
 
     def may_run_on(self) -> int:
         """Nodes that would accept the pod if no other pods ran there."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, islice
 from typing import Final
@@ -23,11 +23,9 @@ from controlplane.base.cooperative import let_others_run
 from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.kube.storage_tables import StorageTables
-from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, Pod
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.scheduler.claim_rules import ClaimRules, ClaimsError, Refused
-from controlplane.scheduler.nodesets import counted, rows_of
 from controlplane.scheduler.plan import Candidate, Strategy, plan
 from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preemption, PreemptionSearch
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
@@ -35,12 +33,9 @@ from controlplane.scheduler.table import NodeTable
 
 __all__ = ["SimulatedPlacement", "Simulation", "SimulationTrial", "replacement_of"]
 
-#: Up to this size, a preemption compares all nodes, as the scheduler does. In a larger cluster it starts at the pods of
-#: lowest priority, and takes the first node where it violates no budget, or else the best of ``_OPTIONS_MAX`` nodes.
-_EXACT_NODES_MAX: Final = 20
-_OPTIONS_MAX: Final = 3
 #: Other tasks can run after this many pods were planned.
 _BATCH_MAX: Final = 200
+_TERMINATING: Final = Pod(metadata={"deletionTimestamp": {"seconds": 1}})
 
 
 def replacement_of(pod: Pod) -> Pod:
@@ -82,6 +77,9 @@ class Simulation:
     Building it takes time in proportion to the cluster, and a :meth:`trial` in proportion to its changes. Inside
     ``call_cooperatively``, long calls let other tasks run, and can be cancelled.
     """
+
+    #: A preemption compares at most this many nodes.
+    _options_max = 100
 
     def __init__(
         self,
@@ -162,6 +160,15 @@ class Simulation:
         self._table.remove_pod(uid)
         self._undo.append(partial(self._add, occupant, node_name))
 
+    def terminate_pod(self, uid: str) -> None:
+        """Leave a terminating copy of a placed pod on its node. The pod's uid is free for a replacement."""
+        if (node_name := self._table.home_of(uid)) is None:
+            return
+        old = self._occupants[uid]
+        self.remove_pod(uid)
+        facts = replace(old.facts, uid=f"{uid}/terminating", group=old.facts.group._replace(going=True))
+        self._add(Occupant(_TERMINATING, facts), node_name)
+
     def _add(self, occupant: Occupant, node_name: str) -> None:
         uid = occupant.facts.uid
         self._occupants[uid] = occupant
@@ -179,7 +186,7 @@ class Simulation:
             placed, preempting = len(outcome.nodes), len(outcome.victims)
             for _, alike in groupby(waiting, key=lambda one: one.facts.priority):
                 # A pod with claims is planned alone, because it may take a claim from the next pod.
-                for _, batch in groupby(alike, key=lambda one: one.facts.uid if claims_of(one.pod) else ""):
+                for _, batch in groupby(alike, key=lambda one: one.facts.uid if one.facts.claims else ""):
                     while part := list(islice(batch, _BATCH_MAX)):
                         self._place_batch(self._admit(part, outcome), outcome, rand, preempts=preempts)
             # A placement can make room for an earlier pod, through an affinity, a spread constraint or a preemption.
@@ -199,7 +206,7 @@ class Simulation:
         admitted = []
         for one in candidates:
             try:
-                has_claims = one.pod.spec.resourceClaims or claims_of(one.pod)
+                has_claims = one.facts.claims or one.pod.spec.resourceClaims
                 admitted.append(one.with_claims(self._rules.needs(one.pod)) if has_claims else one)
             except ClaimsError as error:
                 outcome.failures[one.facts.uid] = Refused(one, len(self._table), {}, str(error)).message
@@ -236,18 +243,9 @@ class Simulation:
         if search.is_there:
             self._place_batch([candidate], outcome, rand, preempts=False)  # an earlier preemption has left room
             return candidate.facts.uid in outcome.nodes
-        is_large, options = len(self._table) > _EXACT_NODES_MAX, []
-        for lowest, name in _by_lowest_priority(snapshot, set(search.node_names())):
-            let_others_run()
-            if not search.has_enough(name, self._table.pods_on(name)):
-                continue
-            option = self._option(search, name, lowest + 1) if is_large else None
-            if option := option or self._option(search, name, priority):
-                options.append(option)
-                violates_budget = option.cost[0] > 0
-                if is_large and (not violates_budget or len(options) == _OPTIONS_MAX):
-                    break
-        if not options:
+        names = (name for name in search.node_names() if search.has_enough(name, self._table.pods_on(name)))
+        found = filter(None, (self._option(search, name, priority) for name in names))
+        if not (options := list(islice(found, self._options_max))):
             return False
         best = min(options, key=lambda one: one.cost)
         for victim in best.victims:
@@ -257,15 +255,7 @@ class Simulation:
         return True
 
     def _option(self, search: PreemptionSearch, node_name: str, priority: int) -> Preemption | None:
+        let_others_run()
         lower = [self._occupants[one.uid] for one in self._table.pods_on(node_name) if one.priority < priority]
         lower = [one for one in lower if MIRROR_ANNOTATION not in one.pod.metadata.annotations]
         return search.on(node_name, sorted(lower, key=lambda one: one.facts.name))
-
-
-def _by_lowest_priority(snapshot: Snapshot, names: set[str]) -> Iterator[tuple[int, str]]:
-    """Yield the lowest priority on each of these nodes with the node's name, in ascending order."""
-    left = snapshot.present
-    for priority, pods in sorted(snapshot.priorities.items()):
-        nodes = counted(pods) & left
-        left &= ~nodes
-        yield from ((priority, snapshot.names[row]) for row in rows_of(nodes) if snapshot.names[row] in names)

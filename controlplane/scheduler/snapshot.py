@@ -13,7 +13,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodAffinityTerm
@@ -42,8 +42,7 @@ HostPort = tuple[str, str, int]
 K = TypeVar("K", bound=Hashable)
 
 
-@dataclass(frozen=True, slots=True)
-class Group:
+class Group(NamedTuple):
     """A set of pods that all selectors treat alike."""
 
     namespace: str
@@ -57,8 +56,7 @@ class Group:
         return dict(self.labels)
 
 
-@dataclass(frozen=True, slots=True)
-class AntiTerm:
+class AntiTerm(NamedTuple):
     """A required anti-affinity term of placed pods. It keeps matching pods out of their topology domains."""
 
     namespace: str

@@ -11,7 +11,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import fields
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -193,3 +194,19 @@ class NodeTable:
     def snapshot(self) -> Snapshot:
         """A snapshot of the current table."""
         return self._now.copy()
+
+    @property
+    def current(self) -> Snapshot:
+        """The table's own snapshot, which follows all changes."""
+        return self._now
+
+    def save_pods(self) -> Callable[[], None]:
+        """Return a function that puts all pods back where they are now. The nodes must then be the same as now."""
+        saved, home, pods = self._now.copy(), self._home.copy(), {name: on.copy() for name, on in self._pods.items()}
+
+        def restore() -> None:
+            self._home, self._pods = home, pods
+            for one in fields(saved):
+                setattr(self._now, one.name, getattr(saved, one.name))
+
+        return restore

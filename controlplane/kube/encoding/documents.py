@@ -304,7 +304,11 @@ def load_settings(text: str, *, as_written: bool = False) -> Any:
 
 
 def load_yaml_documents(
-    text: str | bytes, loader: Callable[..., yaml.CSafeLoader] = _Loader, *, repeated: list[str] | None = None
+    text: str | bytes,
+    loader: Callable[..., yaml.CSafeLoader] = _Loader,
+    *,
+    repeated: list[str] | None = None,
+    bytes_max: int = DOCUMENT_BYTES_MAX,
 ) -> list[Any]:
     """Parse all documents of a YAML or JSON stream. Empty documents are left out.
 
@@ -314,7 +318,7 @@ def load_yaml_documents(
         DocumentError: the text is neither YAML nor JSON, has a duplicate key, is too large or too deep, or its aliases
             expand to too much. The message contains line and column.
     """
-    _check_size(len(text))
+    _check_size(len(text), bytes_max)
     if isinstance(text, bytes):
         try:
             text = decode_text(text, "the document")
@@ -380,9 +384,9 @@ def _deeper(value: Any, levels: int) -> bool:
     return levels == 0 or any(_deeper(one, levels - 1) for one in inner)
 
 
-def _check_size(size: int) -> None:
-    if size > DOCUMENT_BYTES_MAX:
-        raise DocumentError(f"the document has {size} bytes; at most {DOCUMENT_BYTES_MAX} are read")
+def _check_size(size: int, bytes_max: int = DOCUMENT_BYTES_MAX) -> None:
+    if size > bytes_max:
+        raise DocumentError(f"the document has {size} bytes; at most {bytes_max} are read")
 
 
 def _place(error: Exception, text: str) -> str:

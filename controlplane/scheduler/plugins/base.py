@@ -140,6 +140,13 @@ class Plugin(Generic[KeyT]):
         """With ``PluginInput.ALL_PODS``: whether any node may be excluded or preferred now."""
         return True
 
+    def involves(self, other: PodFacts) -> bool:
+        """Whether the removal of this placed pod may change the filter's result."""
+        return True
+
+    def read_nodes(self) -> None:
+        """With ``PluginInput.ALL_PODS``: update what the plugin has derived from ``context.excluded_by``."""
+
     def recheck(self, nodes: int, rows: Sequence[int]) -> int:
         """The nodes among ``nodes`` that pass the filter. All of them pass, except possibly ``rows``."""
         return nodes & ~excluded(self.filter(nodes))

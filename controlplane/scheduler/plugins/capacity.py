@@ -16,7 +16,7 @@ from controlplane.scheduler.plugins.base import (
     Tiers,
 )
 from controlplane.scheduler.resources import PODS
-from controlplane.scheduler.snapshot import FULL, HostPort, Loads, load_of
+from controlplane.scheduler.snapshot import FULL, HostPort, Loads, PodFacts, load_of
 
 __all__ = ["NodeLoad", "NodePorts", "NodeResourcesFit", "VolumeRestrictions"]
 
@@ -31,6 +31,9 @@ class NodePorts(Plugin[tuple[HostPort, ...]]):
     @staticmethod
     def pod_key(pod: PendingPod) -> tuple[HostPort, ...] | None:
         return pod.facts.host_ports or None
+
+    def involves(self, other: PodFacts) -> bool:
+        return any(own[1:] == theirs[1:] for theirs in other.host_ports for own in self.key)
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         taken = 0
@@ -53,6 +56,9 @@ class VolumeRestrictions(Plugin[tuple[str, ...]]):
     @staticmethod
     def waits_for_pods(key: tuple[str, ...]) -> bool:
         return False  # only the end of a pod helps
+
+    def involves(self, other: PodFacts) -> bool:
+        return any(claim in self.key for claim in other.claims)
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         if any(claim in self.snapshot.claims for claim in self.key):
@@ -132,7 +138,7 @@ class NodeLoad(Plugin[tuple[int, int]]):
     def _worth_a_look(self, loads: Loads, tier: int) -> Iterable[int]:
         """The loads of nodes of one shape, the best first. If the tier has few nodes, only their loads are returned.
         Otherwise each pod of a DaemonSet, which fits only one node, would search all loads."""
-        if tier.bit_count() > _FEW_NODES:
+        if tier.bit_count() > min(_FEW_NODES, len(loads.order) // 4):
             return loads.order if self._spreads else reversed(loads.order)
         own = {self.snapshot.load[row] for row in rows_of(tier)}
         return sorted(own & loads.nodes.keys(), reverse=not self._spreads)

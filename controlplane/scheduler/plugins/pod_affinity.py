@@ -21,7 +21,7 @@ from controlplane.scheduler.plugins.base import (
     as_key,
 )
 from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of, matches_nothing, with_pods
-from controlplane.scheduler.snapshot import AntiTerm, Group
+from controlplane.scheduler.snapshot import AntiTerm, Group, PodFacts
 
 __all__ = ["InterPodAffinity"]
 
@@ -126,6 +126,11 @@ class InterPodAffinity(Plugin[_Affinities]):
                     self._foreign.append((anti, term))
             self._foreign_seen = len(snapshot.anti_terms)
         return bool(self._near or self._apart or self._preferred or self._foreign)
+
+    def involves(self, other: PodFacts) -> bool:
+        terms = (*self._near, *(term for term, _ in self._apart))
+        is_covered = any(term.covers_group(other.group, self.snapshot.namespaces) for term in terms)
+        return is_covered or any(anti in other.anti_terms for anti, _ in self._foreign)
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         snapshot = self.snapshot

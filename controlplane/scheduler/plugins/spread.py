@@ -24,7 +24,7 @@ from controlplane.scheduler.plugins.domains import Census, by_pods, domains_of, 
 from controlplane.scheduler.plugins.node_affinity import NodeAffinity
 from controlplane.scheduler.plugins.node_program import NodeProgram
 from controlplane.scheduler.plugins.node_state import NodeReady, NodeUnschedulable, TaintToleration, suspect
-from controlplane.scheduler.snapshot import Group
+from controlplane.scheduler.snapshot import Group, PodFacts
 
 __all__ = ["PodTopologySpread", "SelectorSpread"]
 
@@ -40,6 +40,8 @@ class _Spread:
     hard: bool
     honours_affinity: bool
     honours_taints: bool
+    #: The ``matchLabels`` of the selector. They exclude most pods faster than ``matches``.
+    needed: frozenset[tuple[str, str]]
 
     @staticmethod
     def of(constraint: TopologySpreadConstraint, labels: Labels) -> _Spread:
@@ -60,6 +62,7 @@ class _Spread:
             hard=constraint.whenUnsatisfiable != "ScheduleAnyway",
             honours_affinity=constraint.nodeAffinityPolicy != "Ignore",
             honours_taints=constraint.nodeTaintsPolicy == "Honor",
+            needed=frozenset(selector.matchLabels.items()),
         )
 
 
@@ -88,6 +91,13 @@ class PodTopologySpread(Plugin[_Constraints]):
     def pod_key(pod: PendingPod) -> _Constraints | None:
         constraints, group = pod.spec.topologySpreadConstraints, pod.facts.group
         return _Constraints(group.namespace, group.labels, as_key(constraints)) if constraints else None
+
+    def involves(self, other: PodFacts) -> bool:
+        return any(spread.hard and self._is_sibling(spread, other.group, {}) for spread, _, _ in self._spreads)
+
+    def read_nodes(self) -> None:
+        spreads = [spread for spread, _, _ in self._spreads]
+        self._spreads = [(spread, census, self._eligible(spread, spreads)) for spread, census, _ in self._spreads]
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         for spread, census, eligible in self._spreads:
@@ -141,7 +151,8 @@ class PodTopologySpread(Plugin[_Constraints]):
         return nodes
 
     def _is_sibling(self, spread: _Spread, group: Group, _namespaces: Mapping[str, Labels]) -> bool:
-        return group.namespace == self.key.namespace and not group.going and spread.matches(group.label_map)
+        is_near = spread.needed <= group.labels and group.namespace == self.key.namespace
+        return is_near and not group.going and spread.matches(group.label_map)
 
 
 class SelectorSpread(Plugin[str]):
