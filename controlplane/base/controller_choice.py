@@ -12,6 +12,7 @@ __all__ = ["KUBERNETES_NAMES", "ControllerChoice"]
 #: Maps our names, which appear in metrics and logs, to Kubernetes' names. Controllers that are not listed do work that
 #: a kube-apiserver does itself. They always run.
 KUBERNETES_NAMES: Final = {
+    "attachdetach": "persistentvolume-attach-detach-controller",
     "clusterrole-aggregation": "clusterrole-aggregation-controller",
     "cronjob": "cronjob-controller",
     "csrapproving": "certificatesigningrequest-approving-controller",

@@ -16,6 +16,7 @@ from controlplane.controllers.network.endpointslice import EndpointSliceControll
 from controlplane.controllers.network.endpointslice_mirroring import EndpointSliceMirroring
 from controlplane.controllers.nodes.pod_readiness import PodReadiness
 from controlplane.controllers.nodes.tainteviction import TaintEviction
+from controlplane.controllers.storage.attachments import AttachDetachController
 from controlplane.controllers.storage.attribute_classes import AttributesClassProtection
 from controlplane.controllers.storage.ephemeral_volumes import EphemeralVolumes
 from controlplane.controllers.workloads.cronjob import CronJobController
@@ -39,6 +40,7 @@ def all_controllers() -> list[ControllerFactory]:
         ReplicationControllers,
         StatefulSetController,
         EphemeralVolumes,
+        AttachDetachController,
         DaemonSetController,
         JobController,
         CronJobController,

@@ -6,17 +6,18 @@ pods, and read the objects that these pods refer to. See https://kubernetes.io/d
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from typing import Final
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final
 
 from controlplane.api.access.node_access import names_in, why_not_for_pod
+from controlplane.api.kind import Kind
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.identity import NODE_PREFIX, NODES
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes, UserInfo
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
 __all__ = ["NodeAuthorizer", "node_of"]
@@ -47,7 +48,7 @@ _OWN: Final[_Verbs] = {
     ("", "nodes"): (*_READ, *_CHANGE),
     ("", "nodes/status"): _CHANGE,
     ("coordination.k8s.io", "leases"): ("get", *_CHANGE),
-    ("storage.k8s.io", "csinodes"): ("get", *_CHANGE),
+    ("storage.k8s.io", "csinodes"): ("get", "delete", *_CHANGE),
 }
 #: Verbs of requests that select the node by ``spec.nodeName``.
 _SELECTED: Final[_Verbs] = {
@@ -56,13 +57,15 @@ _SELECTED: Final[_Verbs] = {
 }
 #: Verbs on the pods of the node.
 _PODS: Final[_Verbs] = {("", "pods"): ("get", "delete"), ("", "pods/status"): _CHANGE}
-#: Verbs on the objects that the pods of the node refer to.
+#: Verbs on the objects that the pods of the node refer to, directly or through a volume.
 _REFERENCED: Final[_Verbs] = {
     ("", "configmaps"): _READ,
     ("", "persistentvolumeclaims"): ("get",),
+    ("", "persistentvolumeclaims/status"): _CHANGE,
     ("", "persistentvolumes"): ("get",),
     ("", "secrets"): _READ,
     ("", "serviceaccounts/token"): ("create",),
+    ("storage.k8s.io", "volumeattachments"): ("get",),
 }
 
 
@@ -78,6 +81,7 @@ class NodeAuthorizer:
         self._store = store
         self._pods = kinds.of_resource("pods")
         self._volumes = kinds.of_resource("persistentvolumes")
+        self._attachments = kinds.of_resource("volumeattachments")
 
     async def allows(self, node: str, asked: Attributes) -> bool:
         """Return whether a node may make a request."""
@@ -111,29 +115,54 @@ class NodeAuthorizer:
 
     async def _is_referenced(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
         resource, namespace, name = asked.resource, asked.namespace, asked.name
+        if resource == "volumeattachments":
+            stored = await self._store.get(self._attachments, "", name, serializable=serializable)
+            return stored is not None and stored.message().spec.nodeName == node
         if resource == "persistentvolumes":
             volume = await self._store.get(self._volumes, "", name, serializable=serializable)
             if volume is None:
                 return False
             claim = volume.message().spec.claimRef
             resource, namespace, name = "persistentvolumeclaims", claim.namespace, claim.name
-        if not (namespace and name):
-            return False
-        return any([name in names_in(pod, resource) async for pod in self._pods_of(node, namespace, serializable)])
+        if await self._is_in_pod(node, resource, namespace, name, serializable):
+            return True
+        if resource == "secrets" and namespace:
+            async for one in self._all(
+                self._volumes, "", lambda pv: (namespace, name) in _secrets_of(pv), serializable
+            ):
+                claim = one.spec.claimRef
+                if await self._is_in_pod(node, "persistentvolumeclaims", claim.namespace, claim.name, serializable):
+                    return True
+        return False
 
-    async def _pods_of(self, node: str, namespace: str, serializable: bool) -> AsyncIterator[Pod]:
-        """Yield the pods of a node without its mirror pods, because the node itself writes those."""
+    async def _is_in_pod(self, node: str, resource: str, namespace: str, name: str, serializable: bool) -> bool:
+        """Whether a pod of the node names an object. Mirror pods do not count, because the node itself writes those."""
+
+        def is_own(pod: Pod) -> bool:
+            return pod.spec.nodeName == node and MIRROR_ANNOTATION not in pod.metadata.annotations
+
+        pods = self._all(self._pods, namespace, is_own, serializable)
+        return bool(namespace and name) and any([name in names_in(pod, resource) async for pod in pods])
+
+    async def _all(
+        self, kind: Kind, namespace: str, matches: Callable[[Any], bool], serializable: bool
+    ) -> AsyncIterator[Any]:
         token = ""
         while True:
             page = await list_page(
-                self._store.kv,
-                self._pods,
-                namespace,
-                matches=lambda pod: pod.spec.nodeName == node and MIRROR_ANNOTATION not in pod.metadata.annotations,
-                continue_token=token,
-                serializable=serializable,
+                self._store.kv, kind, namespace, matches=matches, continue_token=token, serializable=serializable
             )
-            for pod in page.objects():
-                yield pod
+            for one in page.objects():
+                yield one
             if not (token := page.continue_token):
                 return
+
+
+def _secrets_of(volume: PersistentVolume) -> Iterator[tuple[str, str]]:
+    """Yield the namespaces and names of the Secrets for mounting a volume, but not those of a CSI controller."""
+    source, default = volume.spec.persistentVolumeSource, volume.spec.claimRef.namespace
+    yield source.azureFile.secretNamespace or default, source.azureFile.secretName
+    for _, driver in source.ListFields():
+        for field in ("secretRef", "nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"):
+            if reference := getattr(driver, field, None):
+                yield reference.namespace or default, reference.name

@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from controlplane.api.access.node_access import why_no_mirror
 from controlplane.api.kind import Kind
+from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.ingresses import EXCLUDED_LABEL
 from controlplane.kube.objects import MIRROR_ANNOTATION
-from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, PersistentVolumeClaim, Pod
 
 __all__ = ["why_restricted"]
 
@@ -45,7 +46,18 @@ def why_restricted(node: str, kind: Kind, new: Any, old: Any) -> str:
             return f'node "{node}" can write only the {kind.kind} with its own name'
         case "nodes":
             return _why_not_node(node, new, old)
+        case "persistentvolumeclaims" if old is None or _without_size(new) != _without_size(old):
+            return f'node "{node}" can update only the capacity, the conditions and the allocated resources of a claim'
     return ""
+
+
+def _without_size(claim: PersistentVolumeClaim) -> dict[str, Any]:
+    rest = PersistentVolumeClaim(metadata=claim.metadata, spec=claim.spec, status=claim.status)
+    rest.metadata.ClearField("resourceVersion")
+    rest.metadata.ClearField("managedFields")
+    for field in ("capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"):
+        rest.status.ClearField(field)
+    return to_json(rest)
 
 
 def _why_not_new_pod(node: str, new: Pod) -> str:

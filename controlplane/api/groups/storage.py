@@ -29,7 +29,6 @@ KINDS: Final = (
         validate_update=rules.validate_csi_driver_update,
         returns_deleted=True,
         versioned_updates=True,
-        acted_on=False,
         columns=(
             field("AttachRequired", "spec", "attachRequired", absent=True, type="boolean"),
             field("PodInfoOnMount", "spec", "podInfoOnMount", absent=False, type="boolean"),
@@ -85,7 +84,6 @@ KINDS: Final = (
         returns_deleted=True,
         versioned_updates=True,
         status_metadata=(),
-        acted_on=False,
         columns=(
             field("Attacher", "spec", "attacher"),
             field("PV", "spec", "source", "persistentVolumeName"),

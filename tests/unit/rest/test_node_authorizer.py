@@ -255,3 +255,28 @@ async def test_a_stranger_reads_only_cluster_info_and_only_with_a_role(site: Kub
     assert (await site.ask(NOBODY, "GET", f"{INFO}/cluster-info"))[0] == 200
     for method, path in (("GET", f"{INFO}/other"), ("GET", INFO), ("DELETE", f"{INFO}/cluster-info"), ("POST", WHO)):
         assert (await site.ask(NOBODY, method, path))[0] == 401
+
+
+async def test_a_kubelet_uses_only_the_storage_objects_of_its_own_volumes(site: KubeletSite) -> None:
+    storage, secrets = "/apis/storage.k8s.io/v1", "/api/v1/namespaces/kube-system/secrets"
+    uses = ("nodeStage", "nodePublish", "nodeExpand", "controllerPublish", "controllerExpand")
+    for name, node in (("mine", "a"), ("theirs", "b")):
+        csi = {f"{use}SecretRef": {"namespace": "kube-system", "name": f"{name}-{use.lower()}"} for use in uses}
+        spec = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Mi"}}
+        spec |= {
+            "csi": {"driver": "d", "volumeHandle": name, **csi},
+            "claimRef": {"namespace": "default", "name": name},
+        }
+        await site.put("/api/v1/persistentvolumes", f"csi-{name}", spec=spec)
+        spec = {"attacher": "d", "nodeName": node, "source": {"persistentVolumeName": name}}
+        await site.put(f"{storage}/volumeattachments", name, spec=spec)
+        await site.put(f"{storage}/csinodes", node, spec={"drivers": []})
+    paths = [f"{secrets}/{name}-{use.lower()}" for name in ("mine", "theirs") for use in uses]
+    assert await site.codes("GET", [*paths, f"{CORE}/secrets/mine-nodestage"]) == [404] * 3 + [403] * 8
+    paths = [f"{storage}/volumeattachments{name}" for name in ("/mine", "/theirs", "/absent", "")]
+    assert await site.codes("GET", paths) == [200, 403, 403, 403]
+    assert await site.codes("DELETE", [paths[0], f"{storage}/csinodes/b", f"{storage}/csinodes/a"]) == [403, 403, 200]
+    paths = [f"{CORE}/persistentvolumeclaims/{name}" for name in ("mine/status", "theirs/status", "mine")]
+    assert await site.codes("PATCH", paths, {"status": {"capacity": {"storage": "2Mi"}}}, **MERGE) == [200, 403, 403]
+    for refused in ({"status": {"phase": "Lost"}}, {"metadata": {"annotations": {"a": "b"}}}):
+        assert await site.codes("PATCH", paths[:1], refused, **MERGE) == [403]

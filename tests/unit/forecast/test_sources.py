@@ -1,0 +1,109 @@
+"""``qd forecast`` with a dump, and with a kubeconfig for a small server of the test's own."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import psutil
+import pytest
+import yaml
+from click.testing import CliRunner
+
+from controlplane.base import identity
+from controlplane.cli.main import cli
+from controlplane.local.pki import Pki
+
+READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+OWNER = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "uid": "web", "controller": True}
+ITEMS = {
+    "Node": [{"metadata": {"name": name}, "status": READY} for name in "ab"],
+    "Pod": [
+        {"metadata": {"name": "web", "ownerReferences": [OWNER]}, "spec": {"nodeName": "a", "new": 1}, "status": READY}
+    ],
+}
+OBJECTS = [{"apiVersion": "v1", "kind": kind, **one} for kind, items in ITEMS.items() for one in items]
+OBJECTS.append({"apiVersion": "longhorn.io/v1beta2", "kind": "Node", "metadata": {"name": "b"}})
+LISTS = [json.dumps({"apiVersion": "v1", "kind": f"{kind}List", "items": items}) for kind, items in ITEMS.items()]
+LOG = b"\n==== START logs for container a of pod b/c ====\n{\xff==== END logs for container a of pod b/c ====\n"
+
+
+def forecast(*words, **options):
+    return CliRunner().invoke(cli, ["forecast", *map(str, words)], catch_exceptions=False, **options)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [json.dumps({"kind": "List", "items": OBJECTS * 2}).encode()],
+        [yaml.dump_all(OBJECTS).encode("utf-16")],
+        [LOG.join(map(str.encode, LISTS))],
+        list(map(str.encode, LISTS)),
+    ],
+    ids=["list", "documents", "cluster-info", "folder"],
+)
+def test_all_forms_of_a_dump_are_read(tmp_path, files):
+    for number, data in enumerate(files):
+        (tmp_path / f"{number}.json").write_bytes(data)
+    said = forecast("-f", tmp_path).stdout
+    assert "the cluster replaces pod default/web only after 50 s" in said
+    assert "incomplete: cannot read services, so Services without endpoints are missing: the dump has none" in said
+
+
+@pytest.mark.parametrize(("text", "said"), [(LISTS[0], "cannot read pods"), ("sesame\nb: c", "not valid YAML: line 2")])
+def test_an_unusable_dump_is_refused_without_quoting_it(tmp_path, text, said):
+    (tmp_path / "dump").write_text(text)
+    result = forecast("-f", tmp_path / "dump")
+    assert (bool(result.exit_code), said in result.stderr, "sesame" in result.stderr) == (True, True, False)
+
+
+class PagedApi(BaseHTTPRequestHandler):
+    """Serves one object in each page. The first token has expired, and all other kinds are forbidden."""
+
+    def do_GET(self):
+        self.server.asked.append((self.path, self.headers["Authorization"]))
+        items = ITEMS.get(self.path.partition("?")[0].removeprefix("/api/v1/")[:-1].title())
+        status, body = (200, {"gitVersion": "v1.30.1"}) if self.path == "/version" else (403, {})
+        if items:
+            rest = items["continue=" in self.path :]
+            status = 410 if len(self.server.asked) == 2 else 200
+            body = {"items": rest[:1], "metadata": {"continue": "next" if rest[1:] else ""}}
+        self.send_response_only(status)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+
+@pytest.mark.slow
+@pytest.mark.needs("kubectl", "kubernetes-client")
+def test_a_cluster_is_read_in_pages_with_the_token_of_an_exec_plugin(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("controlplane.machine.settings.reached_from_here", lambda _folder: None)
+    files, tls = (
+        Pki.create(tmp_path / "pki").ensure(identity.member("r1"), ["127.0.0.1"]),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+    )
+    tls.load_cert_chain(files.cert, files.key)
+    version = {"apiVersion": "client.authentication.k8s.io/v1beta1"}
+    credential = json.dumps({**version, "kind": "ExecCredential", "status": {"token": "sesame"}})
+    with ThreadingHTTPServer(("127.0.0.1", 0), PagedApi) as server:
+        server.socket, server.asked = tls.wrap_socket(server.socket, server_side=True), []
+        cluster = {"server": f"https://127.0.0.1:{server.server_port}", "certificate-authority": str(files.ca)}
+        config = {
+            "clusters": [{"name": "c", "cluster": cluster}],
+            "users": [{"name": "u", "user": {"exec": {**version, "command": "echo", "args": [credential]}}}],
+            "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u"}}],
+            "current-context": "x",
+        }
+        (tmp_path / "config").write_text(json.dumps(config))
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        try:
+            said = forecast(env={"KUBECONFIG": "config"}).output
+        finally:
+            server.shutdown()
+    assert "the cluster replaces pod default/web only after 40 s" in said
+    assert "budgets that block are missing: 403 Forbidden" in said
+    assert {("secret" in path, token) for path, token in server.asked} == {(False, "Bearer sesame")}
+    assert [forecast("--kubeconfig=config", f"--context={name}").exit_code for name in "xy"] == [3, 2]
+    assert "kubectl" not in [child.name() for child in psutil.Process().children()]
