@@ -76,9 +76,18 @@ class ContainerWorker:
         view.ready, view.started = before.ready, before.started
         return True
 
+    @property
+    def has_valid_run(self) -> bool:
+        """Whether the container has a run that counts for the pod's initialisation. A reboot undoes the work of init
+        containers, but the API lets a successful container run again only under the policy Always."""
+        run, policy = self.view.current, policy_of(self._scope.pod, self.container)
+        return run is not None and not (run.is_before_reboot and policy == "Always")
+
     async def run_to_success(self) -> bool:
         """Run the container as an init container. Return False if it failed and may not be restarted."""
         policy = "Never" if policy_of(self._scope.pod, self.container) == "Never" else "OnFailure"
+        if not self.has_valid_run:
+            self.view.last = self.view.current  # asks for a new run
         backoff = RestartBackoff()
         while True:
             ended = await self._one_run()

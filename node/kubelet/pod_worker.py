@@ -387,8 +387,7 @@ class PodWorker:
     async def _initialise(self, beside: TaskGroup) -> bool:
         """Run the init containers one after the other, with the sidecars beside them. Return False if one has failed
         for good."""
-        others = [worker.view for worker in self._main.values()]
-        past = any(view.current is not None for view in others)  # the pod was adopted after its initialisation
+        past = any(worker.has_valid_run for worker in self._main.values())  # adopted after its initialisation
         for worker in self._init.values():
             if worker in self._sidecars:
                 self._beside[worker.container.name] = beside.create_task(worker.keep_running())

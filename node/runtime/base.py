@@ -193,6 +193,7 @@ class ContainerInfo:
         image_id: the ID of the image to which the name referred.
         runtime: the name of the runtime.
         log_is_cri: whether each line of the log begins with its time and stream. See ``cri.logs``.
+        is_before_reboot: whether the run is known to have started before the last boot of the machine.
     """
 
     id: str
@@ -214,6 +215,7 @@ class ContainerInfo:
     image_id: str = ""
     runtime: str = "process"
     log_is_cri: bool = False
+    is_before_reboot: bool = False
 
 
 @dataclass(frozen=True, slots=True)

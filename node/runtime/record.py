@@ -12,13 +12,16 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from node.runtime.base import ContainerInfo, ContainerState
-from node.runtime.procs import ProcessIdentity
+from node.runtime.procs import ProcessIdentity, boot_id
 
 __all__ = ["ContainerRecord"]
+
+_this_boot = cache(boot_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,4 +123,5 @@ class ContainerRecord:
             log_path=Path(self.log_path),
             tty=self.tty,
             image_id=self.image_id,
+            is_before_reboot=self.boot_id not in ("", _this_boot()),
         )

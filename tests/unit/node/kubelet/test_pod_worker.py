@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -306,3 +308,27 @@ async def test_a_pod_is_ready_to_start_containers_until_it_has_ended(bench: Benc
     bench.runtime.end("main-0", 0)
     await bench.clock.settle()
     assert condition() == "False"
+
+
+@pytest.mark.parametrize(
+    ("policy", "rebooted", "expected"),
+    [
+        ("Always", ("i-0", "main-0"), ["i", "main"]),
+        ("Always", ("main-0",), ["main"]),  # another agent has repeated the init container since the reboot
+        ("Always", (), ["main"]),
+        ("OnFailure", ("i-0", "main-0"), ["main"]),
+        ("Never", ("i-0", "main-0"), []),
+    ],
+)
+async def test_init_containers_run_again_after_a_reboot(bench: Bench, policy, rebooted, expected) -> None:
+    """Regression: they were skipped, although a power cut loses volumes in memory and files that were not synced."""
+    pod, runtime = make_pod("a", restart_policy=policy), bench.runtime
+    pod.spec.initContainers.add(name="i", image="host", command=["true"])
+    runtime.exit_of = lambda name, _attempt: 0 if name == "i" else None
+    await (await bench.begin(pod)).abandon()
+    runtime.end("main-0", 137)
+    for key in rebooted:
+        runtime._infos[key] = replace(runtime._infos[key], is_before_reboot=True)
+    await bench.begin(pod)
+    await bench.clock.run_for(5)
+    assert [name for name, _, _ in runtime.started] == ["i", "main", *expected]
