@@ -239,6 +239,7 @@ def remove_machines(root: Path) -> bool:
                 MachineDisk(Machines(folder, hosts), name).thaw()
                 Machines(folder, hosts).die(name)
             hosts.remove()
+        Machines(folder, hosts).remove_pod_logs()
     if folder.exists():
         unmount_below(folder)
         remove_tree(folder)

@@ -309,6 +309,11 @@ class Machines:
         if name in self._running:
             self.kill_command(name)
 
+    def remove_pod_logs(self) -> None:
+        """Remove the logs that the pods of dead machines have left in this host's ``/var/log``, and no other logs."""
+        for pod in (*self.folder.glob("*/node/pods/*/"), *self.folder.glob("*/quarterdeck/node/pods/*/")):
+            PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
+
     def kill_command(self, name: str) -> None:
         """Kill only the command. The processes that it started run on."""
         process = self._running.pop(name)
@@ -382,6 +387,5 @@ def machines_on(folder: Path, names: Sequence[str], *, network: int) -> Iterator
             for name in names:
                 made.die(name)
             made.stop_etcd()
-            for pod in folder.glob("*/node/pods/*/"):  # the machines share /var/log with this host
-                PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
+            made.remove_pod_logs()
             unmount_below(folder)
