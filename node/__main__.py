@@ -19,6 +19,7 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.failure_timings import PULSE_DEAD_S
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -98,6 +99,13 @@ async def _serve(config: AgentConfig) -> None:
     default="",
     metavar="CIDR",
     help="The replicas' --cluster-cidr. Connect the pods of all machines, across subnets through VXLAN. Needs root.",
+)
+@click.option(
+    "--reset-connections-after",
+    "reset_after_s",
+    default=PULSE_DEAD_S,
+    show_default=True,
+    help="With --pod-network, seconds until connections to the pods of a silent machine are reset; 2 to 3600.",
 )
 @click.option("--always-tunnel", is_flag=True, help="With --pod-network, also use VXLAN within the subnet.")
 @click.option(
@@ -242,6 +250,7 @@ def main(
     pod_routes: bool,
     pod_network: str,
     always_tunnel: bool,
+    reset_after_s: float,
     cni_folder: Path,
     runtime: str,
     images: Path | None,
@@ -295,6 +304,7 @@ def main(
             pod_routes=pod_routes,
             pod_network=pod_network,
             always_tunnel=always_tunnel,
+            reset_after_s=reset_after_s,
             cni_folder=cni_folder,
             runtime=runtime,
             images=images,

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.failure_timings import PULSE_DEAD_S
 from controlplane.base.options import split_address
 from controlplane.base.process import LEVELS
 from controlplane.kube.names import check_label_key, check_label_value, check_name_subdomain, check_provider_id
@@ -65,6 +66,7 @@ class AgentConfig:
         pod_network: the range of all pods of the cluster. If it is set, the agent connects its pods to those of other
             machines, and adds a route for Services; see ``controlplane.network``. This needs root.
         always_tunnel: for ``pod_network``, also use the tunnel to machines in the same subnet.
+        reset_after_s: for ``pod_network``, the time after which connections to a silent machine are reset.
         cni_folder: for ``pod_network`` and ``cri``, the directory in which the runtime looks for its CNI network.
         runtime: ``process``: the agent runs containers as processes; ``cri``: containerd or CRI-O runs them.
         images: for ``process``, a directory of image archives. It may be created later. None: there are no archives.
@@ -135,6 +137,7 @@ class AgentConfig:
     start_alone: bool = True
     private_metrics: bool = False
     kubelet_port: int | None = None
+    reset_after_s: float = PULSE_DEAD_S
 
     @property
     def host_ip(self) -> str:
@@ -214,6 +217,8 @@ class AgentConfig:
         self._check_state_dir()
 
     def _check_pod_network(self) -> None:
+        if not 2 <= self.reset_after_s <= 3600:
+            raise ConfigError(f"--reset-connections-after {self.reset_after_s:g}: want 2 to 3600 seconds")
         if not self.pod_network:
             return
         try:

@@ -25,7 +25,7 @@ from controlplane.kube.objects import node_serves
 from controlplane.network.drift import ROUTES, RULES, on_kernel_changes
 from controlplane.network.kernel import MachineNetwork, NetworkError
 from controlplane.network.plan import ADDRESS_ANNOTATION, TUNNEL_PORT, NetworkPeer, NetworkPlan, Uplink, peers_of
-from controlplane.network.pulse import LinkDefect, PingProbe, Pulse, TcpProbe
+from controlplane.network.pulse import DEAD_S, LinkDefect, PingProbe, Pulse, TcpProbe
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
@@ -93,6 +93,7 @@ class PodNetwork:
         always_tunnel: also use the tunnel within the subnet, because the network drops packets with addresses of pods.
         containers, kernel_proxy, kubelet: see :class:`NetworkPlan`.
         on_silence: is called when other nodes stop or begin to answer. Without it, they are not probed.
+        dead_s: the time after which a silent node is dead.
     """
 
     def __init__(
@@ -111,6 +112,7 @@ class PodNetwork:
         kubelet: bool = False,
         probe: Probe = answers,
         on_silence: SilenceListener | None = None,
+        dead_s: float = DEAD_S,
     ) -> None:
         self._machine = machine
         self._host = host
@@ -119,6 +121,7 @@ class PodNetwork:
         self._probe = probe
         self._on_silence = on_silence
         self._pulse = Pulse(self._send_pulse, self._silence_changed, clock=clock, rand=rand, ping=self._ping)
+        self._pulse.dead_s = dead_s
         self._dead: set[IPv4Address] = set()
         #: Is called when :attr:`is_isolated` or :attr:`unreached` may have changed.
         self.on_reach: Callable[[], None] = lambda: None

@@ -212,6 +212,8 @@ class Pulse:
     ) -> None:
         #: Whether a machine can be silent although it has never answered.
         self.expects_answers = False
+        #: The time after which a silent machine is dead.
+        self.dead_s = DEAD_S
         self._ping = ping
         self._send = send
         self._report = report
@@ -310,7 +312,7 @@ class Pulse:
             machine.missed, machine.answered = machine.missed + 1, 0
             is_expected = machine.has_answered or self.expects_answers
             machine.is_silent = is_expected and (machine.is_silent or machine.missed >= _SILENT_ROUNDS)
-            is_long = machine.missed >= _DEAD_ROUNDS and now_s - machine.missed_since_s >= DEAD_S
+            is_long = machine.missed >= _DEAD_ROUNDS and now_s - machine.missed_since_s >= self.dead_s
             machine.is_dead = machine.is_silent and is_long
         if machine.is_dead or not machine.is_silent:
             machine.needed = _REVIVAL_ROUNDS if machine.is_dead else _RETURN_ROUNDS

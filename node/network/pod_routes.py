@@ -56,4 +56,5 @@ def pod_network_of(
         containers=config.runtime == "cri",
         kernel_proxy=config.proxy and config.proxy_mode == "nftables",
         on_silence=on_silence,
+        dead_s=config.reset_after_s,
     )

@@ -203,3 +203,14 @@ def test_an_agent_that_starts_behind_a_partition_knows_that_it_is_isolated() -> 
     assert not others.pulse.is_isolated
     others.run(1.0)
     assert (others.pulse.is_isolated, others.silent) == (True, set())
+
+
+def test_the_time_until_a_machine_is_dead_can_be_shortened() -> None:
+    others = Others()
+    others.pulse.dead_s = 2.0
+    others.run(1.0)
+    others.off = {FIRST}
+    others.run(1.8)
+    assert others.dead == set()
+    others.run(0.9)
+    assert others.dead == {FIRST}

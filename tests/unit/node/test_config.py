@@ -92,3 +92,9 @@ def test_a_wrong_label_is_refused(text: str) -> None:
 def test_agents_on_loopback_take_the_kubelets_port_and_folder_only_if_asked(tmp_path, fields, logs, listen) -> None:
     made = AgentConfig("n1", ("127.0.0.1:1",), tmp_path, **fields)
     assert (made.collected_logs, made.kubelet_listen) == (logs, listen)
+
+
+@pytest.mark.parametrize("seconds", [1.9, 3601, float("nan")])
+def test_the_time_until_a_reset_is_limited(tmp_path: Path, seconds: float) -> None:
+    with pytest.raises(ConfigError, match="--reset-connections-after"):
+        AgentConfig("n1", ("127.0.0.1:1",), tmp_path, reset_after_s=seconds).validate()
