@@ -22,11 +22,12 @@ import pytest
 from tests.api_diff.launch import find_apiserver, kube_apiserver
 from tests.api_diff.servers import MERGE_PATCH
 from tests.e2e.stock_parts import eventually, program, service, workload
+from tools.bench.go_programs import current_etcd
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(1200),
-    pytest.mark.needs("etcd", "etcd-server"),
+    pytest.mark.needs("go", "golang-go"),
     pytest.mark.needs("kubectl", "kubernetes-client"),
     pytest.mark.needs("kube-controller-manager", "conda-forge's kubernetes-server"),
     pytest.mark.needs("kwok", "a release of github.com/kubernetes-sigs/kwok"),
@@ -36,7 +37,6 @@ HOST, ZONE = "kubernetes.io/hostname", "topology.kubernetes.io/zone"
 REPLAYED = [int(seed) for seed in os.environ.get("FORECAST_SEEDS", "").split(",") if seed]
 BATCHES = [REPLAYED] if REPLAYED else [range(first, first + 20) for first in range(0, 100, 20)]
 ATTACHMENTS = "/apis/storage.k8s.io/v1/volumeattachments"
-LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 CONTROLLERS = (
     "deployment,replicaset,statefulset,daemonset,job,endpointslice,persistentvolume-binder,attachdetach,nodelifecycle,"
     "taint-eviction-controller"
@@ -138,7 +138,7 @@ def application(rand, app, nodes):
 
 @contextmanager
 def control_plane(folder):
-    """Yield the API server, and a function that returns a context manager for KWOK."""
+    """Yield the API server. KWOK abandons a node that loses the label ``alive=yes``, and completes no Job."""
     stages = Path(shutil.which("kwok")).with_name("stage-fast.yaml").read_text().split("\n---")
     (folder / "stages.yaml").write_text("\n---".join(one for one in stages if "name: pod-complete" not in one))
     api_flags = ["--default-unreachable-toleration-seconds=2", "--disable-admission-plugins=ServiceAccount"]
@@ -148,13 +148,15 @@ def control_plane(folder):
         flags = [config, "--leader-elect=false", "--secure-port=0", "--kube-api-qps=5000", "--kube-api-burst=5000"]
         manager = [
             f"--controllers={CONTROLLERS}",
-            "--node-monitor-grace-period=40s",
+            "--pvclaimbinder-sync-period=5s",
             "--flex-volume-plugin-dir=plugins",
         ]
         for name, more in (("kube-controller-manager", manager), ("kube-scheduler", [])):
             stack.enter_context(program(folder / f"{name}.log", Path(find_apiserver()).with_name(name), *flags, *more))
         kwok = ["--config=stages.yaml", "--manage-nodes-with-label-selector=alive=yes", "--cidr=10.0.0.1/16"]
-        yield server, lambda: program(folder / "kwok.log", "kwok", config, *kwok, "--node-lease-duration-seconds=40")
+        kwok += [config, "--node-lease-duration-seconds=60", "--v=WARN"]
+        stack.enter_context(program(folder / "kwok.log", "kwok", *kwok))
+        yield server
 
 
 def observe(server):
@@ -190,35 +192,29 @@ def forecast(*words):
 
 
 @pytest.mark.parametrize("seeds", BATCHES, ids=lambda seeds: f"from-{seeds[0]}")
-def test_the_forecast_comes_true_on_kubernetes(tmp_path, seeds):
+def test_the_forecast_comes_true_on_kubernetes(tmp_path, monkeypatch, seeds):
+    etcd = Path(current_etcd(None, print))  # the watches of KWOK fail with Debian's etcd
+    monkeypatch.setenv("PATH", str(etcd.parent), prepend=os.pathsep)
     lost = [f"c{seed}-n0" for seed in seeds]
-    with control_plane(tmp_path) as (server, kwok):
+    with control_plane(tmp_path) as server:
         create(server, manifest("CSIDriver", "share.test", "storage.k8s.io/v1", spec={"attachRequired": False}))
         for name, value in (("high", 100), ("low", -1)):
             create(server, manifest("PriorityClass", name, "scheduling.k8s.io/v1", value=value))
-        with kwok():
-            objects = [(one, f"c{seed}") for seed in seeds for one in cluster(seed)]
-            for one, namespace in sorted(objects, key=lambda pair: pair[0]["kind"] not in ("Namespace", "Node")):
-                create(server, one, namespace)
-            before = settle(server)
-            found = forecast(f"--kubeconfig={server.kubeconfig}", *lost)
-            kinds = "nodes,pods,ns,svc,rs,sts,jobs,pvc,pv,csidrivers"
-            dump = subprocess.check_output(
-                ["kubectl", f"--kubeconfig={server.kubeconfig}", "get", kinds, "-A", "-ojson"]
-            )
-            (tmp_path / "dump.json").write_bytes(dump)
+        objects = [(one, f"c{seed}") for seed in seeds for one in cluster(seed)]
+        for one, namespace in sorted(objects, key=lambda pair: pair[0]["kind"] not in ("Namespace", "Node")):
+            create(server, one, namespace)
+        before = settle(server)
+        found = forecast(f"--kubeconfig={server.kubeconfig}", *lost)
+        kinds = "nodes,pods,ns,svc,rs,sts,jobs,pvc,pv,csidrivers"
+        dump = subprocess.check_output(["kubectl", f"--kubeconfig={server.kubeconfig}", "get", kinds, "-A", "-ojson"])
+        (tmp_path / "dump.json").write_bytes(dump)
         for path in (f"/api/v1/nodes/{name}" for name in lost):
             node = server.send("PATCH", path, {"metadata": {"labels": {"alive": "no"}}}, MERGE_PATCH).body
             mounted = [one["name"] for one in node["status"].get("volumesAttached", ())]
             server.send("PATCH", f"{path}/status", {"status": {"volumesInUse": mounted}}, MERGE_PATCH)
-        for lease in listed(server, LEASES):  # the next KWOK would wait until they expire
-            server.send("DELETE", f"{LEASES}/{lease['metadata']['name']}")
-        with kwok():
-            for name in lost:
-                eventually(
-                    lambda name=name: "NoExecute" in str(server.send("GET", f"/api/v1/nodes/{name}").body["spec"])
-                )
-            after = settle(server)
+        for name in lost:
+            eventually(lambda name=name: "NoExecute" in str(server.send("GET", f"/api/v1/nodes/{name}").body["spec"]))
+        after = settle(server)
     assert (found["unread"], forecast("-f", tmp_path / "dump.json", *lost)["places"]) == ([], found["places"])
     missing, unserved, effects = Counter(), set(), [one for place in found["places"] for one in place["failure"]]
     for one in effects:

@@ -312,7 +312,7 @@ def test_notes_name_what_is_broken_already() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("cpu", ["50m", "133m"], ids=["with room", "full"])
-def test_a_forecast_for_100_nodes_takes_less_than_a_minute(cpu: str) -> None:
+def test_a_forecast_for_100_nodes_takes_seconds(cpu: str) -> None:
     """The 3,100 pods have five priorities, and some have an anti-affinity, a budget or a volume."""
     s = Sketch(100)
     for number in range(600):
@@ -326,5 +326,5 @@ def test_a_forecast_for_100_nodes_takes_less_than_a_minute(cpu: str) -> None:
     for number in range(100):
         s.database(number, f"db-{number}")
     began_s = time.process_time()
-    predict(s.objects, VotingReplicas(), NOW_MS, with_zones=False)
-    assert time.process_time() - began_s < 60
+    predict(s.objects, VotingReplicas(), NOW_MS)
+    assert time.process_time() - began_s < 30

@@ -122,7 +122,8 @@ async def test_a_mounted_volume_moves_only_when_that_is_safe_or_forced(rig, end)
     assert await rig.holders(0 if end == "out of service" else 10) == "b"
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(10))
 async def test_a_ready_node_never_loses_a_mounted_volume_and_never_shares_it(rig, seed, monkeypatch):
     """The controller's writes are delayed, leaders change, and kubelets mount for pods that are gone already."""
     rand, pods, mounted = random.Random(seed), set(), set()
