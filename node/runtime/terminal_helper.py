@@ -22,6 +22,8 @@ _CHUNK_BYTES = 64 * 1024
 _INPUT_BYTES = 1024
 #: A longer line becomes several records, as with containerd.
 _LINE_BYTES_MAX = 16 * 1024
+#: The parts of a line wait for its end up to this size, because collectors mix up the parts of two streams.
+_HELD_BYTES_MAX = 256 * 1024
 #: Collectors need time to find a new file. So a copy is rotated at most at a kubelet's interval, unless it has reached
 #: this multiple of its size limit.
 _ROTATION_S, _BURST_FACTOR = 10.0, 10
@@ -39,14 +41,15 @@ class CriLogCopy:
         """Write the complete lines of a stream. Empty output ends the stream, and completes its last line."""
         before = self._incomplete.get(stream, b"")
         lines = (before + (printed or (before and b"\n"))).replace(b"\r\n", b"\n").split(b"\n")
+        is_held = len(lines[-1]) <= _HELD_BYTES_MAX
         records = []
-        for line in lines:
+        for line in lines[:-1] if is_held else lines:
             start = 0
             while len(line) - start > _LINE_BYTES_MAX:
                 records.append(b"P " + line[start : start + _LINE_BYTES_MAX])
                 start += _LINE_BYTES_MAX
             records.append(b"F " + line[start:])
-        self._incomplete[stream] = records.pop()[2:]
+        self._incomplete[stream] = lines[-1] if is_held else records.pop()[2:]
         seconds, rest_ns = divmod(time.time_ns(), 10**9)
         form = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)).encode() + b".%09dZ " + stream + b" %b\n"
         # Each record gets its own time, because log stores drop equal lines with equal times.
@@ -93,24 +96,27 @@ def main() -> None:
                 typed = typed[os.write(terminal, typed) :]
         except BlockingIOError:
             pass  # the program reads slowly
-        _forward(streams, copy)
+        streams = _forward(streams, copy)
 
 
-def _forward(streams: dict[int, bytes], copy: CriLogCopy | None) -> None:
-    """Log the waiting output of each stream, and remove the streams that have ended."""
-    for descriptor, name in list(streams.items()):
+def _forward(streams: dict[int, bytes], copy: CriLogCopy | None) -> dict[int, bytes]:
+    """Log the waiting output, and return the streams that are still open. An incomplete line is logged last, and its
+    stream is read first the next time, so that the other stream does not split the line."""
+    printed = {}
+    for descriptor in streams:
         try:
-            printed = os.read(descriptor, _CHUNK_BYTES)
+            printed[descriptor] = os.read(descriptor, _CHUNK_BYTES)
         except BlockingIOError:
             continue
         except OSError:  # EIO: the terminal is closed
-            printed = b""
-        if printed:
-            _log(printed)
-        else:
-            del streams[descriptor]
-        if copy is not None:
-            copy.add(name, printed)
+            printed[descriptor] = b""
+    parts = [data.rpartition(b"\n") for data in printed.values()]
+    _log(b"".join([lines + end for lines, end, _ in parts] + [rest for _, _, rest in parts]))
+    if copy is not None:
+        for descriptor, data in printed.items():
+            copy.add(streams[descriptor], data)
+    order = sorted(streams, key=lambda one: (printed.get(one, b"\n").endswith(b"\n"), one))
+    return {one: streams[one] for one in order if printed.get(one) != b""}
 
 
 def _log(printed: bytes) -> None:

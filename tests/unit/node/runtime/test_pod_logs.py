@@ -141,3 +141,29 @@ def test_a_full_disk_leaves_no_half_record(tmp_path, monkeypatch):
         copy.add(b"stdout", b"kept\nlost\n")
     copy.add(b"stdout", b"next\n")
     assert records(tmp_path / "0.log") == [b"stdout F kept", b"stdout F next"]
+
+
+def test_the_parts_of_a_long_line_stay_together_up_to_a_limit(tmp_path):
+    """Regression: OpenTelemetry's collector joined the first part with a line of the other stream."""
+    copy = CriLogCopy(str(tmp_path / "0.log"), 1 << 20)
+    for stream, printed in ((b"stderr", b"x" * 20_000), (b"stdout", b"a\n"), (b"stderr", b"\n" + b"x" * 300_000)):
+        copy.add(stream, printed)
+    assert [one[:8] for one in records(tmp_path / "0.log")] == [
+        b"stdout F",
+        b"stderr P",
+        b"stderr F",
+        *[b"stderr P"] * 18,
+    ]
+
+
+def test_waiting_lines_of_the_other_stream_do_not_split_a_line_of_the_log(monkeypatch):
+    logged, (out, error) = [], (os.pipe(), os.pipe())
+    monkeypatch.setattr(terminal_helper, "_log", logged.append)
+    streams = {out[0]: b"stdout", error[0]: b"stderr"}
+    for to_out, to_error in ((b"a", b"1\n"), (b"b\n", b"2"), (b"c\n", b"3\n")):
+        os.write(out[1], to_out)
+        os.write(error[1], to_error)
+        streams = terminal_helper._forward(streams, None)
+    for descriptor in (*out, *error):
+        os.close(descriptor)
+    assert b"".join(logged) == b"1\nab\n23\nc\n"
