@@ -32,11 +32,11 @@ from controlplane.cli.common import (
 from controlplane.cli.status import ask_replicas
 from controlplane.forecast.majority import VotingReplicas
 from controlplane.forecast.objects import ClusterObjects, read_objects
-from controlplane.forecast.predict import predict_cooperatively
+from controlplane.forecast.predict import predict, predict_cooperatively
 from controlplane.forecast.result import Effect, Forecast, PlaceForecast, Severity, some
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
-__all__ = ["announce_drain", "forecast", "lines", "read_forecast"]
+__all__ = ["announce_drain", "forecast", "lines"]
 
 log = logging.getLogger("quarterdeck.forecast")
 
@@ -74,11 +74,24 @@ async def forecast(
     settings = settings_of(context)
     context.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(200_000)  # nearly all objects live until the end
+    interrupt = signal.default_int_handler  # unlike asyncio's handler, it interrupts a computation
+    signal.signal(signal.SIGINT, interrupt)
+    context.call_on_close(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, interrupt)))
     if any(source.values()) or (os.environ.get("KUBECONFIG") and not settings.has_cluster()):
-        found = await _foreign_forecast(names, **source)
+        objects, control_plane = await _read_foreign(**source), VotingReplicas.of([])
     else:
         async with settings.connected() as client:
-            found = await read_forecast(settings, client, names)
+            objects, control_plane = await _read_own(settings, client)
+    columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
+    with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
+        task = progress.add_task("forecast", total=None)
+        found = predict(
+            objects, control_plane, SystemClock().wall_ms(), names,
+            on_progress=lambda done, total: progress.update(task, completed=done, total=total),
+        )  # fmt: skip
+    if source["files"]:
+        seen = some(sorted({pod.metadata.namespace for pod in objects.lists[Pod]}), _PLACES_MAX) or "none"
+        found = replace(found, notes=(*found.notes, f"the dump has the pods of these namespaces: {seen}"))
     if lasting:
         places = (replace(one, failure=_lasting(one.failure), drain=_lasting(one.drain)) for one in found.places)
         found = replace(found, places=tuple(places))
@@ -91,55 +104,25 @@ async def forecast(
         context.exit(EXIT_REFUSED)
 
 
-async def _foreign_forecast(
-    names: Sequence[str], kubeconfig: str | None, kube_context: str | None, files: Sequence[Path]
-) -> Forecast:
+async def _read_foreign(kubeconfig: str | None, kube_context: str | None, files: Sequence[Path]) -> ClusterObjects:
     from controlplane.forecast import sources  # a slow import: aiohttp
 
     options = [f"--{name}={value}" for name, value in (("kubeconfig", kubeconfig), ("context", kube_context)) if value]
     if files and options:
         raise click.UsageError("--file reads no cluster, so leave out --kubeconfig and --context")
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)  # kubectl must end too
     try:
-        objects = sources.read_dump(files) if files else await sources.read_through_kubectl(options)
+        return sources.read_dump(files) if files else await sources.read_through_kubectl(options)
     except sources.NoAnswerError as error:
         fail(str(error), EXIT_UNREACHABLE)
-    finally:
-        signal.signal(signal.SIGTERM, previous)
-    found = await _predict(objects, VotingReplicas.of([]), names)
-    seen = some(sorted({pod.metadata.namespace for pod in objects.lists[Pod]}), _PLACES_MAX) or "none"
-    return (
-        replace(found, notes=(*found.notes, f"the dump has the pods of these namespaces: {seen}")) if files else found
-    )
 
 
 def _lasting(effects: Sequence[Effect]) -> tuple[Effect, ...]:
     return tuple(one for one in effects if one.severity is Severity.LASTING)
 
 
-async def read_forecast(
-    settings: CliSettings, client: Client, names: Sequence[str], *, moves_volumes: bool = False
-) -> Forecast:
-    """Read the cluster, and compute the forecast. Raises ApiError, and ConfigError for an unknown name."""
+async def _read_own(settings: CliSettings, client: Client) -> tuple[ClusterObjects, VotingReplicas]:
     control_plane = await _control_plane(settings)
-    objects = await read_objects(client, has_majority=not control_plane.loss())
-    return await _predict(objects, control_plane, names, moves_volumes=moves_volumes)
-
-
-async def _predict(
-    objects: ClusterObjects, control_plane: VotingReplicas, names: Sequence[str], *, moves_volumes: bool = False
-) -> Forecast:
-    columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
-    with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
-        task = progress.add_task("forecast", total=None)
-        return await predict_cooperatively(
-            objects,
-            control_plane,
-            SystemClock().wall_ms(),
-            names,
-            moves_volumes=moves_volumes,
-            on_progress=lambda done, total: progress.update(task, completed=done, total=total),
-        )
+    return await read_objects(client, has_majority=not control_plane.loss()), control_plane
 
 
 async def _control_plane(settings: CliSettings) -> VotingReplicas:
@@ -157,7 +140,8 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
     """Print the forecast for the drain of a node to standard error, or the reason why there is none."""
     try:
         async with asyncio.timeout(_BEFORE_DRAIN_S):
-            found = await read_forecast(settings, client, [f"node/{node}"], moves_volumes=moves_volumes)
+            read, now_ms = await _read_own(settings, client), SystemClock().wall_ms()
+            found = await predict_cooperatively(*read, now_ms, [f"node/{node}"], moves_volumes=moves_volumes)
     except TimeoutError:
         err.print(f"no forecast: it takes more than {_BEFORE_DRAIN_S:g} s; run qd forecast {node}")
     except Exception as error:  # not even a bug of the forecast may stop a drain

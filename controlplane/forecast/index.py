@@ -182,9 +182,9 @@ class ClusterIndex:
     def attached_claims(self, uid: str) -> list[str]:
         """The claims of a pod whose volume must be detached from its node before the replacement can start."""
         found = []
-        for key in claim_keys(self.replacement(uid)):
+        for key in claim_keys(self.replacement(uid)) if self.storage.claims else ():
             for volume in filter(is_for_one_node, self.storage.bound([key])):
-                source = volume.spec.persistentVolumeSource
+                source: Any = volume.spec.persistentVolumeSource
                 is_csi = source.csi.driver not in ("", LOCAL_PROVISIONER)
                 if attaches(self._drivers.get(source.csi.driver)) if is_csi else any(map(source.HasField, _DISKS)):
                     found.append(key)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final
 
@@ -63,7 +64,8 @@ class LargeSimulation(Simulation):
         #: The amounts that would be free without all victims in a reach, and the nodes for which they are current.
         self._room: defaultdict[tuple[_Reach, str], FreeAmounts] = defaultdict(lambda: FreeAmounts(len(self._table)))
         self._measured: defaultdict[_Reach, int] = defaultdict(int)
-        self._touched: set[str] = set()
+        #: The nodes that have changed since the last preemption, and those that have changed in this trial.
+        self._stale = self._touched = 0
         super().__init__(nodes, pods, **options)
         now = self._now = self._table.current
         now.groups, now.anti_terms = _KeptKeys(now.groups), _KeptKeys(now.anti_terms)
@@ -72,7 +74,6 @@ class LargeSimulation(Simulation):
         movable = [o.facts for o in placed if not o.is_going and MIRROR_ANNOTATION not in o.pod.metadata.annotations]
         guarded = {one for one in now.groups if any(b.status.disruptionsAllowed < 1 for b in self._budgets.of(one))}
         self._evictable = {one.uid for one in movable if one.group not in guarded}, {one.uid for one in movable}
-        self._touched.clear()
 
     @contextmanager
     def trial(self) -> Iterator[SimulationTrial]:
@@ -80,13 +81,13 @@ class LargeSimulation(Simulation):
         now, occupants, restore = self._now, self._occupants.copy(), self._table.save_pods()
         with super().trial() as trial:
             yield trial
-        groups, terms = dict.fromkeys(now.groups, ()), dict.fromkeys(now.anti_terms, ())
+        groups = now.groups
         restore()
-        now.groups, now.anti_terms = _KeptKeys(groups | now.groups), _KeptKeys(terms | now.anti_terms)
+        now.groups, now.anti_terms = _KeptKeys(now.groups), _KeptKeys(now.anti_terms)
+        now.groups.update(dict.fromkeys(islice(groups, len(now.groups), None), ()))
         self._occupants = occupants
-        for name in self._touched:
-            self._touch(name)
-        self._touched.clear()
+        self._stale, self._touched = self._stale | self._touched, 0
+        self._failed.clear()
 
     def set_node(self, node: Node) -> None:
         super().set_node(node)
@@ -98,16 +99,27 @@ class LargeSimulation(Simulation):
             self._table.remove_pod(uid)
             self._touch(node_name)
 
+    def terminate_pod(self, uid: str) -> None:
+        before = len(self._undo)
+        super().terminate_pod(uid)
+        del self._undo[before:]
+        self._failed.clear()
+
+    def _candidate(self, pod: Pod) -> Candidate:
+        if (known := self._candidates.get(uid := pod.metadata.uid)) is None or known.pod is not pod:
+            facts = self._occupants[uid].facts  # a replacement differs at most in its claims
+            known = self._candidates[uid] = Candidate.of(pod, None if facts.claims else facts)
+        return known
+
     def _add(self, occupant: Occupant, node_name: str) -> None:
         self._occupants[occupant.facts.uid] = occupant
         self._table.assume(occupant.facts, node_name)
         self._touch(node_name)
 
     def _touch(self, node_name: str) -> None:
-        self._touched.add(node_name)
+        node = 1 << self._table.current.rows.get(node_name, 0)
+        self._stale, self._touched = self._stale | node, self._touched | node
         self._failed.clear()
-        for reach in self._measured:
-            self._measured[reach] &= ~(1 << self._now.rows[node_name])
 
     def _place_batch(
         self, batch: Sequence[Candidate], outcome: SimulatedPlacement, rand: Rand, *, preempts: bool
@@ -146,6 +158,9 @@ class LargeSimulation(Simulation):
             kept.is_entangled = kept.rules.involves(others)
         if kept.is_entangled:
             return self._preempt(pod, outcome, rand)
+        for reach in self._measured:
+            self._measured[reach] &= ~self._stale
+        self._stale = 0
         needs = [*[need for need in facts.requests.items() if need[1] > 0], (PODS, 1)]
         allowed, nodes = kept.rules.allowed_by_pods(kept.rules.may_run_on()), 0
         for reach in (*[(priority, False) for priority in lower], (lower[-1], True)):

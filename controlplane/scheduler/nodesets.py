@@ -132,7 +132,7 @@ class FreeAmounts:
         """Change the free amount of a node."""
         before = self.left[row]
         after = self.left[row] = before + by
-        digits = (max(0, before)) ^ (max(0, after))
+        digits = before ^ after if before | after >= 0 else max(0, before) ^ max(0, after)
         if digits.bit_length() > len(self._planes):
             self._planes.extend([0] * (digits.bit_length() - len(self._planes)))
         node = 1 << row
@@ -146,7 +146,9 @@ class FreeAmounts:
         if amount.bit_length() > len(self._planes):
             return 0
         enough = nodes  # nodes that have enough according to the digits seen so far, starting with the lowest
-        for plane in self._planes:
+        zeros = (amount & -amount).bit_length() - 1  # these lowest digits exclude no node
+        amount >>= zeros
+        for plane in self._planes[zeros:]:
             enough = enough & plane if amount & 1 else enough | plane
             amount >>= 1
         return enough & nodes

@@ -61,9 +61,9 @@ class Candidate:
     class_key: tuple[Hashable, ...]
 
     @staticmethod
-    def of(pod: Pod) -> Candidate:
+    def of(pod: Pod, facts: PodFacts | None = None) -> Candidate:
         """Compute the data of a pod."""
-        facts = PodFacts.of(pod)
+        facts = facts or PodFacts.of(pod)
         return Candidate(pod, facts, _class_key(pod, facts, _NO_CLAIMS))
 
     def with_claims(self, claims: ClaimNeeds) -> Candidate:

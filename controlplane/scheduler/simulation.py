@@ -24,6 +24,7 @@ from controlplane.base.rand import Rand, SeededRand
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.kube.storage_tables import StorageTables
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, Pod
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, Time
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.scheduler.claim_rules import ClaimRules, ClaimsError, Refused
 from controlplane.scheduler.plan import Candidate, Strategy, plan
@@ -35,7 +36,7 @@ __all__ = ["SimulatedPlacement", "Simulation", "SimulationTrial", "replacement_o
 
 #: Other tasks can run after this many pods were planned.
 _BATCH_MAX: Final = 200
-_TERMINATING: Final = Pod(metadata={"deletionTimestamp": {"seconds": 1}})
+_TERMINATING: Final = Pod(metadata=ObjectMeta(deletionTimestamp=Time(seconds=1)))
 
 
 def replacement_of(pod: Pod) -> Pod:
@@ -164,10 +165,11 @@ class Simulation:
         """Leave a terminating copy of a placed pod on its node. The pod's uid is free for a replacement."""
         if (node_name := self._table.home_of(uid)) is None:
             return
-        old = self._occupants[uid]
-        self.remove_pod(uid)
-        facts = replace(old.facts, uid=f"{uid}/terminating", group=old.facts.group._replace(going=True))
-        self._add(Occupant(_TERMINATING, facts), node_name)
+        old, name = self._occupants[uid], f"{uid}/terminating"
+        facts = replace(old.facts, uid=name, group=old.facts.group._replace(going=True))
+        self._occupants[name] = Occupant(_TERMINATING, facts)
+        self._table.terminate_pod(uid, facts)
+        self._undo += partial(self._add, old, node_name), partial(self.remove_pod, name)
 
     def _add(self, occupant: Occupant, node_name: str) -> None:
         uid = occupant.facts.uid

@@ -265,6 +265,13 @@ class Snapshot:
         """Stop counting a pod on a node."""
         self._count(pod, row, -1)
 
+    def terminate(self, old: PodFacts, new: PodFacts, row: int) -> None:
+        """Replace a running pod by its terminating copy."""
+        _tally(self.groups, old.group, 1 << row, -1)
+        _tally(self.groups, new.group, 1 << row, 1)
+        if old.group.controller_uid:
+            _tally(self.controllers, old.group.controller_uid, 1 << row, -1)
+
     def _count(self, pod: PodFacts, row: int, sign: int) -> None:
         for name, amount in pod.requests.items():
             self.amounts(name).change(row, -sign * amount)

@@ -169,6 +169,12 @@ class NodeTable:
         if row is not None:
             self._now.remove(facts, row)
 
+    def terminate_pod(self, uid: str, new: PodFacts) -> None:
+        """Replace a running pod on a known node by its terminating copy."""
+        home = self._home[new.uid] = self._home.pop(uid)
+        self._now.terminate(self._pods[home].pop(uid), new, self._now.rows[home])
+        self._pods[home][new.uid] = new
+
     def home_of(self, uid: str) -> str | None:
         """The node on which a pod counts, whether it is bound or only assumed."""
         return self._home.get(uid)

@@ -122,7 +122,8 @@ class AttachDetachController(Controller):
             if decide.is_for_one_node(volume) and not stored.keys().isdisjoint(elsewhere):
                 held.add(name)
                 continue
-            new = VolumeAttachment(metadata={"name": name}, spec={"nodeName": key})
+            new = VolumeAttachment()
+            new.metadata.name, new.spec.nodeName = name, key
             new.spec.attacher = volume.spec.persistentVolumeSource.csi.driver
             new.spec.source.persistentVolumeName = volume.metadata.name
             await client.create(as_unstructured(new, "storage.k8s.io/v1"))

@@ -138,7 +138,7 @@ class NodeLoad(Plugin[tuple[int, int]]):
     def _worth_a_look(self, loads: Loads, tier: int) -> Iterable[int]:
         """The loads of nodes of one shape, the best first. If the tier has few nodes, only their loads are returned.
         Otherwise each pod of a DaemonSet, which fits only one node, would search all loads."""
-        if tier.bit_count() > min(_FEW_NODES, len(loads.order) // 4):
+        if 4 * tier.bit_count() > len(loads.order) or tier.bit_count() > _FEW_NODES:
             return loads.order if self._spreads else reversed(loads.order)
         own = {self.snapshot.load[row] for row in rows_of(tier)}
         return sorted(own & loads.nodes.keys(), reverse=not self._spreads)
