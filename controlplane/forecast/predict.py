@@ -115,7 +115,7 @@ def _failure(
     loss = control_plane.loss(place.replicas)
     is_braked = stops_evictions(index, place.nodes)
     if loss:
-        text = f"{loss}: the API stops, and no pod is rescheduled"
+        text = f"{loss}: the {'control plane' if index.stock else 'API'} stops, and no pod is rescheduled"
         yield Effect("majority", Severity.LASTING, tuple(place.replicas), text)
     elif is_braked and any(not belongs_to_node(index.pods[uid]) for name in place.nodes for uid in index.on_node[name]):
         text = f"at least {100 * LifecycleConfig().down_fraction:.0f} % of the nodes are down, so no pod is replaced"

@@ -18,7 +18,7 @@ from tests.unit.forecast.support import Sketch
 @pytest.fixture
 def plans(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Give the monitor a cluster whose forecast takes two seconds, and record each call of the scheduler."""
-    s, calls, real = Sketch(50), list[object](), simulation.plan
+    s, calls, real = Sketch(50), list[object](), simulation.Simulation.place
     s.app("web", range(50))
 
     def plan(*args: Any) -> Any:
@@ -26,7 +26,7 @@ def plans(monkeypatch: pytest.MonkeyPatch) -> list[object]:
         time.sleep(0.02)
         return real(*args)
 
-    monkeypatch.setattr(simulation, "plan", plan)
+    monkeypatch.setattr(simulation.Simulation, "place", plan)
     monkeypatch.setattr(forecast, "read_objects", AsyncMock(return_value=s.objects))
     monkeypatch.setattr(forecast, "_FIRST_S", 0)
     return calls
