@@ -27,13 +27,14 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.text import decode_text
 from controlplane.forecast.objects import KINDS, ClusterObjects
+from controlplane.forecast.result import some
 from controlplane.kube.encoding.documents import DocumentError, load_yaml_documents
 from controlplane.kube.encoding.envelope import ENVELOPE
 from controlplane.kube.encoding.jsonpb import MessageReader
 from controlplane.kube.kinds import info_of
 from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import claims_of
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.k8s.meta_v1_pb2 import ListMeta
 
 __all__ = ["NoAnswerError", "read_dump", "read_through_kubectl"]
@@ -170,6 +171,8 @@ def read_dump(paths: Sequence[Path]) -> ClusterObjects:
     for kind in KINDS:
         if kind not in named and kind.__name__ not in unused:
             found.lacks(kind, "the dump has none")
+    if absent := sorted({pod.spec.nodeName for pod in pods} - {"", *named[Node]}):
+        found.unread.append(f"the dump has pods on {some(absent)}, but not these nodes")
     return found
 
 

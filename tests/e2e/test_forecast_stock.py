@@ -208,6 +208,7 @@ def test_the_forecast_comes_true_on_kubernetes(tmp_path, monkeypatch, seeds):
         kinds = "nodes,pods,ns,svc,rs,sts,jobs,pvc,pv,csidrivers"
         dump = subprocess.check_output(["kubectl", f"--kubeconfig={server.kubeconfig}", "get", kinds, "-A", "-ojson"])
         (tmp_path / "dump.json").write_bytes(dump)
+        server.close()  # the idle connection may have timed out; the next request opens a new one
         for path in (f"/api/v1/nodes/{name}" for name in lost):
             node = server.send("PATCH", path, {"metadata": {"labels": {"alive": "no"}}}, MERGE_PATCH).body
             mounted = [one["name"] for one in node["status"].get("volumesAttached", ())]

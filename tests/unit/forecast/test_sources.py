@@ -59,6 +59,11 @@ def test_an_unusable_dump_is_refused_without_quoting_it(tmp_path, text, said):
     assert (bool(result.exit_code), said in result.stderr, "sesame" in result.stderr) == (True, True, False)
 
 
+def test_a_node_that_the_dump_lacks_is_named(tmp_path):
+    (tmp_path / "dump").write_text(json.dumps(OBJECTS[1:]))
+    assert "incomplete: the dump has pods on a, but not these nodes" in forecast("-f", tmp_path / "dump").stdout
+
+
 class PagedApi(BaseHTTPRequestHandler):
     """Serves one object in each page. The first token has expired, and all other kinds are forbidden."""
 

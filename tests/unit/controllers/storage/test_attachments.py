@@ -97,6 +97,7 @@ async def test_a_shared_volume_is_attached_to_all_kubelets_if_its_driver_needs_t
     assert await rig.holders() == holders
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["unmounted", "out of service", "six minutes", "node deleted"])
 async def test_a_mounted_volume_moves_only_when_that_is_safe_or_forced(rig, end):
     await rig.bind()
