@@ -15,6 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.failure_timings import NODE_SUSPECT_S
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 
 __all__ = ["NodeContact", "SessionTable"]
@@ -46,6 +47,8 @@ class NodeContact:
     not_ready: str = ""
     #: When the node's replica last reported that it was late. For a node without one, any replica counts.
     source_late_s: float | None = None
+    #: Whether the session was already silent for too long. ``last_seen_s`` hides that, as it is never before ``arm``.
+    is_idle: bool = False
 
 
 @dataclass(slots=True)
@@ -67,6 +70,7 @@ class _Node:
     departed: bool = False
     drained: bool = False
     not_ready: str = ""
+    is_idle: bool = False
 
 
 class SessionTable:
@@ -137,6 +141,7 @@ class SessionTable:
             departed=state.departed,
             drained=state.drained,
             not_ready=state.not_ready,
+            is_idle=state.is_idle,
             source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
         )
 
@@ -145,6 +150,7 @@ class SessionTable:
         seen_s = max(now_s - session.idle_ms / 1000, self._armed_s)
         if state.last_seen_s is None or seen_s >= state.last_seen_s:
             state.last_seen_s = seen_s
+            state.is_idle = seen_s == self._armed_s and session.idle_ms / 1000 >= NODE_SUSPECT_S
             state.holder = replica
             state.boot_id = session.boot_id
             state.not_ready = session.not_ready

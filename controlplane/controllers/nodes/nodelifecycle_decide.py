@@ -231,7 +231,8 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
         return NodeVerdict(NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s)
     if now_s >= suspect_s:
         return NodeVerdict(NodeHealth.SUSPECT, cause.value, cause=cause, suspect_s=suspect_s)
-    if contact.open and contact.last_seen_s is not None and not _source_is_silent(contact, now_s, config):
+    is_active = contact.open and not contact.is_idle
+    if is_active and contact.last_seen_s is not None and not _source_is_silent(contact, now_s, config):
         if contact.not_ready:
             return NodeVerdict(NodeHealth.NOT_READY, contact.not_ready)
         return _ALIVE

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controlplane.api.nodes.session_table import NodeContact, SessionTable
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, NodeHealth, judge
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 
 Session = tuple[str, str, int]  # node, boot id, idle ms
@@ -149,3 +150,12 @@ def test_a_forgotten_node_stays_while_it_has_a_session(reports: Reports) -> None
     reports.table.forget("n1")
     assert reports.table.contact("n1") is None
     reports.send("r1", 12.0)
+
+
+def test_a_new_leader_does_not_take_a_long_idle_session_for_a_heartbeat(reports: Reports) -> None:
+    """Regression: a change of the leader made a machine without power Ready again, during a database's fail-over."""
+    reports.table.arm(100.0)
+    reports.send("r1", 100.5, ("n1", "b", 9_000))
+    assert judge(reports.contact(), 100.5, LifecycleConfig()).health is NodeHealth.UNSURE
+    reports.send("r1", 101.0, ("n1", "b", 100))
+    assert judge(reports.contact(), 101.0, LifecycleConfig()).health is NodeHealth.ALIVE
