@@ -37,7 +37,7 @@ class PodLogs:
 
     def __init__(self, own: Callable[[str], Path], root: Path | None) -> None:
         self._own = own
-        self._root = root and root.absolute()
+        self.root = root and root.absolute()
         self._warned = False
 
     def make(self, pod: Pod) -> None:
@@ -47,12 +47,12 @@ class PodLogs:
             own.readlink().mkdir(mode=_MODE, parents=True, exist_ok=True)  # /var/log may have been emptied
             _links(own.readlink()).mkdir(exist_ok=True)
             return
-        if self._root is None or any(own.glob("*")):
+        if self.root is None or any(own.glob("*")):
             return
-        directory = self._root / f"{meta.namespace}_{meta.name}_{meta.uid}"
+        directory = self.root / f"{meta.namespace}_{meta.name}_{meta.uid}"
         try:
             _links(directory).mkdir(parents=True, exist_ok=True)
-            self._root.mkdir(exist_ok=True)
+            self.root.mkdir(exist_ok=True)
             directory.mkdir(mode=_MODE, exist_ok=True)
         except OSError as error:
             if not self._warned:
@@ -66,7 +66,7 @@ class PodLogs:
     def make_copy(self, pod: Pod, info: ContainerInfo) -> Path | None:
         """Create the file for the copy of a run's log, and its link. Return None if the run gets no copy."""
         try:
-            if self._root is None:
+            if self.root is None:
                 return None
             self.make(pod)
             if (path := self._copy_of(info)) is not None:

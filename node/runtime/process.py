@@ -227,7 +227,8 @@ class ProcessRuntime:
             self._layout.make_pod(config.uid)
         except OSError as error:
             raise ContainerRuntimeError(NO_SANDBOX, f"pod directory: {error}") from error
-        await self._change_log_copies(lambda: self._pod_logs.make(config.pod))  # this pod may mount /var/log/pods
+        if self._pod_logs.root is not None:  # this early, because the pod may mount /var/log/pods
+            await self._change_log_copies(lambda: self._pod_logs.make(config.pod))
         is_routed = await self._found_namespaces() is not None and await self._routed.make(config)
         if not is_routed and has_own_network(config.pod) and self._images is not None:
             await self._make_network(config)
