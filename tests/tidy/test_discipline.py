@@ -29,6 +29,7 @@ ALLOWED = (
     "controlplane/machine/unit.py",
     "node/backup/copy_helper.py",  # a separate process, which compares the times that the kernel gives files
     "node/backup/thaw_helper.py",  # a separate process, which must work without the agent
+    "node/runtime/terminal_helper.py",  # a separate process without our packages, which writes the times of log lines
 )
 
 
