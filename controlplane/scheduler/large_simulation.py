@@ -54,8 +54,6 @@ class _KeptClass:
 class LargeSimulation(Simulation):
     """A simulation that places only replacements of the pods that it was built with."""
 
-    _options_max = 1
-
     def __init__(self, nodes: Iterable[Node], pods: Iterable[Pod], **options: Any) -> None:
         self._classes: dict[Hashable, _KeptClass] = {}
         self._by_node_keys: dict[Hashable, PodClass] = {}

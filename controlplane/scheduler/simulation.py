@@ -27,6 +27,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, P
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta, Time
 from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 from controlplane.scheduler.claim_rules import ClaimRules, ClaimsError, Refused
+from controlplane.scheduler.nodesets import counted, rows_of
 from controlplane.scheduler.plan import Candidate, Strategy, plan
 from controlplane.scheduler.preemption import DisruptionBudgets, Occupant, Preemption, PreemptionSearch
 from controlplane.scheduler.snapshot import PodFacts, Snapshot
@@ -34,6 +35,10 @@ from controlplane.scheduler.table import NodeTable
 
 __all__ = ["SimulatedPlacement", "Simulation", "SimulationTrial", "replacement_of"]
 
+#: Up to this size, a preemption compares all nodes, as the scheduler does. In a larger cluster it starts at the pods of
+#: lowest priority, and takes the first node where it violates no budget, or else the best of ``_OPTIONS_MAX`` nodes.
+_EXACT_NODES_MAX: Final = 20
+_OPTIONS_MAX: Final = 3
 #: Other tasks can run after this many pods were planned.
 _BATCH_MAX: Final = 200
 _TERMINATING: Final = Pod(metadata=ObjectMeta(deletionTimestamp=Time(seconds=1)))
@@ -78,9 +83,6 @@ class Simulation:
     Building it takes time in proportion to the cluster, and a :meth:`trial` in proportion to its changes. Inside
     ``call_cooperatively``, long calls let other tasks run, and can be cancelled.
     """
-
-    #: A preemption compares at most this many nodes.
-    _options_max = 100
 
     def __init__(
         self,
@@ -245,9 +247,18 @@ class Simulation:
         if search.is_there:
             self._place_batch([candidate], outcome, rand, preempts=False)  # an earlier preemption has left room
             return candidate.facts.uid in outcome.nodes
-        names = (name for name in search.node_names() if search.has_enough(name, self._table.pods_on(name)))
-        found = filter(None, (self._option(search, name, priority) for name in names))
-        if not (options := list(islice(found, self._options_max))):
+        is_large, options = len(self._table) > _EXACT_NODES_MAX, []
+        for lowest, name in _by_lowest_priority(snapshot, set(search.node_names())):
+            let_others_run()
+            if not search.has_enough(name, self._table.pods_on(name)):
+                continue
+            option = self._option(search, name, lowest + 1) if is_large else None
+            if option := option or self._option(search, name, priority):
+                options.append(option)
+                violates_budget = option.cost[0] > 0
+                if is_large and (not violates_budget or len(options) == _OPTIONS_MAX):
+                    break
+        if not options:
             return False
         best = min(options, key=lambda one: one.cost)
         for victim in best.victims:
@@ -257,7 +268,15 @@ class Simulation:
         return True
 
     def _option(self, search: PreemptionSearch, node_name: str, priority: int) -> Preemption | None:
-        let_others_run()
         lower = [self._occupants[one.uid] for one in self._table.pods_on(node_name) if one.priority < priority]
         lower = [one for one in lower if MIRROR_ANNOTATION not in one.pod.metadata.annotations]
         return search.on(node_name, sorted(lower, key=lambda one: one.facts.name))
+
+
+def _by_lowest_priority(snapshot: Snapshot, names: set[str]) -> Iterator[tuple[int, str]]:
+    """Yield the lowest priority on each of these nodes with the node's name, in ascending order."""
+    left = snapshot.present
+    for priority, pods in sorted(snapshot.priorities.items()):
+        nodes = counted(pods) & left
+        left &= ~nodes
+        yield from ((priority, snapshot.names[row]) for row in rows_of(nodes) if snapshot.names[row] in names)
