@@ -23,6 +23,9 @@ from node.runtime.cri.client import has_socket_form
 
 __all__ = ["PROXY_MODES", "RUNTIMES", "AgentConfig", "TaintConfig", "parse_capacity", "parse_labels", "parse_taint"]
 
+#: Signs of a kubelet on this machine, which would not start if the agent took its port first.
+_KUBELET_SETTINGS = ("/etc/kubernetes/kubelet.conf", "/var/lib/rancher/k3s/agent", "/var/lib/rancher/rke2/agent")
+
 PROXY_MODES = ("userspace", "nftables")
 RUNTIMES = ("process", "cri")
 _TAINT_EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
@@ -160,7 +163,8 @@ class AgentConfig:
     @property
     def kubelet_listen(self) -> str:
         """The address at which the Prometheus operator expects a kubelet's metrics. Empty: there is none."""
-        port = KUBELET_PORT if self.kubelet_port is None and not self._shares_host else self.kubelet_port
+        is_ours = not self._shares_host and not any(map(os.path.exists, _KUBELET_SETTINGS))
+        port = KUBELET_PORT if self.kubelet_port is None and is_ours else self.kubelet_port
         return f"{self.listen.rpartition(':')[0]}:{port}" if port else ""
 
     def validate(self) -> None:

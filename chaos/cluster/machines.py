@@ -312,7 +312,8 @@ class Machines:
     def remove_pod_logs(self) -> None:
         """Remove the logs that the pods of dead machines have left in this host's ``/var/log``, and no other logs."""
         for pod in (*self.folder.glob("*/node/pods/*/"), *self.folder.glob("*/quarterdeck/node/pods/*/")):
-            PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
+            with suppress(OSError):  # the link to the removed logs may be on a disk that a fault has made read-only
+                PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
 
     def kill_command(self, name: str) -> None:
         """Kill only the command. The processes that it started run on."""

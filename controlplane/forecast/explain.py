@@ -119,8 +119,11 @@ def of_budgets(played: Playback) -> Iterator[Effect]:
         text = f"the drain fails at {subject}: a pod with several budgets ({budgets}) cannot be evicted"
         yield Effect("several-budgets", Severity.LASTING, names, text)
     for names, subject, _ in _grouped(played, dict.fromkeys(played.pinned, "")):
-        text = f"the drain does not end: nodeName or a toleration brings {subject} back to the node"
-        yield Effect("returns", Severity.LASTING, names, text)
+        text = f"nodeName or a toleration brings {subject} back to the node"
+        if index.stock:  # kubectl lists the pods only once
+            yield Effect("returns", Severity.NOTE, names, text)
+        else:
+            yield Effect("returns", Severity.LASTING, names, f"the drain does not end: {text}")
     for key in sorted(played.slowed):
         text = f"budget {key} slows the drain, which waits until replacements are Ready"
         yield Effect("budget-slows", Severity.NOTE, (key,), text)

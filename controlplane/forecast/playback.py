@@ -59,10 +59,11 @@ def _lingers(pod: Pod) -> bool:
 
 def _retries(job: Job) -> float:
     """How many evictions a Job survives."""
-    ignored = (
-        one.type for rule in job.spec.podFailurePolicy.rules if rule.action == "Ignore" for one in rule.onPodConditions
-    )
-    is_limited = job.spec.HasField("backoffLimit") and "DisruptionTarget" not in ignored
+    rules = job.spec.podFailurePolicy.rules
+    action = next((rule.action for rule in rules for one in rule.onPodConditions if one.type == "DisruptionTarget"), "")
+    if action in ("FailJob", "FailIndex"):
+        return 0
+    is_limited = job.spec.HasField("backoffLimit") and action != "Ignore"
     return job.spec.backoffLimit - job.status.failed if is_limited else math.inf
 
 

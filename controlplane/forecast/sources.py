@@ -90,7 +90,8 @@ def _start_proxy(options: Sequence[str], stack: ExitStack) -> str:
     proxy = stack.enter_context(subprocess.Popen([kubectl, *options, "proxy", *flags], stdout=subprocess.PIPE))
     stack.callback(proxy.kill)
     if proxy.stdout is None or not proxy.stdout.read(1) or not Path(socket).exists():  # or it asks for a password
-        raise ConfigError("kubectl proxy did not start; check the credentials in the kubeconfig")
+        release = ", and that kubectl is 1.23 or newer" if "--append-server-path" in flags else ""
+        raise ConfigError(f"kubectl proxy did not start; check the credentials in the kubeconfig{release}")
     return socket
 
 

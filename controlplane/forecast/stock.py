@@ -20,6 +20,14 @@ from controlplane.pb.k8s.storage_v1_pb2 import CSINode
 __all__ = ["StockRules", "add_volume_rules"]
 
 _MANAGER: Final = "kube-controller-manager"
+#: The control plane runs as static pods or DaemonSets. A Deployment with the same labels is an add-on.
+_OWNERS: Final = ("Node", "DaemonSet")
+#: The CSI drivers that serve Kubernetes' former built-in volumes.
+_MIGRATED: Final = {
+    "awsElasticBlockStore": "ebs.csi.aws.com", "azureDisk": "disk.csi.azure.com",
+    "gcePersistentDisk": "pd.csi.storage.gke.io",
+}  # fmt: skip
+_K3S_FLAG: Final = re.compile(r'"--kube-controller(?:-manager)?-arg(?:=|",\s*")-*([^"]+)')
 _BETA, _STABLE = "failure-domain.beta.kubernetes.io/", "topology.kubernetes.io/"
 _EVICTING: Final = ({"nodelifecycle", "node-lifecycle-controller"}, {"taint-eviction-controller"})
 
@@ -31,12 +39,15 @@ class StockRules:
         self._nodes, self._unread = nodes, objects.unread
         self._parts: defaultdict[str, list[Pod]] = defaultdict(list)
         for pod in pods:
-            if (meta := pod.metadata).namespace == "kube-system" and pod.spec.nodeName and not pod_is_finished(pod):
+            meta = pod.metadata
+            if meta.namespace != "kube-system" or any(one.kind not in _OWNERS for one in meta.ownerReferences):
+                continue
+            if pod.spec.nodeName and not pod_is_finished(pod):
                 name = meta.labels.get("component") or meta.labels.get("k8s-app")
                 self._parts[name or meta.name.removesuffix(f"-{pod.spec.nodeName}")].append(pod)
         words = [word for pod in self._parts[_MANAGER] for c in pod.spec.containers for word in (*c.command, *c.args)]
         k3s = (node.metadata.annotations.get("k3s.io/node-args", "") for node in nodes.values())
-        self._flags = " ".join(words or [one for one in k3s if '"server"' in one])
+        self._flags = " ".join(words or [f"--{flag}" for one in k3s for flag in _K3S_FLAG.findall(one)])
         versions = objects.version or " ".join(node.status.nodeInfo.kubeletVersion for node in nodes.values())
         self._minor = max(map(int, re.findall(r"\bv1\.(\d{1,3})\.", versions)), default=0)
         self._grace_s = self._number("node-monitor-grace-period", 40 if 0 < self._minor < 32 else 50, parse_duration_s)
@@ -54,6 +65,9 @@ class StockRules:
             if "node.kubernetes.io/exclude-disruption" not in node.metadata.labels:
                 self._zones[_zone(node)].add(name)
         self._ready = {name for name, node in nodes.items() if node_is_ready(node)}
+        for name in (_MANAGER, "kube-scheduler"):
+            if self._parts[name] and not any(map(pod_is_ready, self._parts[name])):
+                self._unread.append(f"no {name} is Ready, but the forecast assumes that it works")
 
     def _flag(self, name: str) -> str:
         return str(["", *re.findall(rf"""(?:--|["=]){name}[= ]["']?([^\s"']+)""", self._flags)][-1])
@@ -93,7 +107,9 @@ class StockRules:
     def notes(self) -> Iterator[str]:
         """Yield the timers, and what the objects do not show."""
         release = f"Kubernetes 1.{self._minor}" if self._minor else "current Kubernetes"
-        source = f"the flags of {_MANAGER}" + ("" if self._flags else f" are unknown; this is the default of {release}")
+        source = f"the flags of {_MANAGER}"
+        if not self._flag("node-monitor-grace-period"):
+            source += f" {'do not set it' if self._flags else 'are unknown'}; this is the default of {release}"
         yield f"a silent node counts as failed after {self._grace_s:g} s, and gets traffic until then ({source})"
         if not self._hosts("etcd", "etcd"):
             yield "the machines of the control plane's store are unknown, so the loss of its majority is not forecast"
@@ -129,6 +145,8 @@ def add_volume_rules(
             one for one in storage.bound(claim_keys(pod)) if (pod.spec.nodeName, one.metadata.name) not in counted
         ]
         counted.update((pod.spec.nodeName, one.metadata.name) for one in volumes)
-        drivers = Counter(one.spec.persistentVolumeSource.csi.driver for one in volumes)
+        sources = [one.spec.persistentVolumeSource for one in volumes]
+        drivers = Counter(one.csi.driver for one in sources)
+        drivers.update(_MIGRATED.get(field.name, "") for one in sources for field, _ in one.ListFields())
         for driver in limited & drivers.keys():
             pod.spec.overhead[f"attachments of {driver}"].string = str(drivers[driver])

@@ -1,7 +1,7 @@
 """A simulation for hundreds of trials on a large cluster. Nodes may change their state, but not come or go.
 
 It applies the same filters and scores as ``simulation``, but keeps each class of pods for all trials. A preemption
-takes the first node whose victims have the lowest priority, and spares pods whose budget allows no disruption.
+takes the first node whose victims have the lowest priority, and avoids pods whose budget allows no disruption.
 """
 
 from __future__ import annotations

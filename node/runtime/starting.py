@@ -59,7 +59,7 @@ class HelperStarts:
         """Start a container. Return the reason why its program does not run; empty: it runs.
 
         Args:
-            given: see ``standard_streams``.
+            given: see ``stdio._standard_streams``.
             network: the file of the pod's network namespace; empty: the host's network.
             others: a live view of all runs of the node.
 

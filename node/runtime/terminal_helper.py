@@ -27,10 +27,13 @@ _HELD_BYTES_MAX = 256 * 1024
 #: Collectors need time to find a new file. So a copy is rotated at most at a kubelet's interval, unless it has reached
 #: this multiple of its size limit.
 _ROTATION_S, _BURST_FACTOR = 10.0, 10
+#: A disk is nearly full if it has less room than this, and than a tenth of its size.
+_SPARE_BYTES = 64 * 1024 * 1024
 
 
 class CriLogCopy:
-    """Writes a log for collectors. A rotation renames the file to ``NAME.1``, and so deletes only the previous one."""
+    """Writes a log for collectors. A rotation renames the file to ``NAME.1``, and so deletes only the previous one.
+    On a nearly full disk, the file starts anew. The container's own log keeps these lines."""
 
     def __init__(self, path: str, bytes_max: int) -> None:
         self._path, self._bytes_max = path, bytes_max
@@ -64,6 +67,9 @@ class CriLogCopy:
         file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o640)
         try:
             size = os.fstat(file).st_size
+            disk = os.fstatvfs(file)
+            if disk.f_bavail < disk.f_blocks // 10 and disk.f_bavail * disk.f_frsize < _SPARE_BYTES:
+                os.ftruncate(file, size := 0)  # /var/log may be small, and the machine's own logs need it
             is_due = time.monotonic() - self._rotated_s >= _ROTATION_S
             if data and size > self._bytes_max * (1 if is_due else _BURST_FACTOR):
                 os.replace(self._path, f"{self._path}.1")

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
 
@@ -167,3 +168,11 @@ def test_waiting_lines_of_the_other_stream_do_not_split_a_line_of_the_log(monkey
     for descriptor in (*out, *error):
         os.close(descriptor)
     assert b"".join(logged) == b"1\nab\n23\nc\n"
+
+
+def test_a_copy_gives_its_room_back_on_a_nearly_full_disk(tmp_path, monkeypatch) -> None:
+    copy = CriLogCopy(str(tmp_path / "0.log"), 10**6)
+    copy.add(b"stdout", b"old\n")
+    monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_bavail=5, f_blocks=100, f_frsize=4096))
+    copy.add(b"stdout", b"new\n")
+    assert (tmp_path / "0.log").read_text().split()[1:] == ["stdout", "F", "new"]
