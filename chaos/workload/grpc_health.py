@@ -7,7 +7,7 @@ import struct
 from typing import Final
 
 from google.protobuf.message import DecodeError
-from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_health.v1 import health_pb2
 from hpack import HPACKError
 
 from chaos.flood.h2client import CallFailedError, H2Client
@@ -30,14 +30,16 @@ class HealthConnection(H2Client):
 
     async def check(self, service: str) -> None:
         """Ask once, and close the connection. Raises RequestError unless the server can serve."""
-        request = HealthCheckRequest(service=service).SerializeToString()
+        request = health_pb2.HealthCheckRequest(service=service).SerializeToString()
         try:
-            answer = HealthCheckResponse.FromString(await self.unary("/grpc.health.v1.Health/Check", request))
+            answer = health_pb2.HealthCheckResponse.FromString(
+                await self.unary("/grpc.health.v1.Health/Check", request)
+            )
         except (CallFailedError, DecodeError) as error:
             if (code := str(error).partition(":")[0]) in _ANSWERED:
                 return
             raise RequestError(f"gRPC status {code}" if code.isdecimal() else "no gRPC answer") from error
         finally:
             self.close()
-        if answer.status != HealthCheckResponse.SERVING:
+        if answer.status != health_pb2.HealthCheckResponse.SERVING:
             raise RequestError("gRPC status NOT_SERVING")
