@@ -87,6 +87,7 @@ RENAMED_MODULES: Final = {
     "chaos.drill": "tools.drill",
     "chaos.report.markup": "controlplane.base.markup",
     "controlplane.cli.console": "chaos.console",
+    "node.runtime.cri.pod_logs": "node.runtime.pod_logs",
     **{
         f"{folder.rpartition('.')[0]}.{name}": f"{folder}.{name}"
         for folder, names in _SORTED_INTO.items()
@@ -95,6 +96,7 @@ RENAMED_MODULES: Final = {
 }
 #: A module → the names that it has lost → their new places, as ``module:name``.
 RENAMED_NAMES: Final = {
+    "chaos.app.manifests": {"read_application": "chaos.app.sources:read_application"},
     "chaos.experiment.file": {"kind": "chaos.experiment.reader:kind"},
     "controlplane.api.access.node_access": {"why_no_token": "controlplane.api.access.node_access:why_not_for_pod"},
     "controlplane.api.codec": {"fields_from_dict": "controlplane.api.codec:read_object"},

@@ -142,6 +142,7 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
             raise NotWorkingError("--budget was used up before the application was ready") from None
         found = await running.play(steps, "app", notes)
         if request.proves:
+            say(f"the result without the advice is in {found.folder / 'report.html'}")
             await running.prove(found)
         return found
 

@@ -243,7 +243,7 @@ def test_a_check_that_fails_is_a_warning_and_the_others_still_run(tmp_path: Path
 
 
 @pytest.mark.parametrize("ports", ["7409:7414", "7409:7414,10250"])
-def test_a_closed_kubelet_port_gets_advice_but_is_no_defect(tmp_path: Path, ports: str) -> None:
+def test_a_closed_kubelet_port_gets_advice_and_passes_the_check(tmp_path: Path, ports: str) -> None:
     rules = UFW + "".join(f"-A ufw-user-input -p {one} --dports {ports} -j ACCEPT\n" for one in ("tcp", "udp"))
     machine = host(tmp_path, outputs={"iptables": rules, **ADDRESSES})
     report = firewall.rules(MachineRole(tmp_path, address="10.0.0.5"), machine)

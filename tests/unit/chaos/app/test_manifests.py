@@ -126,7 +126,7 @@ def exported(one, *owner, **metadata):
     return one | {"status": {"fieldOfALaterRelease": 1}}
 
 
-def test_an_export_loses_what_its_cluster_has_created_or_assigned() -> None:
+def test_an_export_loses_derived_objects_and_assigned_fields() -> None:
     entrance = service("web", {"port": 80, "nodePort": 30001})
     entrance["spec"] |= {"clusterIP": "10.9.9.9", "clusterIPs": ["10.9.9.9"]}
     bound = {"pv.kubernetes.io/bind-completed": "yes"}

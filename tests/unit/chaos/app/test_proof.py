@@ -83,7 +83,7 @@ async def test_advice_without_a_patch_is_not_tried() -> None:
     assert (rounds, proof.proven) == ([], ())
 
 
-async def test_an_error_in_a_later_round_keeps_what_was_proven() -> None:
+async def test_an_error_in_a_later_round_keeps_the_proven_changes() -> None:
     def outcome(made):
         if DROPS in made:
             raise NotWorkingError("the rollout hangs")

@@ -257,7 +257,7 @@ def test_a_damaged_record_is_refused_with_its_field() -> None:
         run.result()
 
 
-def test_the_time_before_a_fault_is_no_downtime() -> None:
+def test_downtime_excludes_the_time_before_the_fault() -> None:
     """Regression: the judge added the steady period to an outage that began at the fault."""
     run = Run().workload("web", "m1", "m2").trial("kill", WEB, "web-0").fail(0, 1)
     run.history.marks[0].detail["budgets"]["urls_downtime_s"] = 1.5

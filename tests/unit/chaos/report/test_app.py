@@ -74,7 +74,7 @@ def test_all_files_have_the_causes_and_keep_an_applications_text_as_text(tmp_pat
     assert any(tag == "dd" and "<script>" in text for tag, _, text in elements)
 
 
-def test_a_fault_without_a_pod_is_not_survived_and_a_restore_is_no_downtime(tmp_path: Path) -> None:
+def test_the_summary_excludes_faults_that_hit_no_pod_and_the_time_of_a_restore(tmp_path: Path) -> None:
     history = Run().workload("web", "m1").trial("drain", "m2").trial("restore", "shop").fail(0, 12).finished()
     lines = [" ".join(line.split()) for line in render_app(judge_history(history), history).splitlines()]
     assert lines[1:3] == ["drain m2 none 0 of 109 no pod hit", "restore shop planned - PASS"]
