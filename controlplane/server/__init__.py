@@ -6,6 +6,7 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
   the other, and ``archive`` backs either up. ``member`` finds this replica's identity, and
   ``slow_leader`` hands leadership over if a follower is much faster.
 - The start: ``pending_connections`` holds early clients, and ``leader_tasks`` has the parts that are loaded late.
+- ``leadership`` runs the work of the leader for each term.
 - Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
 - ``revoked_names`` follows the revocations in the store.
 - Other servers: ``forwarding``, ``api_replicas``.

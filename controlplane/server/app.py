@@ -8,8 +8,8 @@ A replica is one process with one event loop. It starts in the order of this mod
    returns to its cluster serves that port only after the next step, or when it leads.
 3. :meth:`App._start_later` runs when the replica takes part in the cluster. It starts the HTTP port, the informers, the
    controllers that only the leader can run (``leader_tasks``), and the manager process (``manager_process``). Every
-   replica has a manager. The leader appoints one of them (``appointment``), which runs all other controllers and the
-   scheduler.
+   replica has a manager. The leader (``leadership``) appoints one of them (``appointment``), which runs all other
+   controllers and the scheduler.
 
 A replica stops in the reverse order: it reports that it is not ready, stops the controllers, hands over leadership, and
 closes the client port and the files.
@@ -25,7 +25,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
@@ -35,7 +35,6 @@ from prometheus_client import REGISTRY, CollectorRegistry
 from prometheus_client.registry import Collector
 
 from controlplane.api import service as api_service
-from controlplane.api.access.token_algorithm import TokenAlgorithm
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.flow.interceptor import FlowInterceptor
 from controlplane.api.flow.report import CallerLoads
@@ -48,9 +47,7 @@ from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.encrypted_store import EncryptedStore
 from controlplane.api.stored.encryption_at_rest import Encryption
-from controlplane.api.stored.relocation import Relocation
 from controlplane.base import failpoints
-from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
 from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError, StoreChangedError
@@ -59,13 +56,12 @@ from controlplane.base.identity import Identity, member
 from controlplane.base.limits import MIB
 from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
-from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, version, watch_loop
+from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, uncollected, version, watch_loop
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.revocations import Revocations
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.caches import Caches
 from controlplane.client.events import EventRecorder
-from controlplane.client.fence import WAITED_OUT
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
@@ -75,13 +71,14 @@ from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc, stores_pb2_grpc
-from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2_grpc, operator_pb2
+from controlplane.pb.quarterdeck.v1 import node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
-from controlplane.server.backend import EmbeddedBackend, certificate_behind, make_backend
+from controlplane.server.backend import Backend, EmbeddedBackend, certificate_behind, make_backend
 from controlplane.server.backup_status import BackupFollower
 from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from controlplane.server.flow_schemas import follow_flow_schemas
+from controlplane.server.leadership import LeaderWork, Manage
 from controlplane.server.member import find_founding
 from controlplane.server.moving.participant import MoveParticipant
 from controlplane.server.moving.saved import with_saved_store
@@ -104,7 +101,6 @@ from controlplane.transport.handlers import WrappingInterceptor
 from controlplane.transport.tls import Reloader, TlsFiles, server_context
 
 if TYPE_CHECKING:
-    from controlplane.controllers.manager import ControllerManager
     from controlplane.rest.audit import AuditRecorder
     from controlplane.server.leader_tasks import (
         Appointer,
@@ -123,7 +119,6 @@ _SERVICES = (
     "quarterdeck.v1.Operator",
 )
 _READ_CHECK_TIMEOUT_MS = 2_000
-_BOOTSTRAP_RETRY_S = 0.5
 _SERVER_GRACE_S = 0.3
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
@@ -131,8 +126,6 @@ _TAKING_PART_MS = 1_000
 _CATCH_UP_TRIES: Final = 5
 #: After that start, a returning replica keeps its client port closed for at most this time while it fills its caches.
 _WARM_UP_S: Final = 5.0
-#: How long a replica of an earlier release that uses an etcd cluster may take to restart and register again.
-_SETTLING_S: Final = 30.0
 #: How long agents may take to move from a stopping replica to another one, which then reports them to the leader.
 _MOVING_S = 2.0
 #: Delay before a spare manager process starts. While a cluster starts or fails over, others need the processor more.
@@ -222,111 +215,119 @@ class App:
         """
         self._config = config
         self._stand_in = stand_in
-        machine_clock, rand = SystemClock(), SystemRand()
-        self._clock = clock = clock or machine_clock
+        self._machine_clock, self._rand = SystemClock(), SystemRand()
+        self._clock = clock = clock or self._machine_clock
         self._registry = registry
         self._alone = alone
-        self.tls = Reloader(config.tls, clock=machine_clock) if config.tls is not None else None
-        if self.tls is not None and stand_in is None and self.tls.identity != member(config.name):
+        self._make_store(had_data=had_data, founding=founding)
+        self._make_api(agents)
+        self._make_caches()
+        self._make_sessions(self.agents if agents is None else None)
+        self._make_reports()
+        self._make_client_port()
+        self._leader = LeaderWork(config.name, self.backend, self.kv, self.api, stand_in, clock)
+        self._remote_managers = RemoteManagers(
+            cluster_id=lambda: self.sessions.cluster_id, authorities=self._authorities, clock=clock
+        )
+        self._gc_pauses = GcPauses(self._machine_clock)
+        self._garbage = GcTuning(self._machine_clock)
+        # These parts are created during the start.
+        self._http_socket: socket.socket | None = None
+        self._http: ObservabilityServer | None = None
+        self._manager: ManagerProcess | None = None
+        self._scrape_targets: ScrapeTargets | None = None
+        self._webhook_calls: WebhookCalls | None = None
+        self._forwarding: Forwarding | None = None
+        self._collectors: list[Collector] = []
+        self._background: set[asyncio.Task[None]] = set()
+        self._broken: asyncio.Future[BaseException] | None = None
+        self._stopping = False
+
+    def _make_store(self, *, had_data: bool, founding: Founding | None) -> None:
+        config, clock, rand = self._config, self._machine_clock, self._rand
+        self.tls = Reloader(config.tls, clock=clock) if config.tls is not None else None
+        if self.tls is not None and self._stand_in is None and self.tls.identity != member(config.name):
             raise ConfigError(
                 f"{self.tls.files.cert} is the certificate of {self.tls.identity}, but this replica is named "
                 f"{config.name}"
             )
-        self.backend = make_backend(
-            config, had_data=had_data, founding=founding, clock=machine_clock, rand=rand, tls=self.tls
+        self.backend: Backend = make_backend(
+            config, had_data=had_data, founding=founding, clock=clock, rand=rand, tls=self.tls
         )
         self.kv: KVStore = self.backend.kv
         if config.encryption_provider_config is not None:
             self.kv = EncryptedStore(self.kv, Encryption.read(config.encryption_provider_config))
         self.group = self.backend.group
-        self.agents = Agents(self.tls)
+        self._moves = MoveParticipant(config, self.backend, clock, rand)
+        self._stores = StoresService(self.backend, self._moves, clock, rand)
+
+    def _make_api(self, agents: AgentCalls | None) -> None:
+        self.agents: Agents = Agents(self.tls)
         self._nodes: AgentCalls = agents or self.agents
-        self.flow = FlowControl(machine_clock, rand, self.backend.history_grows_too_fast)
-        self.caller_loads = CallerLoads(self.flow, machine_clock)
-        self.api = ApiServer(
+        self.flow = FlowControl(self._machine_clock, self._rand, self.backend.history_grows_too_fast)
+        self.api: ApiServer = ApiServer(
             self.kv,
-            clock=clock,
-            rand=rand,
-            service_cidr=config.service_cidr,
+            clock=self._clock,
+            rand=self._rand,
+            service_cidr=self._config.service_cidr,
             agents=self._nodes,
             certificates=self.tls is not None,
-            access=None if stand_in is None else stand_in.access,
-            disabled_plugins=parse_plugins(config.disable_admission_plugins),
+            access=None if self._stand_in is None else self._stand_in.access,
+            disabled_plugins=parse_plugins(self._config.disable_admission_plugins),
             flow=self.flow,
         )
-        # On etcd, a replica of release 0.6 is known only while it runs, and it may be restarting at the moment.
-        raft = self.backend.raft if isinstance(self.backend, EmbeddedBackend) else None
-        settling_s = 0.0 if raft is not None else _SETTLING_S
-        self._token_algorithm = TokenAlgorithm(self.kv, self.group, machine_clock, settling_s=settling_s)
-        self._relocation = Relocation(
-            self.kv,
-            self.group,
-            machine_clock,
-            settling_s=settling_s,
-            # Without the tail of the log, the archive would get a gap.
-            cut_snapshot=partial(raft.cut_snapshot, keep_tail=True) if raft is not None else None,
-        )
+
+    def _make_caches(self) -> None:
+        """Create the informers, and connect the stored objects that configure the API."""
         pace = partial(self.flow.pace_leader, CONTROL_PLANE.user)
-        self.client = InProcessClient(self.api, clock=clock, rand=rand, pace=pace)
-        self.informers = SharedInformers(self.client, clock=clock, rand=rand)
-        if alone:  # only sessions of agents and the leader's controllers need all pods
+        self.client = InProcessClient(self.api, clock=self._clock, rand=self._rand, pace=pace)
+        self.informers = SharedInformers(self.client, clock=self._clock, rand=self._rand)
+        self._caches_synced = asyncio.Event()
+        if self._alone:  # only sessions of agents and the leader's controllers need all pods
             self.informers.of(Pod).defer()
-        self.sessions = Sessions(
+        self.kinds = CustomKinds(self.api.served_kinds, self.client, self.informers, self.kv)
+        self.webhooks = WebhookConfigurations(self.api.admission, self.client, self.informers)
+        follow_flow_schemas(self.flow, self.informers)
+        self.api.limits.may_have = self.api.priorities.may_have = presence_in(self.informers)
+
+    def _make_sessions(self, agents: Agents | None) -> None:
+        self.sessions: Sessions = Sessions(
             # A slow webhook would delay all messages of the agents.
             self.api.acting_as(is_reviewed=False, manager=KUBELET),
             self.kv,
             self.group,
             self.informers.of(Pod),
             config=SessionConfig(
-                cluster_cidr=config.cluster_cidr,
-                service_cidr=config.service_cidr,
-                heartbeat_interval_ms=config.node_heartbeat_ms,
+                cluster_cidr=self._config.cluster_cidr,
+                service_cidr=self._config.service_cidr,
+                heartbeat_interval_ms=self._config.node_heartbeat_ms,
                 isolation_ms=self.backend.isolation_ms,
             ),
-            clock=clock,
-            rand=rand,
+            clock=self._clock,
+            rand=self._rand,
             flow=self.flow,
             unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
             revocations=lambda: self.tls.revocations if self.tls is not None else Revocations(),
-            agents=self.agents if agents is None else None,
+            agents=agents,
         )
-        self.kinds = CustomKinds(self.api.served_kinds, self.client, self.informers, self.kv)
-        self.webhooks = WebhookConfigurations(self.api.admission, self.client, self.informers)
-        follow_flow_schemas(self.flow, self.informers)
-        self.api.limits.may_have = self.api.priorities.may_have = presence_in(self.informers)
-        self.recorder = EventRecorder(self.client, component="quarterdeck", host=config.name, clock=clock, rand=rand)
+
+    def _make_reports(self) -> None:
+        """Create the sources of Events, findings and object counts."""
+        config, clock = self._config, self._machine_clock
+        self.recorder = EventRecorder(
+            self.client, component="quarterdeck", host=config.name, clock=self._clock, rand=self._rand
+        )
+        self.caller_loads = CallerLoads(self.flow, clock)
         self.diagnosis = ReplicaDiagnosis(
-            self.backend, self.informers, self.caller_loads, registry,
-            heartbeat_s=config.heartbeat_ms / 1000, clock=machine_clock, api_clock=clock,
+            self.backend, self.informers, self.caller_loads, self._registry,
+            heartbeat_s=config.heartbeat_ms / 1000, clock=clock, api_clock=self._clock,
         )  # fmt: skip
         self.backend.describe = self.diagnosis.add_to
-        self._moves = MoveParticipant(config, self.backend, machine_clock, rand)
-        self._stores = StoresService(self.backend, self._moves, machine_clock, rand)
         self.diagnosis.sources.append(self._moves.findings)
-        self._object_counts = ObjectCounts(self.backend.kv, self.api.served_kinds, machine_clock)
-        self._scrape_targets: ScrapeTargets | None = None
-        self._rand = rand
-        #: The term in which this replica leads, according to Raft. None: another replica leads.
-        self._led_term: int | None = None
-        self._leadership_changed = asyncio.Event()
-        #: The leader's work for that term, until it has ended. It may continue for a moment after the term.
-        self._leading: asyncio.Task[None] | None = None
-        #: The controllers that run in this process, once they are imported.
-        self._controllers: ControllerManager | None = None
-        self._manager: ManagerProcess | None = None
-        #: Runs all other controllers with the fence of a term, until cancelled.
-        self._manage: Callable[[api_pb2.Fence], Coroutine[Any, Any, None]] | None = None
-        self._remote_managers = RemoteManagers(
-            cluster_id=lambda: self.sessions.cluster_id, authorities=self._authorities, clock=clock
-        )
-        self._controllers_made = asyncio.Event()
-        self._gc_pauses = GcPauses(machine_clock)
-        self._garbage = GcTuning(machine_clock)
-        self._http_socket: socket.socket | None = None
-        self._http: ObservabilityServer | None = None
-        self._webhook_calls: WebhookCalls | None = None
-        self._forwarding: Forwarding | None = None
-        self._early = PendingConnections()
+        self._object_counts = ObjectCounts(self.backend.kv, self.api.served_kinds, clock)
+
+    def _make_client_port(self) -> None:
+        config = self._config
         guard = [AuthorizationInterceptor()] if self.tls is not None else []
         for interceptor in (*guard, *(self.backend.guard if isinstance(self.backend, EmbeddedBackend) else ())):
             interceptor.may_use_etcd = self._may_use_etcd
@@ -335,24 +336,19 @@ class App:
         if config.audit is not None:
             from controlplane.rest.audit import AuditInterceptor
 
-            self._audit = _audit(config.audit, self.api, clock, rand)
+            self._audit = _audit(config.audit, self.api, self._clock, self._rand)
             recording = [AuditInterceptor(self._audit)]
         revoking = [RevocationInterceptor(self.tls)] if self.tls is not None and config.grpc_front != "h2" else []
+        self._early = PendingConnections()
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
-            clock=machine_clock,
+            clock=self._machine_clock,
             interceptors=[*revoking, *recording, FlowInterceptor(self.flow, self.api.access.holder_of), *guard],
             http1=self._http_connection,
         )
         self._services = (*self.backend.services, *_SERVICES)
         self._health = grpc_server.HealthService(self._server, self._services)
-        self._background: set[asyncio.Task[None]] = set()
-        self._broken: asyncio.Future[BaseException] | None = None
-        self._caches_synced = asyncio.Event()
-        self._has_led = asyncio.Event()
         self._port_opened = asyncio.Event()
-        self._stopping = False
-        self._collectors: list[Collector] = []
 
     # -- start and stop ----------------------------------------------------------------------------------------------
 
@@ -371,7 +367,7 @@ class App:
         if self._alone:  # only :func:`run` can open another store
             stores_pb2_grpc.add_StoresServicer_to_server(self._stores, self._server)
         grpc_server.add_reflection(self._server, self._services)
-        self.group.on_leadership(self._on_leadership)
+        self.group.on_leadership(self._leader.on_change)
         # Bind both ports before recovering the state, so that an address in use is detected at once.
         client = self._config.listen_client or self._config.me.client
         grpc_server.listen(self._server, client, self.tls, accept_tokens=self._config.accept_tokens)
@@ -394,7 +390,7 @@ class App:
             self._gc_pauses.start()
             self._garbage.start()
             self._spawn(watch_loop(self._clock), "loop-lag")
-            self._spawn(self._garbage.run(lambda: self._led_term is not None), "garbage")
+            self._spawn(self._garbage.run(self._leader.leads), "garbage")
         self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
         self._spawn(self.recorder.run(), "events")
@@ -402,12 +398,12 @@ class App:
         self._spawn(self.diagnosis.run(), "diagnosis")
         if self._alone:
             backups = BackupFollower(
-                self._config, self.backend, self.client, lambda: self._led_term is not None,
+                self._config, self.backend, self.client, self._leader.leads,
                 clock=self._clock, rand=self._rand,
             )  # fmt: skip
             self.diagnosis.sources.append(backups.findings)
             self._spawn(backups.run(), "backup-status")
-        self._spawn(self._follow_leadership(), "leadership")
+        self._spawn(self._leader.run(), "leadership")
         self._spawn(self._start_later(), "start-later")
 
     def _is_returning(self) -> bool:
@@ -427,13 +423,13 @@ class App:
 
     async def _open_port_later(self) -> None:
         """Open the client port after the warm-up, or when this replica leads, because no other one may be serving."""
-        await run_until_first(self._warm_up(), self._has_led.wait())
+        await run_until_first(self._warm_up(), self._leader.has_led.wait())
         if not self._stopping:
             await self._open_port()
 
     async def _warm_up(self) -> None:
         """Do the work for which the first requests would wait. If that fails, they report the store's problem."""
-        await self._controllers_made.wait()
+        await self._leader.has_controllers.wait()
         if self.group.status().leader:
             with suppress(StatusError, TimeoutError):
                 async with asyncio.timeout(_WARM_UP_S):
@@ -459,7 +455,10 @@ class App:
         # Import these modules only now, because writes do not need them, and importing them takes as long as the rest
         # of the start. So a returning replica votes and acknowledges writes earlier. Import them in a thread, so that
         # the event loop continues.
-        later = await asyncio.to_thread(_import_leader_tasks)
+        with uncollected() if self._alone else nullcontext():
+            later = await asyncio.to_thread(_import_leader_tasks)
+            if self._alone:
+                self._garbage.keep()
         self._webhook_calls = calls = later.WebhookCalls(self.api, self._rand)
         self.api.admission.connect(calls.call)
         self._forwarding = forwarding = later.Forwarding(
@@ -493,15 +492,15 @@ class App:
             body_bytes_max=later.gateway.BODY_BYTES_MAX,
         )
         if self._alone:
-            self._start_manager(later, forwarding)
+            manage = self._start_manager(later, forwarding)
             indexes = later.add_leader_indexes
         elif self._stand_in is None or self._stand_in.manage is None:
-            self._start_workers(forwarding)
+            manage = self._start_workers(forwarding)
             indexes = _no_indexes
         else:
-            self._manage = self._stand_in.manage
+            manage = self._stand_in.manage
             indexes = later.add_leader_indexes
-        self._controllers = controllers = later.leader_controllers(
+        controllers = later.leader_controllers(
             self.client,
             self.informers,
             events=self.recorder,
@@ -525,11 +524,11 @@ class App:
         self._spawn(self.informers.run(), "informers")
         self._spawn(self._note_synced(), "informers-synced")
         self._spawn(controllers.run(), "controllers")
-        self._controllers_made.set()
+        self._leader.use(controllers, manage)
         if self._alone:
             self._garbage.keep()
 
-    def _start_manager(self, later: ModuleType, forwarding: Forwarding) -> None:
+    def _start_manager(self, later: ModuleType, forwarding: Forwarding) -> Manage:
         """Start a separate process that runs controllers, scheduler and cloud provider while it is appointed."""
         config = self._config
         if config.cloud_provider:
@@ -567,7 +566,6 @@ class App:
             clock=self._clock,
             rand=self._rand,
         )
-        self._manage = appointer.run
 
         def describe(status: operator_pb2.StatusResponse) -> None:
             manager.describe(status)
@@ -578,8 +576,9 @@ class App:
         self.backend.describe = describe
         # The leader's manager starts at once. The other managers wait until the cluster serves.
         self._spawn(manager.run(delay_s=_MANAGER_DELAY_S), "manager")
+        return appointer.run
 
-    def _start_workers(self, forwarding: Forwarding) -> None:
+    def _start_workers(self, forwarding: Forwarding) -> Manage:
         """Run controllers, scheduler and cloud provider in this process while the replica leads."""
         from controlplane.manager.workers import Workers
 
@@ -593,7 +592,7 @@ class App:
             agents=self._nodes,
             cluster_id=lambda: self.sessions.cluster_id,
             authorities=self._authorities if self._stand_in is None else self._own_certificate,
-            leading=lambda: self._led_term is not None,
+            leading=self._leader.leads,
             cloud=(self._config.cloud_provider, self._config.cloud_config),
             choice=ControllerChoice.parse(self._config.controllers),
             schedules=self._config.scheduler,
@@ -603,8 +602,8 @@ class App:
             rand=self._rand,
         )
         self._collect(workers.metrics)
-        self._manage = workers.run_term
         self._spawn(workers.run(), "workers")
+        return workers.run_term
 
     def _authorities(self) -> bytes:
         return self.tls.authorities if self.tls is not None else b""
@@ -713,7 +712,7 @@ class App:
         await self._health.set_serving(False)
         # Let the agents move before the port closes, and do not report the end of their sessions to the leader.
         self.sessions.close()
-        await self._stop_leading()
+        await self._leader.stop()
         await self.backend.stop()
         await self._server.stop(_SERVER_GRACE_S)
         for task in list(self._background):
@@ -742,7 +741,7 @@ class App:
     async def kill(self) -> None:
         """Stop as if the process was killed: connections break, and nothing is handed over."""
         self._stopping = True
-        await self._stop_leading()
+        await self._leader.stop()
         if isinstance(self.backend, EmbeddedBackend):
             await self.backend.raft.stop(hand_over=False)
         if isinstance(self._server, H2Server):
@@ -771,81 +770,6 @@ class App:
             if not isinstance(error, StoreChangedError):
                 log.critical("event=part-failed part=%s error=%r", task.get_name(), error, exc_info=traceback)
             self._broken.set_result(error)
-
-    # -- leadership ------------------------------------------------------------------------------------------------
-
-    def _on_leadership(self, term: int, leading: bool) -> None:
-        """Handle a change of leadership: cancel the work for the previous term, and wake :meth:`_follow_leadership`."""
-        self._led_term = term if leading else None
-        self._leadership_changed.set()
-        if leading:
-            self._has_led.set()
-        if self._leading is not None:
-            self._leading.cancel()
-
-    async def _follow_leadership(self) -> None:
-        """Do the leader's work whenever this replica leads. The work for a term begins only when the work for the
-        previous term has ended, even if leadership changes quickly."""
-        while True:
-            await self._leadership_changed.wait()
-            self._leadership_changed.clear()
-            term = self._led_term
-            if term is None:
-                continue
-            self._leading = asyncio.get_running_loop().create_task(self._lead(term), name=f"leader-of-term-{term}")
-            await asyncio.wait({self._leading})
-            ended, self._leading = self._leading, None
-            if not ended.cancelled():
-                ended.result()  # a failure stops the replica
-
-    async def _lead(self, term: int) -> None:
-        """Do the leader's work for one term, until cancelled. The work restarts in the same term in two cases: the
-        store refused requests, or a restore has replaced the state and with it the key that fences the writes."""
-        while True:
-            fence = await self.backend.begin_term(term)
-            log.info("event=leading name=%s term=%d fence=%d", self._config.name, term, fence.mod_revision)
-            try:
-                if await self._bootstrap():
-                    await self._controllers_made.wait()
-                    assert self._controllers is not None
-                    assert self._manage is not None
-                    await self._controllers.lead(fence)
-                    await run_until_first(
-                        self.backend.run_leader_tasks(),
-                        self._relocation.run(fence),
-                        self._token_algorithm.run(fence),
-                        self._manage(fence),
-                    )
-            finally:
-                with keep_cancellation():
-                    if self._controllers is not None:
-                        await self._controllers.stop_leading()
-
-    async def _bootstrap(self) -> bool:
-        """Create the objects that every cluster has. Return False after a pause if the store refuses at the moment.
-        Then the caller must start again.
-
-        Other refusals come from what users have stored or deleted, so they must not stop the leader. The next bootstrap
-        creates the missing objects."""
-        try:
-            await self.api.bootstrap(defaults=self._stand_in is None)
-            if self._stand_in is not None:
-                await self._stand_in.create_first_objects()
-        except StatusError as error:
-            if error.code not in WAITED_OUT:
-                log.error("event=bootstrap-incomplete reason=%s", error.message)
-                return True
-            log.warning("event=bootstrap-failed reason=%s", error.message)
-            await self._clock.sleep(_BOOTSTRAP_RETRY_S)
-            return False
-        return True
-
-    async def _stop_leading(self) -> None:
-        self._led_term = None
-        leading = self._leading
-        if leading is not None:
-            leading.cancel()
-            await asyncio.wait({leading})
 
     # -- health ----------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ time as the rest of the start. With the late import, a returning replica votes, 
 So every heavy dependency that only these parts use belongs here, and nothing that is needed earlier may import this
 module (``tests/unit/server/test_start_imports.py``).
 
-``app`` decides when these controllers work, and gives them the fence for their writes.
+``leadership`` decides when these controllers work, and gives them the fence for their writes.
 """
 
 from __future__ import annotations
