@@ -7,12 +7,14 @@ A flag's default is that of the setting it gives (``controlplane.config``).
 
 from __future__ import annotations
 
+import gc
+
 from controlplane.base.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m controlplane")
+    gc.disable()  # imports leave no garbage, and collections would take a tenth of the start
 
-import gc
 import os
 import sys
 from collections.abc import Callable
@@ -292,4 +294,6 @@ def main(
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     main()

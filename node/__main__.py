@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+
 from controlplane.base.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m node")
+    gc.disable()  # imports leave no garbage, and collections would take a tenth of the start
 
 import asyncio
 import logging
@@ -348,4 +351,6 @@ def main(
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     main()

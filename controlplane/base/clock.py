@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Protocol
 
 
@@ -78,11 +78,17 @@ class ManualClock:
 def until_tick_s(clock: Clock, period_s: float) -> float:
     """Return the seconds until the wall time is next a multiple of ``period_s``.
 
-    Periodic writes of all processes use these moments, so that an idle cluster archives them in one file. Wrong wall
-    clocks cost only that saving. A tick within 50 ms counts as past, because a timer may end a little early.
+    Periodic writes of all processes use these moments, so that an idle cluster archives them in one file. Periodic
+    checks use them, so that an idle process wakes up once for all of them. Wrong wall clocks cost only these savings.
+    A tick within 50 ms counts as past, because a timer may end a little early.
     """
     period_ms = round(period_s * 1000)
     return (period_ms + 50 - (clock.wall_ms() + 50) % period_ms) / 1000
+
+
+def next_tick(clock: Clock, period_s: float) -> Awaitable[None]:
+    """Sleep for :func:`until_tick_s`."""
+    return clock.sleep(until_tick_s(clock, period_s))
 
 
 async def wait_event(event: asyncio.Event, clock: Clock, timeout_s: float) -> bool:

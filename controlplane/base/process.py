@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from prometheus_client import Counter, Gauge, Histogram
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, until_tick_s
 from controlplane.base.log_files import rotate_own_log
 from controlplane.base.long_steps import LongSteps
 from controlplane.base.system import is_linux
@@ -145,7 +145,8 @@ def tree_id(folder: Path) -> str:
             elif not entry.name.endswith(_MADE):
                 mode = b"100755 " if entry.stat().st_mode & 0o100 else b"100644 "
                 name = os.fsencode(entry.name)
-                entries.append((name, mode + name, _object_id(b"blob", Path(entry.path).read_bytes())))
+                with open(entry, "rb", buffering=0) as file:
+                    entries.append((name, mode + name, _object_id(b"blob", file.readall())))
     return _object_id(b"tree", b"".join(said + b"\0" + bytes.fromhex(its_id) for _, said, its_id in sorted(entries)))
 
 
@@ -215,7 +216,7 @@ async def watch_loop(clock: Clock, spent_s: Callable[[], float] = time.process_t
             if lag_s > used_s:
                 LOOP_STARVED_SECONDS.inc(lag_s - used_s)
             is_idle = lag_s < _PERIOD_S and used_s < _IDLE_SHARE * period_s
-            period_s = _IDLE_PERIOD_S if is_idle else _PERIOD_S
+            period_s = until_tick_s(clock, _IDLE_PERIOD_S) if is_idle else _PERIOD_S
             LOOP_LAG_SECONDS.observe(lag_s)
             if lag_s > longest_s:
                 longest_s = lag_s

@@ -14,9 +14,10 @@ Processes that run an API server import the in-process client (``controlplane.cl
 
 from __future__ import annotations
 
-from controlplane.client.etcd_client import EtcdClient
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
 from controlplane.client.events import EventRecorder
-from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
 from controlplane.client.interface import (
     AlreadyExistsError,
@@ -34,8 +35,12 @@ from controlplane.client.interface import (
     WatchEvent,
     WatchType,
 )
-from controlplane.client.operator_client import OperatorClient
 from controlplane.client.workqueue import WorkQueue
+
+if TYPE_CHECKING:
+    from controlplane.client.etcd_client import EtcdClient
+    from controlplane.client.grpc_client import GrpcClient
+    from controlplane.client.operator_client import OperatorClient
 
 __all__ = [
     "AlreadyExistsError",
@@ -59,3 +64,16 @@ __all__ = [
     "WatchType",
     "WorkQueue",
 ]
+
+#: These clients are imported at their first use, because a manager does not need gRPC, which takes 10 MB.
+_MODULES = {"EtcdClient": "etcd_client", "GrpcClient": "grpc_client", "OperatorClient": "operator_client"}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return [*globals(), *_MODULES]

@@ -14,8 +14,8 @@ from google.protobuf.message import Message
 
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import ApiError, FieldCause, UnavailableError
-from controlplane.client.status import api_error
 from controlplane.client.workqueue import CURRENT_QUEUE
+from controlplane.kube.errors import api_error
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.socket_calls import CallError

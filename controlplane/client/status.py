@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 import grpc
@@ -10,36 +10,16 @@ from google.rpc import status_pb2  # type: ignore[import-untyped]
 
 from controlplane.base.errors import Code
 from controlplane.client.interface import (
-    AlreadyExistsError,
     ApiError,
-    ConflictError,
-    ExpiredError,
-    FencedError,
     FieldCause,
-    InvalidError,
-    NotFoundError,
-    UnavailableError,
-    UnreadableError,
 )
+from controlplane.kube.errors import api_error
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.transport.interceptors import OUTCOME_KEY, OUTCOME_UNKNOWN, PUSHBACK_KEY
 
 __all__ = ["api_error", "to_api_error", "was_definite"]
 
 _DETAILS_KEY: Final = "grpc-status-details-bin"
-_BY_CODE: Final[dict[Code, type[ApiError]]] = {
-    Code.NOT_FOUND: NotFoundError,
-    Code.ALREADY_EXISTS: AlreadyExistsError,
-    Code.ABORTED: ConflictError,
-    Code.INVALID_ARGUMENT: InvalidError,
-    Code.OUT_OF_RANGE: ExpiredError,
-    Code.UNAVAILABLE: UnavailableError,
-    Code.DEADLINE_EXCEEDED: UnavailableError,
-    # A closing channel or server cancels the calls in flight.
-    Code.CANCELLED: UnavailableError,
-}
-#: Reasons that are more specific than their status code.
-_BY_REASON: Final[dict[str, type[ApiError]]] = {"Fenced": FencedError, "StoreReadError": UnreadableError}
 
 
 def to_api_error(error: grpc.aio.AioRpcError, *, write: bool) -> ApiError:
@@ -60,20 +40,6 @@ def to_api_error(error: grpc.aio.AioRpcError, *, write: bool) -> ApiError:
     if isinstance(pushback_ms, str) and pushback_ms.isdecimal():
         converted.retry_after_s = int(pushback_ms) // 1000
     return converted
-
-
-def api_error(
-    code: Code,
-    message: str,
-    *,
-    reason: str = "",
-    causes: Sequence[FieldCause] = (),
-    unknown_outcome: bool = False,
-    http_code: int = 0,
-) -> ApiError:
-    """Create an error of the class for this code and reason."""
-    kind = _BY_REASON.get(reason) or _BY_CODE.get(code, ApiError)
-    return kind(code, message, reason=reason, causes=causes, unknown_outcome=unknown_outcome, http_code=http_code)
 
 
 def was_definite(error: grpc.aio.AioRpcError) -> bool:

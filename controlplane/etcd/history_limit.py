@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, next_tick
 from controlplane.base.limits import MIB
 from controlplane.etcd.compaction import compact
 from controlplane.store.kv import KVStore
@@ -60,7 +60,7 @@ class HistoryLimiter:
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await self._clock.sleep(_CHECK_S)
+            await next_tick(self._clock, _CHECK_S)
             revision = self._check()
             if revision > self._store.compact_revision and self._leads():
                 await compact(self._kv, revision)

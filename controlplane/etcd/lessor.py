@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand
 from controlplane.etcd import metrics
@@ -348,7 +348,7 @@ class Lessor:
         listens_until_s = 0.0
         while self._timers is timers:
             slept_at_s = self._clock.monotonic()
-            await self._clock.sleep(_TICK_S)
+            await next_tick(self._clock, _TICK_S)
             now_s = self._clock.monotonic()
             late_s = now_s - slept_at_s - _TICK_S
             if late_s > _LATE_S:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from controlplane.base.errors import Code, StatusError
 
@@ -22,6 +22,7 @@ __all__ = [
     "UidConflictError",
     "UnavailableError",
     "UnreadableError",
+    "api_error",
     "bad_request",
 ]
 
@@ -121,3 +122,32 @@ class UnreadableError(ApiError):
 def bad_request(message: str) -> ApiError:
     """The error for a malformed request. The message says what the API expects."""
     return ApiError(Code.INVALID_ARGUMENT, message, reason="BadRequest")
+
+
+_BY_CODE: Final[dict[Code, type[ApiError]]] = {
+    Code.NOT_FOUND: NotFoundError,
+    Code.ALREADY_EXISTS: AlreadyExistsError,
+    Code.ABORTED: ConflictError,
+    Code.INVALID_ARGUMENT: InvalidError,
+    Code.OUT_OF_RANGE: ExpiredError,
+    Code.UNAVAILABLE: UnavailableError,
+    Code.DEADLINE_EXCEEDED: UnavailableError,
+    # A closing channel or server cancels the calls in flight.
+    Code.CANCELLED: UnavailableError,
+}
+#: Reasons that are more specific than their status code.
+_BY_REASON: Final[dict[str, type[ApiError]]] = {"Fenced": FencedError, "StoreReadError": UnreadableError}
+
+
+def api_error(
+    code: Code,
+    message: str,
+    *,
+    reason: str = "",
+    causes: Sequence[FieldCause] = (),
+    unknown_outcome: bool = False,
+    http_code: int = 0,
+) -> ApiError:
+    """Create an error of the class for this code and reason."""
+    kind = _BY_REASON.get(reason) or _BY_CODE.get(code, ApiError)
+    return kind(code, message, reason=reason, causes=causes, unknown_outcome=unknown_outcome, http_code=http_code)

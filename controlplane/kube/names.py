@@ -35,7 +35,7 @@ _LABEL_1035: Final = re.compile(r"[a-z]([-a-z0-9]*[a-z0-9])?")
 _SUBDOMAIN: Final = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 _QUALIFIED: Final = re.compile(r"[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?")
 _CONFIG_KEY: Final = re.compile(r"[-._a-zA-Z0-9]+")
-_ENV: Final = re.compile(r"[^=\x00-\x1f\x7f-\U0010ffff]+")
+_ENV: Final = re.compile(r"[ -<>-~]+")  # printable ASCII without "="
 
 
 def check_name_label(name: str) -> str | None:

@@ -5,10 +5,13 @@ The process ends when its replica ends, for whatever reason. With ``--endpoints`
 
 from __future__ import annotations
 
+import gc
+
 from controlplane.base.system import exit_unless_linux
 
 if __name__ == "__main__":
     exit_unless_linux("python -m controlplane.manager")
+    gc.disable()  # imports leave no garbage, and collections would take a tenth of the start
 
 import asyncio
 import ctypes
@@ -19,6 +22,7 @@ import resource
 import signal
 import socket
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -35,15 +39,12 @@ from controlplane.base.errors import QuarterdeckError
 from controlplane.base.process import LEVELS, GcTuning, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.work_marks import EXIT_STALLED, MARK_BYTES
-from controlplane.client.endpoints import EndpointPool, parse_endpoints
 from controlplane.client.interface import UnavailableError
 from controlplane.client.socket_client import SocketCalls
 from controlplane.cloud.provider import load_provider
-from controlplane.manager.alone import run_alone
 from controlplane.manager.program import Manager, ManagerSettings
 from controlplane.manager.watchdog import StalledError
 from controlplane.transport.socket_calls import SocketCaller
-from controlplane.transport.tls import Reloader, TlsFiles
 
 __all__ = ["main"]
 
@@ -90,7 +91,13 @@ async def _serve(descriptor: int, marks: int, settings: ManagerSettings) -> None
             os._exit(EXIT_STALLED if isinstance(error, StalledError) else 1)
 
 
-async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: ManagerSettings) -> None:
+async def _serve_alone(endpoints: str, tls_files: Sequence[Path | None], settings: ManagerSettings) -> None:
+    # These modules import gRPC, which the manager of a replica does not need.
+    from controlplane.client.endpoints import EndpointPool, parse_endpoints
+    from controlplane.manager.alone import run_alone
+    from controlplane.transport.tls import Reloader, TlsFiles
+
+    addresses, files = parse_endpoints(endpoints), TlsFiles.of(*tls_files)
     clock, rand = SystemClock(), SystemRand()
     stop = asyncio.Event()
     for signum in (signal.SIGTERM, signal.SIGINT):
@@ -99,7 +106,7 @@ async def _serve_alone(endpoints: list[str], files: TlsFiles | None, settings: M
         load_provider(settings.cloud_provider)  # so that a wrong name is refused before the first appointment
     (collector := GcTuning(clock)).start()
     tls = Reloader(files, clock=clock) if files is not None else None
-    pool = EndpointPool(endpoints, rand=rand, credentials=tls)
+    pool = EndpointPool(addresses, rand=rand, credentials=tls)
     upkeep = [collector.run(lambda: False), *([tls.run()] if tls is not None else [])]
     try:
         await run_until_first(run_alone(settings, pool, clock=clock, rand=rand), stop.wait(), *upkeep)
@@ -168,7 +175,7 @@ def main(
             name, cloud_provider, cloud_config, choice, scheduler, AutoscalerSettings.parse(pod_autoscaler)
         )
         if endpoints is not None:
-            uvloop.run(_serve_alone(parse_endpoints(endpoints), TlsFiles.of(tls_ca, tls_cert, tls_key), settings))
+            uvloop.run(_serve_alone(endpoints, (tls_ca, tls_cert, tls_key), settings))
         elif descriptor is not None and marks is not None:
             uvloop.run(_serve(descriptor, marks, settings))
         else:
@@ -179,4 +186,6 @@ def main(
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     main()

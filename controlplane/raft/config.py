@@ -34,7 +34,8 @@ class RaftConfig:
     """Timers and sizes of one replica's Raft.
 
     Attributes:
-        heartbeat_ms: how often a leader sends a message if it has nothing else to send.
+        heartbeat_ms: how often a leader sends a message if it has nothing else to send. See also
+            :attr:`idle_heartbeat_ms`.
         election_min_ms, election_max_ms: a follower that hears no leader for a random time between these limits stands
             for election.
         step_down_ms: a leader that gets no answers from a majority for this time steps down. It is less than
@@ -77,6 +78,12 @@ class RaftConfig:
     catch_up_bytes_per_s: int = 64 * MIB
     wal_segment_bytes: int = 16 * MIB
     resend_ms: int = 1_000
+
+    @property
+    def idle_heartbeat_ms(self) -> int:
+        """The interval of heartbeats while nobody writes. They cause a quarter of an idle cluster's work, so every
+        other one is left out if five still fit into the shortest election timeout."""
+        return self.heartbeat_ms * (2 if 10 * self.heartbeat_ms <= self.election_min_ms else 1)
 
     @classmethod
     def of(cls, *, heartbeat_ms: int, election_min_ms: int, election_max_ms: int, snapshot_entries: int) -> RaftConfig:

@@ -79,6 +79,9 @@ class Engine(LibraryRaft):
         super().__init__(config, member_id, journal, clock, rand)
         self._SyncObj__serializer = NoSerializer(self._on_peer_behind)
         self.next_append_at = 0.0
+        self._heartbeat_sent_at = 0.0
+        #: If the log still ends at this index at this time, the cluster is idle.
+        self._idle_index, self._idle_from = 0, 0.0
         self._apply_entry = apply
         self._on_config = on_config
         #: The newest commit index that followers were told.
@@ -270,6 +273,8 @@ class Engine(LibraryRaft):
         self._replication.only_commit_index = False
         if is_between:  # followers do not answer such a message, so it does not replace a heartbeat
             self.next_append_at = min(self.next_append_at, heartbeat_at)
+        elif was_leader and self.is_leader:
+            self._space_idle_heartbeats()
         if self._peers.leaving:
             self._peers.drop_leaving()
         if was_leader and self.is_leader:
@@ -277,6 +282,20 @@ class Engine(LibraryRaft):
         if not self.is_leader:
             self._peers.behind.clear()
         self._elections.after_tick(was_leader=was_leader, term=term)
+
+    def _space_idle_heartbeats(self) -> None:
+        """Postpone the next heartbeat if the log has not grown for an election timeout, and every voter has all of it
+        and has answered the last heartbeat."""
+        now, config, last_index = self._clock.monotonic(), self._config, self.last_index
+        sent_at, self._heartbeat_sent_at = self._heartbeat_sent_at, now
+        if last_index != self._idle_index:
+            self._idle_index, self._idle_from = last_index, now + config.election_min_ms / 1000
+        if now < self._idle_from or self.next_append_at <= now:
+            return
+        for node in self.reachable_voters():
+            if self.match_index_of(node) != last_index or (self.answered_at(node) or 0.0) < sent_at:
+                return
+        self.next_append_at = now + config.idle_heartbeat_ms / 1000
 
     def apply(self) -> None:
         """Apply committed entries, for as long as one step may take. Exceptions of the callbacks are passed on."""

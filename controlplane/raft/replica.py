@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from controlplane.base import failpoints
-from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.clock import Clock, SystemClock, next_tick
 from controlplane.base.errors import Code, QuarterdeckError, RemovedError, StatusError, StoppedError, StorageError
 from controlplane.base.listener import Listener
 from controlplane.base.process import uncollected
@@ -338,7 +338,7 @@ class Replica:
 
     async def _refill(self, reserve: LogReserve, storage: Storage) -> None:
         while True:
-            await self._clock.sleep(REFILL_S)
+            await next_tick(self._clock, REFILL_S)
             await asyncio.to_thread(reserve.refill, storage.wal.segment_size)
 
     async def _recover(self, loop: ReadyLoop) -> None:

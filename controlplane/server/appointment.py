@@ -22,7 +22,7 @@ from prometheus_client import Gauge
 
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.api.stored.objects import fence_revisions, fenced, mod_compare, put_op
-from controlplane.base.clock import Clock, wait_event
+from controlplane.base.clock import Clock, until_tick_s, wait_event
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
 from controlplane.client.fence import WAITED_OUT
@@ -257,7 +257,7 @@ class Appointer:
         """Return the state of the appointed manager after a pause, or as soon as the manager is lost."""
         link = self._links().get(name)
         if link is not None:
-            await wait_event(link.lost, self._clock, _LOOK_LOCAL_S)
+            await wait_event(link.lost, self._clock, until_tick_s(self._clock, _LOOK_LOCAL_S))
             return await self._state_of(name)
         due_s = self._clock.monotonic() + _LOOK_REMOTE_S
         state = await self._ask(name, manager_pb2.ManagerRequest(wait_ms=int(_LOOK_REMOTE_S * 1000)))
@@ -268,10 +268,15 @@ class Appointer:
     async def _is_broken(self, fence: api_pb2.Fence) -> bool:
         """Whether a user or a restore has changed a key of this fence. A manager without work would not notice the
         change."""
+
+        async def revision_of(key: bytes, *, serializable: bool) -> int:
+            found = await self._kv.range(rpc_pb2.RangeRequest(key=key, keys_only=True, serializable=serializable))
+            return found.kvs[0].mod_revision if found.kvs else -1
+
         try:
             for key, revision in fence_revisions(fence).items():
-                found = await self._kv.range(rpc_pb2.RangeRequest(key=key, keys_only=True))
-                if not found.kvs or found.kvs[0].mod_revision != revision:
+                # Only a difference is confirmed with the other replicas, because that wakes them up.
+                if await revision_of(key, serializable=True) != revision != await revision_of(key, serializable=False):
                     log.warning("event=fence_changed key=%s", key.decode())
                     return True
         except StatusError as error:

@@ -16,7 +16,7 @@ from typing import Final
 from prometheus_client import Gauge
 
 from controlplane.base.cancellation import keep_cancellation
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, until_tick_s
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client.backup_objects import read_settings, write_status
@@ -87,7 +87,7 @@ class BackupFollower:
         try:
             while True:
                 leader_s = _LIVELY_S if unchanged < _LIVELY_READS else _LEADER_S
-                await self._clock.sleep(_OTHER_S if work is None else leader_s)
+                await self._clock.sleep(until_tick_s(self._clock, _OTHER_S) if work is None else leader_s)
                 before = self._status
                 await self._read()
                 unchanged = unchanged + 1 if self._status is before else 0

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from controlplane.base.clock import Clock, wait_event
+from controlplane.base.clock import Clock, until_tick_s, wait_event
 from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
@@ -161,7 +161,7 @@ class ManagerLink:
         try:
             if self.appointment == report.appointment and not self._metrics_waiters:
                 self._changed.clear()
-                await wait_event(self._changed, self._clock, _REPORT_S)
+                await wait_event(self._changed, self._clock, until_tick_s(self._clock, _REPORT_S))
             return manager_pb2.ManagerOrder(
                 appointment=self._appointment,
                 send_metrics=bool(self._metrics_waiters),

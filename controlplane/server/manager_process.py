@@ -191,13 +191,16 @@ class ManagerProcess(ManagerLink):
         methods = {**self.methods(), "Report": _method(manager_pb2.ManagerReport, self.report)}
         connection = Responder(methods, {"Watch": watch_method(self._api)}, encode_error)
         hangs, used_s, idle_since_s, dormant_looks = False, 0.0, self._clock.monotonic(), 0
+        pause_s = _LOOK_S
         try:
             await asyncio.get_running_loop().create_connection(lambda: connection, sock=ours)
-            while not hangs and not await wait_event(connection.closed, self._clock, _LOOK_S):
+            while not hangs and not await wait_event(connection.closed, self._clock, pause_s):
+                pause_s = _LOOK_S
                 is_needed = self._wanted.is_set()
                 self._wanted.clear()
                 if self._heard_s is not None and not self._silent_for(self._heard_s, HUNG_S):
                     used_s, idle_since_s, dormant_looks = _processor_s(process.pid), self._clock.monotonic(), 0
+                    pause_s = max(_LOOK_S, self._heard_s + HUNG_S - idle_since_s - 2 * _LOOK_S)
                     continue
                 state = _state(process.pid)
                 dormant_looks = dormant_looks + 1 if state in _DORMANT and self._heard_s is not None else 0
@@ -340,8 +343,7 @@ def _out_of_memory_kills() -> int:
 
 
 def _processor_s(pid: int) -> float:
-    """Return the processor time that a process has used. An idle replica calls this four times a second, and psutil
-    would need three times as long."""
+    """Return the processor time that a process has used. psutil would need three times as long."""
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
             after_name = file.read(1024).rpartition(b")")[2].split()

@@ -9,7 +9,7 @@ import logging
 from typing import Final
 
 from controlplane.api.stored.objects import mod_compare, put_op
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.revocations import Revocations
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest, TxnRequest
@@ -42,7 +42,7 @@ class RevocationFollower:
             except (StatusError, ConfigError) as error:
                 if str(error) != said:
                     log.warning("event=revocations_not_merged reason=%r", said := str(error))
-            await self._clock.sleep(_PERIOD_S)
+            await next_tick(self._clock, _PERIOD_S)
 
     async def merge(self) -> None:
         """Reading needs no majority. Raises StatusError, and ConfigError if a stored list is damaged."""

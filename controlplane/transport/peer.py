@@ -32,7 +32,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
-from controlplane.base.clock import Clock, wait_event
+from controlplane.base.clock import Clock, next_tick, wait_event
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
@@ -415,7 +415,7 @@ class PeerLinks:
             self._pings[self._ping_seq] = self._clock.monotonic()
             connection.send(Frame(ping=Ping(seq=self._ping_seq)))
             began_at = self._clock.monotonic()
-            await self._clock.sleep(_PING_PERIOD_S)
+            await next_tick(self._clock, _PING_PERIOD_S)
             # Do not count the time during which this process was suspended or busy, because it could
             # not read the connection then.
             now = self._clock.monotonic()

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 import grpc
 from prometheus_client import Counter, Gauge
 
-from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.clock import Clock, SystemClock, next_tick
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import Identity, IdentityError
 from controlplane.base.revocations import Revocations
@@ -421,7 +421,7 @@ class Reloader:
     async def run(self) -> None:
         """Check the files every few seconds until cancelled."""
         while True:
-            await self._clock.sleep(_CHECK_PERIOD_S)
+            await next_tick(self._clock, _CHECK_PERIOD_S)
             self.check()
             self._warn()
             await self.sync_revocations()

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, until_tick_s
 from controlplane.base.limits import MIB
 from controlplane.base.preallocation import preallocate
 from node.kubelet.consumption import Consumption, has_ended, shared_volumes
@@ -102,7 +102,7 @@ class ReserveGuard:
         elif self._ballast.is_wanted and seen.available > 4 * self._rule.noise:
             await asyncio.to_thread(self._ballast.hold)
         pause_s = (seen.available - reserve) / self._rule.per_s if self._pods.workers else _LOOK_S_MAX / 2
-        return min(max(pause_s, _LOOK_S_MIN), _LOOK_S_MAX)
+        return min(max(pause_s, _LOOK_S_MIN), until_tick_s(self._clock, _LOOK_S_MAX))
 
     def _is_due(self, available: int, reserve: int) -> bool:
         before, now_s = self._measured_at, self._clock.monotonic()

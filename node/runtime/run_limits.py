@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, next_tick, until_tick_s
 from controlplane.base.limits import MIB
 from node.rules.resize import ContainerSize
 from node.runtime import memory, priorities, procs
@@ -134,7 +134,7 @@ class RunLimits:
         pause_s = _PRIORITY_INTERVAL_S
         while self._keeps_cpu:
             await clock.sleep(pause_s)
-            pause_s = _PRIORITY_INTERVAL_S
+            pause_s = until_tick_s(clock, _PRIORITY_INTERVAL_S)
             loose = {run.record.pid: run for run in runs if not run.record.cpu_group and run.pidfd >= 0}
             if loose and priorities.is_busy():
                 requests = {pid: run.record.cpu_millis for pid, run in loose.items()}
@@ -146,7 +146,7 @@ class RunLimits:
         ``runs`` is a live view."""
         far: set[int] = set()
         for look in itertools.count():
-            await clock.sleep(_MEMORY_INTERVAL_S)
+            await next_tick(clock, _MEMORY_INTERVAL_S)
             limited = {
                 run.record.pid: run
                 for run in runs

@@ -14,7 +14,7 @@ from typing import Final
 from controlplane.api.access.token_keys import ALGORITHM_KEY, RS256
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -61,7 +61,7 @@ class TokenAlgorithm:
                     await self._choose(fence, rs256=True)
             except StatusError as error:  # the next round tries again
                 _log.debug("event=token_algorithm_unchanged reason=%s", error.message)
-            await self._clock.sleep(_ASK_AGAIN_S)
+            await next_tick(self._clock, _ASK_AGAIN_S)
 
     async def _ask(self, name: str) -> Code:
         try:

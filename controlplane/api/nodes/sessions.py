@@ -37,7 +37,7 @@ from controlplane.api.nodes.pod_status import PodStatusWriter
 from controlplane.api.nodes.podcidr import PodCIDRs
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.replica_group import ReplicaGroup
-from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.identity import Identity
 from controlplane.base.rand import Rand
@@ -445,7 +445,9 @@ class _Reporter:
         """Wait until the next report is due. Returns True if this process did not run for much longer than that."""
         started_s = self._clock.monotonic()
         await self._clock.sleep(self._gap_s)
-        await wait_event(self._due, self._clock, self._interval_s - self._gap_s)
+        await wait_event(
+            self._due, self._clock, min(self._interval_s - self._gap_s, until_tick_s(self._clock, self._interval_s))
+        )
         self._due.clear()
         now_s = self._clock.monotonic()
         stalled = self._stalled or now_s - started_s > self._interval_s + _LATE_S

@@ -26,8 +26,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.padding import PKCS7
 
 from controlplane.api.kinds import BUILT_IN
+from controlplane.api.stored.encrypted_store import ClosedError
 from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, prefix_of
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.config_file import Section, read_config
 
@@ -44,10 +45,6 @@ _BUILT_IN: Final = {
     if kind.stored_kind is None
     for place in (kind.resource.encode(), prefix_of(kind)[len(_REGISTRY) : -1])
 }
-
-
-class ClosedError(QuarterdeckError):
-    """No key can decrypt the value. The message says why."""
 
 
 class OpenedValue(NamedTuple):

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from controlplane.base.clock import until_tick_s
 from controlplane.client.interface import InvalidError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.indexes import BY_SERVICE
@@ -112,7 +113,7 @@ class ApiServiceController(Controller):
             slices[0].metadata.annotations[REPLICA_HOSTS] = ",".join(sorted(hosts))
         await self._keep_slices(slices)
         await self._keep_endpoints(slices)
-        return _LOOK_EVERY_S
+        return until_tick_s(self.env.clock, _LOOK_EVERY_S)
 
     def _is_ours(self, ip: str) -> bool:
         try:
@@ -144,8 +145,10 @@ class ApiServiceController(Controller):
         wanted = Endpoints(subsets=subsets_of(slices))
         wanted.metadata.name, wanted.metadata.namespace = NAME, NAMESPACE
         wanted.metadata.labels[SKIP_MIRROR] = "true"
-        try:
-            stored = as_message(await self.env.client.get(_ENDPOINTS, NAME, namespace=NAMESPACE), Endpoints)
+        try:  # if this copy is outdated, the write fails and is repeated
+            stored = as_message(
+                await self.env.client.get(_ENDPOINTS, NAME, namespace=NAMESPACE, serializable=True), Endpoints
+            )
         except NotFoundError:
             await self.env.client.create(as_unstructured(wanted, "v1"))
             return

@@ -16,6 +16,7 @@ from typing import Final, TypeVar
 
 from controlplane.api.nodes.node_leases import NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
+from controlplane.base.clock import until_tick_s
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.base.rate import TokenBucket
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
@@ -178,8 +179,9 @@ class NodeLifecycle(Controller):
         await _all(self._mark, [i for i in decision.intents if isinstance(i, MarkNode)])
         await self._evict([i for i in decision.intents if isinstance(i, EvictPods)], now_s)
         await self._remove_orphans(now_s)
-        self._next_beat_s = self.env.clock.monotonic() + beat_s
-        return beat_s
+        pause_s = min(beat_s, until_tick_s(self.env.clock, beat_s)) if beat_s == _BEAT_S_MIN else beat_s
+        self._next_beat_s = self.env.clock.monotonic() + pause_s
+        return pause_s
 
     def _divide(self, now_s: float) -> tuple[list[Node], list[float]]:
         """The nodes with an agent, and the last renewals of the other nodes' Leases (see ``decide``). Simulated nodes

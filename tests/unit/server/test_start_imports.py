@@ -41,3 +41,10 @@ def test_what_serves_no_write_is_not_imported_before_a_replica_takes_part() -> N
 def test_what_is_imported_later_brings_what_the_loop_then_uses() -> None:
     loaded = _imported_by("from controlplane.server import leader_tasks")
     assert {"aiohttp", "controlplane.etcd.gateway", "controlplane.etcd.database"} <= loaded
+
+
+@pytest.mark.slow
+def test_the_manager_of_a_replica_loads_no_large_library_that_it_does_not_use() -> None:
+    loaded = _imported_by("import controlplane.manager.__main__")
+    assert "controlplane.manager.workers" in loaded
+    assert not loaded.intersection(("aiohttp", "cryptography", "grpc"))
