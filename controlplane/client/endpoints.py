@@ -81,6 +81,8 @@ class EndpointPool:
             self._current = self._endpoints.index(first)
         else:
             raise ConfigError(f"the first endpoint {first!r} is not one of {', '.join(self._endpoints)}")
+        #: How often the pool has left its current endpoint. Open streams stay on their endpoint.
+        self.switches = 0
         self._options = options
         self._credentials = credentials
         self._shown = credentials_now(credentials)
@@ -125,6 +127,7 @@ class EndpointPool:
             self._channels.clear()
         if endpoint == self.current:
             self._current = (self._current + 1) % len(self._endpoints)
+            self.switches += 1
 
     async def close(self) -> None:
         """Close all channels. Calls in flight are cancelled."""

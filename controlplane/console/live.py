@@ -108,7 +108,7 @@ class LiveSections:
         self._changes = 0
         self._views: dict[Selection, _View] = {}
         self._onsets = CrashOnsets()
-        #: The last time when there was a sign that the cluster has a majority.
+        #: The last time when the cluster had a majority and the cached objects were current.
         self._current_at_s: float | None = None
         self._processes: dict[str, Any] | None = None
         self._curves: tuple[int, dict[str, Any]] = (-1, {})
@@ -161,8 +161,8 @@ class LiveSections:
                     if before.get(name, state) != state:
                         self._history.mark(now_s, f"{name} {_BECAME[state]}")
                 before = self._processes["processes"]
-            if self._history.serves(now_s) or (self._writer.refused and self._replicas.view.get("leader")):
-                self._current_at_s = now_s
+            if self._history.serves(now_s) or self._writer.refused:
+                self._current_at_s = self._objects.confirmed_s
             await self._clock.sleep(_LOOK_S)
 
     async def _look_at_backups(self) -> None:
@@ -223,6 +223,8 @@ class LiveSections:
             return "The cluster does not answer. Pods may still serve, but this page cannot tell."
         if self._are_controllers_down():
             return "The controllers do not run, so a failed node or pod may still count as ready."
+        if len(access["refused"]) > len(KINDS):  # all kinds, and namespaces
+            return "You may not read any objects."
         return "The objects are not read yet." if access["loading"] or never_current else ""
 
     def _are_controllers_down(self) -> bool:
@@ -277,6 +279,7 @@ class LiveSections:
         longest_s, ended_s = self._history.longest(now_s) or (None, None)
         return {
             "serves": self._history.serves(now_s),
+            "reads": self._current_at_s is not None and now_s - self._current_at_s < _CURRENT_S,
             "waiting_s": None if waiting_s is None else round(waiting_s, 1),
             "longest_s": None if longest_s is None else round(longest_s, 2),
             "longest_at_ms": None if ended_s is None else self._wall_ms(ended_s),

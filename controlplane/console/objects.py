@@ -1,10 +1,15 @@
 """Caches of the objects that the user may read. They cover all namespaces, or only those in which a role grants
-access."""
+access.
+
+A watch on a replica that is cut off stays silent, but does not end. So the caches count as current only while the
+replica that serves their watches also answers linearizable reads.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from controlplane.base.cancellation import TaskGroup
@@ -20,8 +25,8 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 __all__ = ["ReadableObjects"]
 
 #: Interval at which the permissions are checked again, because roles may change, and at which watches are opened again.
-#: A watch on a replica that is disconnected from the other replicas stays silent, but does not end.
 _AGAIN_S: Final = 15.0
+_CONFIRM_S: Final = 0.5
 #: Maximum number of namespaces to try individually if the user may not read a kind in all namespaces.
 _TRIED_MAX: Final = 100
 _REFUSED: Final = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
@@ -36,6 +41,7 @@ class ReadableObjects:
 
     Attributes:
         refused: resource → the reason why the user may not read it in any namespace.
+        confirmed_s: the last time at which the caches were known to be current, or None.
     """
 
     def __init__(
@@ -59,7 +65,10 @@ class ReadableObjects:
         #: Kind → (uid, resource version) → message, for the kinds that arrive as JSON.
         self._converted: dict[type[Any], dict[tuple[str, str], Any]] = {}
         self._look_again = asyncio.Event()
+        #: The client's count of switches between replicas when the watches were opened.
+        self._watched_switches: int | None = None
         self.refused: dict[str, str] = {}
+        self.confirmed_s: float | None = None
 
     def name(self, namespace: str) -> None:
         """Also try to read this namespace. So users who may not list namespaces can specify one."""
@@ -103,6 +112,8 @@ class ReadableObjects:
         """Update the caches until cancelled."""
         async with TaskGroup() as tasks:
             running: dict[tuple[type[Any], str], asyncio.Task[None]] = {}
+            tasks.create_task(self._confirm())
+            self._watched_switches = None
             while True:
                 self._look_again.clear()
                 found = await asyncio.gather(*(self._readable(kind) for kind in self._kinds))
@@ -118,8 +129,27 @@ class ReadableObjects:
                 for key in wanted:
                     if key not in running:
                         running[key] = tasks.create_task(self._informer(*key).run())
+                self._watched_switches = self._switches()
                 self._changed()
                 await wait_event(self._look_again, self._clock, _AGAIN_S)
+
+    def _switches(self) -> int:
+        pool = getattr(self._client, "pool", None)  # an in-process client has none
+        return pool.switches if pool else 0
+
+    async def _confirm(self) -> None:
+        """Read through the replica of the watches, and move the watches when the client has left that replica."""
+        while True:
+            await self._clock.sleep(_CONFIRM_S)
+            if (watched := self._watched_switches) is None or not self._informers:
+                continue
+            (kind, namespace), began_s = next(iter(self._informers)), self._clock.monotonic()
+            with suppress(ApiError):
+                await self._client.list(info_of(kind).as_type, namespace=namespace, limit=1)
+                if watched == self._switches() and all(one.synced.is_set() for one in self._informers.values()):
+                    self.confirmed_s = began_s
+            if self._watched_switches != self._switches():
+                self._look_again.set()
 
     def _informer(self, kind: type[Any], namespace: str) -> Informer[Any]:
         informer = self._informers.get((kind, namespace))

@@ -48,7 +48,9 @@ function showServing({ serving, replicas }) {
   const { trouble, answering, voters, needed, leader, spare } = replicas;
   const count = `${answering} of ${counted(voters, "replica")} ${answering === 1 ? "answers" : "answer"}`;
   const state = spare > 0 || voters === 1 ? "good" : "unsure";
-  if (replicas.rows === undefined) {
+  if (heard.isOld) {
+    tile("serving", "Unknown", "This page gets no updates.");
+  } else if (replicas.rows === undefined) {
     tile("serving", "…", "The replicas are being asked.");
   } else if (serving.serves) {
     tile("serving", "Yes", `Writes are answered; ${count}.${risk(replicas)}`, state);
@@ -56,8 +58,9 @@ function showServing({ serving, replicas }) {
     tile("serving", TROUBLE[trouble.kind], trouble.says, "bad");
   } else if (serving.refused) {
     const why = ` This page may not try a write: ${serving.refused}`;
-    if (leader) tile("serving", "Yes", `${count}, and a majority has a leader.${risk(replicas)}${why}`, state);
-    else tile("serving", "Unknown", `${count}, and no majority agrees on a leader.${why}`, "bad");
+    if (!leader) tile("serving", "Unknown", `${count}, and no majority agrees on a leader.${why}`, "bad");
+    else if (!serving.reads) tile("serving", "Unknown", `${count}, but no read confirms a majority.${why}`, "unsure");
+    else tile("serving", "Yes", `${count}, and a majority has a leader.${risk(replicas)}${why}`, state);
   } else if (serving.serves === null) {
     tile("serving", "…", "The first write is under way.");
   } else {

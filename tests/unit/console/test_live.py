@@ -14,6 +14,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import ApiError, ListResult, NotFoundError, UnavailableError
+from controlplane.client.endpoints import EndpointPool
 from controlplane.client.interface import WatchEvent, WatchType
 from controlplane.console.history import ConsoleHistory
 from controlplane.console.live import LiveSections
@@ -221,6 +222,50 @@ async def test_objects_do_not_stay_old_when_the_replica_that_is_watched_is_cut_o
         assert [row["name"] for row in cluster.live.sections()["nodes"]["rows"]] == ["node-1"]
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_applications_are_not_judged_by_a_cut_off_replica_while_another_one_takes_the_writes(monkeypatch):
+    """Regression: the watches stayed on the first replica, and the answer stayed Yes for up to 15 s."""
+    monkeypatch.setattr("tests.unit.console.test_live.FakeApi", CutOff)
+    monkeypatch.setattr(CutOff, "pool", EndpointPool(["a", "b"], rand=SeededRand(1), first="a"), raising=False)
+    cluster = Cluster()
+    for one in (node("node-1"), *service("web", "web-1")):
+        cluster.api.put(one)
+    running = asyncio.create_task(cluster.live.run())
+    with cluster.live.watched():
+        await cluster.pass_s(1)
+        assert cluster.live.sections()["applications"]["serve"] == "yes"
+        cluster.api.put(service("web")[1])
+        cluster.api.is_cut_off = False
+        cluster.api.pool.failed("a")
+        await cluster.pass_s(1)
+        assert cluster.live.sections()["applications"]["serve"] != "yes"
+        await cluster.pass_s(3)
+        assert cluster.live.sections()["access"]["as_of_ms"] is None
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+@pytest.mark.parametrize("may_write", [False, True])
+async def test_a_named_leader_does_not_prove_that_the_objects_are_current(cluster, monkeypatch, may_write, is_frozen):
+    """Regression: a user who may only read saw Yes as long as the replicas' status named a leader."""
+
+    async def unanswered(*_, **__):
+        await cluster.clock.sleep(60 if is_frozen else 0.1)
+        raise UnavailableError(Code.UNAVAILABLE, "no leader")
+
+    for one in (node("node-1"), *service("web", "web-1")):
+        cluster.api.put(one)
+    if not may_write:
+        cluster.api.fail_next("patch", ApiError(Code.PERMISSION_DENIED, "you may not"), times=9)
+    with cluster.live.watched():
+        await cluster.pass_s(4)
+        assert cluster.live.sections()["applications"]["serve"] == "yes"
+        monkeypatch.setattr(cluster.api, "list", unanswered)
+        await cluster.pass_s(2.5)
+        assert cluster.live.sections()["applications"]["serve"] == "unknown"
+        assert not cluster.live.sections()["serving"]["reads"]
 
 
 async def test_without_a_majority_objects_are_as_of_the_last_write(cluster: Cluster) -> None:

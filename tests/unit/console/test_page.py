@@ -219,9 +219,11 @@ def _check_pause(window: Browser, rig: Rig) -> None:
     began_s = time.monotonic()
     rig.loop.call_soon_threadsafe(time.sleep, 5)
     is_old = "document.querySelector('main').hasAttribute('data-old')"
-    said = window.until(f"return {is_old} && document.querySelector('#connection').textContent")
+    texts = "['#connection', '#serving .figure'].map((one) => document.querySelector(one).textContent)"
+    said, figure = window.until(f"return {is_old} && {texts}")
     assert said.startswith("As of ")
     assert said.endswith("The console does not answer.")
+    assert figure == "Unknown"
     window.until("return document.querySelector('#connection').textContent === 'Live'")
     # The console measures from its last look before the pause to its first one after it, so it may report more.
     pause = r"/this console was suspended for ([5-9]|\d\d) s/"
