@@ -7,7 +7,7 @@ Start with ``fault``, which has their base class.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``, ``etcd``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
 
-``cloud_settings`` changes and restores ``cloud.yaml`` for ``autoscaling``.
+``cloud_settings`` changes and restores ``cloud.yaml`` for ``autoscaling``. ``added_nodes`` removes nodes again.
 """
 
 from __future__ import annotations

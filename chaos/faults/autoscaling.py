@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import psutil
 
@@ -22,22 +22,19 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import DeploymentPods
 from chaos.cluster.undo import JSON, FaultError, ImpossibleError, Injection, Undo
 from chaos.faults import cloud_settings
+from chaos.faults.added_nodes import remove_unless_needed
 from chaos.faults.fault import Fault, known, word
 from chaos.workload import demand_app, fetch
 from chaos.workload.demand_app import APP, LABELS, NAMESPACE, NODES_ADDED_MAX, PODS_FIRST, PORT
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.client import NotFoundError
-from controlplane.client.storage_objects import read
-from controlplane.kube.backups import node_of, order_of
 from controlplane.kube.encoding.config_file import read_settings_file
-from controlplane.kube.kinds import info_of
-from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished, queue_key
-from controlplane.kube.volumes import SELECTED_NODE
+from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import ClusterSpec
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 
 __all__ = ["FAULTS", "app_address", "reload_plan", "why_not"]
 
@@ -155,8 +152,8 @@ class AutoscaledApp(Fault):
                 raise FaultError(f"{NAMESPACE} still exists after {_TIMEOUT_S:g} s; see: qd get pods -n {NAMESPACE}")
             await cluster.clock.sleep(_POLL_S)
         # The node group may have decided to grow just before its settings were restored.
-        for name, user in (await _remove_nodes(cluster, undo.args["remove"])).items():
-            cluster.say(f"keeping {name}, because {user} needs it; to remove it anyway: qd local remove-node {name}")
+        for note in await _remove_nodes(cluster, undo.args["remove"]):
+            cluster.say(note)
         for node in (await cluster.patiently(lambda: cluster.client.list(Node))).items:
             if (before := node.metadata.annotations.get(_KEPT_BY_US)) is not None:
                 await _annotate(cluster, node, {_KEEP_NODE: before or None, _KEPT_BY_US: None})
@@ -213,70 +210,23 @@ async def _until_served(cluster: TestCluster) -> None:
         await clock.sleep(_POLL_S if failure else 0)
 
 
-async def _remove_nodes(cluster: TestCluster, names: Sequence[str]) -> dict[str, str]:
-    """Remove those of these nodes that exist, after the node group's last command has ended. Return the nodes that
-    stay, each with an object of the user that needs it."""
+async def _remove_nodes(cluster: TestCluster, names: Sequence[str]) -> list[str]:
+    """Remove those of these nodes that exist, after the node group's last command has ended. Return a note for each
+    node that stays."""
     local, deadline_s = cluster.local, cluster.clock.monotonic() + _TIMEOUT_S
     while await run_in_thread(_is_changing_nodes, local.root):
         if cluster.clock.monotonic() > deadline_s:
             raise FaultError(f"the node group is still adding or removing a node after {_TIMEOUT_S:g} s")
         await cluster.clock.sleep(_POLL_S)
     reload_plan(local)
-    kept = {}
-    for name in names:
-        if any(node.name == name for node in local.spec.nodes):
-            if user := await _user_of(cluster, name) or await _cordon_if_unused(cluster, name):
-                kept[name] = user
-                continue
-            await run_in_thread(local.remove_node, name)
-        with suppress(NotFoundError):
-            await cluster.patiently(partial(cluster.client.delete, Node, name))
-    return kept
+    return [note for name in names if (note := await remove_unless_needed(cluster, name, _is_users_pod))]
 
 
-async def _cordon_if_unused(cluster: TestCluster, name: str) -> str | None:
-    """Cordon a node, so that nothing arrives before its removal. If an object of the user has arrived just before,
-    return that object, and leave the node as it was."""
-
-    async def set_cordon(value: bool | None) -> None:
-        await cluster.patiently(partial(cluster.client.patch, Node, name, {"spec": {"unschedulable": value}}))
-
-    with suppress(NotFoundError):  # the agent has not registered its Node, or the node group has deleted it
-        if not (await cluster.patiently(partial(cluster.client.get, Node, name))).spec.unschedulable:
-            await set_cordon(True)
-            if user := await _user_of(cluster, name):
-                await set_cordon(None)
-                return user
-    return None
-
-
-async def _user_of(cluster: TestCluster, node: str) -> str | None:
-    """Name a pod, volume or claim that needs the node and is not part of the application, or return None."""
-
-    async def listed(kind: Any, selector: str = "") -> Sequence[Any]:
-        call = partial(cluster.client.list, info_of(kind).as_type, field_selector=selector)
-        return (await cluster.patiently(call)).items
-
-    for one in await listed(PersistentVolume):
-        if (volume := read(one, PersistentVolume)) is not None and node in _nodes_of(volume):
-            return f"volume {one.metadata.name}"
-    for claim in await listed(PersistentVolumeClaim):
-        if claim.metadata.annotations.get(SELECTED_NODE) == node:
-            return f"claim {queue_key(claim)}"
-    for pod in await listed(Pod, f"spec.nodeName={node}"):
-        meta = pod.metadata
-        is_ours = meta.namespace == NAMESPACE and LABELS.items() <= dict(meta.labels).items()
-        is_daemon = MIRROR_ANNOTATION in meta.annotations or any(o.kind == "DaemonSet" for o in meta.ownerReferences)
-        if not (is_ours or is_daemon or pod_is_finished(pod)):
-            return f"pod {queue_key(pod)}"
-    return None
-
-
-def _nodes_of(volume: PersistentVolume) -> set[str]:
-    """Return the nodes that have the volume's data, are to get it, or are named in its node affinity."""
-    order, terms = order_of(volume), volume.spec.nodeAffinity.required.nodeSelectorTerms
-    named = {value for term in terms for one in (*term.matchExpressions, *term.matchFields) for value in one.values}
-    return {node_of(volume), *named, *((order.node, order.old_node) if order is not None else ())}
+def _is_users_pod(pod: Pod) -> bool:
+    meta = pod.metadata
+    is_ours = meta.namespace == NAMESPACE and LABELS.items() <= dict(meta.labels).items()
+    is_daemon = MIRROR_ANNOTATION in meta.annotations or any(o.kind == "DaemonSet" for o in meta.ownerReferences)
+    return not (is_ours or is_daemon or pod_is_finished(pod))
 
 
 def _is_changing_nodes(root: Path) -> bool:

@@ -54,7 +54,7 @@ class KubeletAdd(KubeletFault):
     """Two machines join with ``kubeadm join``."""
 
     name = "kubelet-add"
-    doc = "two machines join with kubeadm, and the first runs a pod; healing removes them"
+    doc = "two machines join with kubeadm, and the first runs a pod; healing removes them with all their files"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)

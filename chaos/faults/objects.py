@@ -14,6 +14,7 @@ from chaos.cluster.cluster import WORKLOAD, TestCluster, run_in_thread
 from chaos.cluster.target import DEFAULT_TARGET, WorkloadName
 from chaos.cluster.undo import JSON, BlockedError, DeviationError, FaultError, ImpossibleError, Injection, Undo
 from chaos.cluster.workloads import ADDED_TO, MESSAGES, Workload, list_messages, read_workload
+from chaos.faults.added_nodes import remove_unless_needed
 from chaos.faults.fault import Fault, integer, known, nodes_only, number
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import Rand
@@ -171,7 +172,7 @@ class NodeAdd(Fault):
     """More nodes join the cluster."""
 
     name = "node-add"
-    doc = "start more nodes; healing removes them with their pods"
+    doc = "start more nodes; healing removes them with their pods, but keeps a node with a volume"
     target = ""
     params: Mapping[str, str] = {"count": "number of nodes, 1 by default"}
 
@@ -193,13 +194,8 @@ class NodeAdd(Fault):
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
-        name = undo.args["remove"]
-        if any(node.name == name for node in cluster.local.spec.nodes):
-            await run_in_thread(cluster.local.remove_node, name)
-        try:
-            await cluster.patiently(lambda: cluster.client.delete(Node, name))
-        except NotFoundError:
-            pass  # the agent was stopped before its node had joined
+        if note := await remove_unless_needed(cluster, undo.args["remove"]):
+            cluster.say(note)
 
 
 class PodAdd(Fault):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from chaos.cluster.cluster import TestCluster
@@ -29,6 +30,11 @@ class FakeApi:
 
     async def delete(self, kind: Any, name: str) -> None:
         raise NotFoundError(Code.NOT_FOUND, name)
+
+    get = delete
+
+    async def list(self, kind: Any, **_: Any) -> Any:
+        return SimpleNamespace(items=[])
 
 
 def rig(folder: Path, **seen: Any) -> tuple[TestCluster, Any, FakeApi]:

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from chaos.cluster.cluster import TestCluster
-from chaos.cluster.undo import ImpossibleError, Undo
+from chaos.cluster.undo import FaultError, ImpossibleError, Undo
 from chaos.faults import REGISTRY, cloud_settings
 from chaos.faults.autoscaling import why_not
 from chaos.workload.demand_app import LABELS, NAMESPACE
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import Code, ConfigError
 from controlplane.base.rand import SeededRand
+from controlplane.client import UnavailableError
 from controlplane.cloud.local import LocalProvider
 from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
@@ -205,3 +206,49 @@ async def test_the_other_settings_mean_the_same_during_the_fault(tmp_path: Path)
     before = await LocalProvider(path).instance(node)
     grown(on, api)
     assert await LocalProvider(path).instance(node) == before
+
+
+@pytest.mark.parametrize("moment", ["before", "while it stops", "after an interrupted undo"])
+@pytest.mark.parametrize("what", ["volume", "claim", "folder"])
+async def test_undoing_node_add_keeps_a_node_with_a_volume(tmp_path, monkeypatch, what, moment):
+    """Regression: the node was removed with the files of its volumes. A folder outlives a retained volume's object."""
+    (on, api), said, started = rig(tmp_path), [], []
+    grown(on, api)
+    on = replace(on, local=LocalCluster.open(tmp_path), say=said.append)
+    fault, undo = REGISTRY["node-add"], Undo("node-add", {"remove": "node-3"})
+
+    def arrive(*_):
+        if what == "folder":
+            (on.local.node_dir("node-3") / "volumes/pvc-1").mkdir(parents=True)
+        else:
+            api.put({"volume": volume_on, "claim": claim_on}[what]("node-3"))
+
+    async def unanswered(*_, **__):
+        raise UnavailableError(Code.UNAVAILABLE, "no leader")
+
+    monkeypatch.setattr(on.local, "start", started.append)
+    if moment == "after an interrupted undo":
+        with monkeypatch.context() as outage:
+            outage.setattr(on.local, "stop", lambda _: outage.setattr(api, "list", unanswered))
+            with pytest.raises(FaultError, match=r"node-3 stays.*qd chaos heal"):
+                await fault.undo(on, undo)
+    if moment == "while it stops":
+        monkeypatch.setattr(on.local, "stop", arrive)
+    else:
+        arrive()
+    await fault.undo(on, undo)
+    assert "node-3" in planned_nodes(tmp_path)
+    assert [(node.spec.unschedulable, dict(node.metadata.annotations)) for node in api.all(Node)] == [(False, {})]
+    assert started == ([] if moment == "before" else ["node-3"])
+    assert said[0].startswith(f"keeping node-3, because {what} ")
+
+
+async def test_undoing_node_add_removes_a_node_with_only_pods(tmp_path):
+    on, api = rig(tmp_path)
+    grown(on, api)
+    api.put(pod_on("node-3"))
+    api.put(volume_on("node-1"))
+    (on.local.node_dir("node-3") / "volumes/.restic-cache").mkdir(parents=True)
+    on = replace(on, local=LocalCluster.open(tmp_path))
+    await REGISTRY["node-add"].undo(on, Undo("node-add", {"remove": "node-3"}))
+    assert (planned_nodes(tmp_path), api.all(Node)) == (["node-1", "node-2"], [])

@@ -53,7 +53,7 @@ async def test_nodes_that_joined_leave_again_also_if_they_never_did_join(tmp_pat
     assert cluster.calls == []
     await fault_named("node-add").inject(on, injection)
     await undo(on, injection)
-    assert cluster.calls == ["add node-4", "add node-5", "remove node-5", "remove node-4"]
+    assert cluster.calls == ["add node-4", "add node-5", "stop node-5", "remove node-5", "stop node-4", "remove node-4"]
 
 
 async def test_a_drained_node_is_uncordoned(tmp_path: Path) -> None:
