@@ -371,6 +371,7 @@ class ProcessRuntime:
             volume_images=volume_images,
             falls_back_to_logs=falls_back_to_logs(config.container),
             created_at_ms=self._clock.wall_ms(),
+            boot_id=procs.boot_id(),
         )
         run = ContainerRun(record, config, root)
         try:
@@ -436,7 +437,7 @@ class ProcessRuntime:
             pid=pid,
             pgid=pid,
             start_ticks=identity.start_ticks if identity else 0,
-            boot_id=identity.boot_id if identity else "",
+            boot_id=procs.boot_id(),
             tty=config.tty,
             started_at_ms=self._clock.wall_ms(),
         )

@@ -21,6 +21,13 @@ __all__ = ["container_streams", "hold_terminal", "open_input", "open_terminal"]
 
 _FOR_EVER_S = (1 << 31) - 1
 _TERMINAL_HELPER = Path(__file__).with_name("terminal_helper.py")
+_HELPER_SOURCE = _TERMINAL_HELPER.read_bytes()
+
+
+def _helper_command() -> list[str]:
+    """Return the command of this release's helper, even if another release has been installed over its file."""
+    is_ours = _TERMINAL_HELPER.read_bytes() == _HELPER_SOURCE
+    return [sys.executable, "-IS", *([str(_TERMINAL_HELPER)] if is_ours else ["-c", _HELPER_SOURCE.decode()])]
 
 
 def open_terminal(run: ContainerRun, config: ContainerConfig) -> tuple[int, int]:
@@ -40,7 +47,7 @@ def open_terminal(run: ContainerRun, config: ContainerConfig) -> tuple[int, int]
 
 def hold_terminal(run: ContainerRun, config: ContainerConfig, terminal: int) -> int:
     """Start the process that holds the agent's end of a container's terminal. Return its PID. Raises OSError."""
-    argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), str(terminal), *run.log_copy]
+    argv = [*_helper_command(), str(terminal), *run.log_copy]
     with _standard_streams(run.record, config, -1) as (stdin, stdout):
         return procs.spawn(argv, env=python_environment(), cwd="/", stdin=stdin, stdout=stdout, keep=[terminal])
 
@@ -58,7 +65,7 @@ def container_streams(run: ContainerRun, config: ContainerConfig, given: int) ->
             return
         pipes = [opened.enter_context(_pipe(config.run_as)) for _ in range(2 if run.log_copy else 1)]
         ours, theirs = zip(*pipes, strict=True)
-        argv = [sys.executable, "-IS", str(_TERMINAL_HELPER), ",".join(map(str, ours)), *run.log_copy]
+        argv = [*_helper_command(), ",".join(map(str, ours)), *run.log_copy]
         run.update(writer_pid=procs.spawn(argv, env=python_environment(), cwd="/", stdout=output, keep=ours))
         yield stdin, theirs[0], theirs[-1]
 

@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from controlplane.base.clock import ManualClock, SystemClock
-from node.runtime import logs, terminal_helper
+from node.runtime import logs, stdio, terminal_helper
 from node.runtime.cri import logs as cri_logs
 from node.runtime.log_times import times_file
 from node.runtime.log_watcher import LogWatcher
@@ -200,3 +200,17 @@ async def test_a_follower_of_a_container_runtimes_log_gets_the_end_of_each_rotat
     clock = SteppingClock(rotate_in_steps, finish_and_rotate_again)
     chunks = [chunk async for chunk in cri_logs.follow(log.path, 1, ended=lambda: not clock.steps, clock=clock)]
     assert b"".join(chunks) == b"a\nb\nc\nd\ne\n"
+
+
+def test_an_agent_uses_its_own_log_writer_after_another_release_was_installed(tmp_path, monkeypatch):
+    """Regression: the writer of 0.6.0 crashed on two descriptors, so the container could not print."""
+    (tmp_path / "old.py").write_text("import sys; int(sys.argv[1])")
+    monkeypatch.setattr(stdio, "_TERMINAL_HELPER", tmp_path / "old.py")
+    ours, theirs = zip(os.pipe(), os.pipe(), strict=True)
+    for end in theirs:
+        os.write(end, b"line\n")
+        os.close(end)
+    argv = [*stdio._helper_command(), ",".join(map(str, ours))]
+    assert subprocess.check_output(argv, stdin=subprocess.DEVNULL, pass_fds=ours) == 2 * b"line\n"
+    for end in ours:
+        os.close(end)

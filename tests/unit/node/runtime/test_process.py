@@ -371,3 +371,12 @@ async def test_removing_a_container_removes_only_its_own_files_and_only_after_it
     assert [one.id for one in process_runtime.list_containers()] == [running.id]
     for info, is_kept in ((ended, False), (running, True)):
         assert (info.log_path.exists(), layout.record(UID, info.id).exists()) == (is_kept, is_kept)
+
+
+@pytest.mark.parametrize("program", ["true", "no-such-program"])
+async def test_a_run_without_a_living_process_is_known_to_precede_a_reboot(process_runtime, monkeypatch, program):
+    """Regression: its record named no boot, so the pod's init containers did not run again."""
+    monkeypatch.setattr(procs, "identity_of", lambda _: None)
+    assert not (await run(process_runtime, program)).is_before_reboot
+    monkeypatch.setattr("node.runtime.record._this_boot", lambda: "the next boot")
+    assert [info.is_before_reboot for info in process_runtime.list_containers()] == [True]
