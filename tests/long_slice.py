@@ -2,13 +2,18 @@
 
 ``--slice COMMIT`` leaves out the tests that need a program which this machine lacks. When ``--slice-seconds`` have
 passed, the running test is interrupted as by Ctrl-C. It then has no verdict, and the summary says so.
+
+The interruption can hit a program while it starts or removes a cluster, whose replicas have their own sessions and no
+parent. So the slice finally ends every process that has inherited its mark in the environment.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import signal
 import threading
+import uuid
 from collections.abc import Generator
 from contextlib import suppress
 
@@ -19,6 +24,7 @@ from tests.conftest import find_program
 
 #: The time in which the programs of an interrupted test can clean up, before the test itself is interrupted.
 _GRACE_S = 30
+_MARK = "TEST_SLICE_ID"
 
 
 def rank(commit: str, name: str) -> bytes:
@@ -43,6 +49,7 @@ class _Slice:
         self._has_ended = threading.Event()
         self._tears_down = False
         self._interrupted = ""
+        self._mark = os.environ[_MARK] = uuid.uuid4().hex
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)  # the order of other plugins must not be the last one
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
@@ -101,6 +108,19 @@ class _Slice:
     @pytest.hookimpl(tryfirst=True)
     def pytest_report_teststatus(self, report: pytest.TestReport) -> tuple[str, str, str] | None:
         return ("", "i", "INTERRUPTED") if report.outcome == "interrupted" else None
+
+    @pytest.hookimpl(trylast=True)  # after the last fixtures
+    def pytest_sessionfinish(self) -> None:
+        if not self._is_over.is_set():
+            return
+        for signum in (signal.SIGTERM, signal.SIGKILL):  # after SIGTERM, agents end their pods, which have no mark
+            left = []
+            for process in psutil.process_iter():
+                with suppress(psutil.Error):
+                    if process.pid != os.getpid() and process.environ().get(_MARK) == self._mark:
+                        process.send_signal(signum)
+                        left.append(process)
+            psutil.wait_procs(left, _GRACE_S / 2)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         if self._interrupted:

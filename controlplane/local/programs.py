@@ -25,6 +25,7 @@ _ENVIRONMENT: Final = (
     "LANG",
     "LC_ALL",
     "TMPDIR",
+    "TEST_SLICE_ID",  # by which CI finds the processes of an interrupted test
     "USER",
     "VIRTUAL_ENV",
     "SSL_CERT_FILE",

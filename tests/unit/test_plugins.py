@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.tidy.sources import ROOT
@@ -75,3 +76,15 @@ def test_endless(cluster, n): subprocess.run(["sleep", "600"], check=True)
     assert ([outcome for _, outcome in outcomes(done)], done.returncode) == (["INTERRUPTED"], 0)
     assert "REMARK: the slice's time ended in test_x.py::test_endless" in done.stdout
     assert (tmp_path / "cleaned").exists()
+
+
+def test_a_slice_ends_the_detached_processes_of_an_interrupted_program(tmp_path: Path) -> None:
+    """Regression: replicas stayed, because the program that would have stopped them was interrupted."""
+    (tmp_path / "test_x.py").write_text(f"""{HEAD}
+from controlplane.local.programs import environment
+def test_endless():
+    subprocess.check_call("setsid sleep 60 >&- 2>&- & echo $! >pid; exec sleep 600", shell=True, env=environment())
+""")
+    pytest_in(tmp_path, "tests.long_slice", "--slice", "a", "--slice-seconds", "3")
+    pid = int((tmp_path / "pid").read_text())
+    assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
