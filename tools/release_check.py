@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import secrets
 import shlex
 import shutil
 import subprocess
@@ -91,16 +92,42 @@ def _from_git_url() -> None:
         _install_and_start(f"git+{_ROOT.as_uri()}", Path(name))
 
 
-def _long_tests() -> None:
-    """Install Kubernetes' programs, KWOK and SeaweedFS into the virtual environment, and run the long tests that the
-    steps ``upgrade`` and ``real-host`` do not run."""
+def _with_long_programs() -> dict[str, str]:
+    """Install Kubernetes' programs, KWOK and SeaweedFS, and return the environment for tests that need them."""
     conda = Path(sys.prefix) / "long-tests"
     if not (conda / "bin" / "weed").exists():
         _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
     path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
+    return {**_skipping_no_test(), "PATH": path}
+
+
+def _searches() -> None:
+    """Run every search on fresh seeds, or on those that the variable SEED chooses. A failure stops no other search."""
+    seed = int(os.environ.get("SEED") or 10**6 + secrets.randbelow(10**9))
+    print(f"seed {seed}; repeat with: make release-check STEPS=searches SEED={seed}", flush=True)
+    python = shlex.quote(sys.executable)
+    pytest, forecasts = f"{python} -m pytest -o faulthandler_timeout=0", ",".join(map(str, range(seed, seed + 20)))
+    commands = {
+        "raft": f"PYTHONHASHSEED=0 {python} -m tests.sim --first {seed} --seeds 40",
+        "volumes": f"PYTHONHASHSEED=0 {python} -m tests.sim.volumes --first {seed} --seeds 100",
+        "links": f"{python} -m tests.sim.links {seed} 200",
+        "fuzz": "make fuzz FUZZ_S=10 ONLY=",  # atheris draws its own seed, and saves an input that fails
+        "controllers": f"make controller-diff HISTORIES={seed}-{seed + 60}",
+        "mirror": f"QD_MIRROR_SEED={seed} QD_MIRROR_SEEDS=3 {pytest} tests/integration/test_etcd_mirror.py -k random",
+        "move": f"QD_MOVE_SEED={seed} {pytest} tests/e2e/test_store_move.py -k killed_move",
+        "forecast": f"FORECAST_SEEDS={forecasts} {pytest} tests/e2e/test_forecast_stock.py",
+        "machines": f"make soak MACHINES=1 HOURS=0.07 SEED={seed}",
+    }
+    run = partial(_run, "env", env=_with_long_programs())
+    if not run_steps({name: partial(run, *shlex.split(command)) for name, command in commands.items()}):
+        raise ConfigError(f"a search has failed with SEED={seed}; its command is in the results above")
+
+
+def _long_tests() -> None:
+    """Run the long tests that the steps ``upgrade`` and ``real-host`` do not run."""
     ignored = (f"--ignore={tests}" for tests in (*_UPGRADE_TESTS, _HOST_TESTS))
     options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *ignored))
-    environment = {**_skipping_no_test(), "PATH": path, "PYTEST_ADDOPTS": options}
+    environment = {**_with_long_programs(), "PYTEST_ADDOPTS": options}
     _run("make", "--no-print-directory", "test-long", env=environment)
 
 
@@ -116,6 +143,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "api-diff": partial(_make, "api-diff"),
     "controller-diff": partial(_make, "controller-diff"),
     "test-etcd": partial(_make, "test-etcd"),
+    "searches": _searches,
     "dr-drill": partial(_make, "dr-drill"),
     "test-long": _long_tests,
 }

@@ -31,6 +31,7 @@ from tests.integration.guarded_etcd import PASSWORD, connected, guarded_etcd
 pytestmark = [pytest.mark.slow, pytest.mark.needs("etcd", "etcd-server"), pytest.mark.needs("etcdctl", "etcd-client")]
 
 OFFSET = 1_000_000
+FIRST_SEED = int(os.environ.get("QD_MIRROR_SEED", "0"))
 PREFIXES = (b"/quarterdeck/test/", b"/registry/test/")
 KEYS = [prefix + b"%d" % number for prefix in (*PREFIXES, b"/other/") for number in range(4)]
 
@@ -95,7 +96,7 @@ async def inform(kv, prefix, cache):
 
 
 @pytest.mark.parametrize("user", ["root", "control"])
-@pytest.mark.parametrize("seed", range(int(os.environ.get("QD_MIRROR_SEEDS", "1"))))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + int(os.environ.get("QD_MIRROR_SEEDS", "1"))))
 async def test_reads_and_watches_agree_with_etcd_under_random_faults(guarded, user, seed):
     chance, caches = random.Random(seed), {prefix: {} for prefix in PREFIXES}
     async with mirrored(guarded, user) as rig, asyncio.TaskGroup() as tasks:

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tools import release_check
 from tools.release_check import main, run_steps
 
 
@@ -46,3 +47,19 @@ def test_an_unknown_step_is_refused_with_the_names_of_the_steps(capsys: pytest.C
     with pytest.raises(SystemExit):
         main(["instal"])
     assert "the steps are install-wheel, " in capsys.readouterr().err
+
+
+def test_searches_get_fresh_seeds_unless_the_printed_one_is_given(monkeypatch, capsys):
+    def search():
+        commands = []
+        monkeypatch.setattr(release_check, "_run", lambda *words, **_: commands.append(" ".join(words)))
+        release_check.STEPS["searches"]()
+        return capsys.readouterr().out.splitlines()[0].rpartition("=")[2], commands
+
+    monkeypatch.setattr(release_check, "_with_long_programs", dict)
+    monkeypatch.delenv("SEED", raising=False)
+    seed, commands = search()
+    assert all(seed in command or "fuzz" in command for command in commands)
+    assert search()[0] != seed
+    monkeypatch.setenv("SEED", seed)
+    assert search() == (seed, commands)
