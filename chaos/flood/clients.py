@@ -23,6 +23,7 @@ from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
 from chaos.flood.simulated_agent import SimulatedAgent, hold_session
 from controlplane.base import identity
+from controlplane.base.backoff import Backoff
 from controlplane.base.clock import SystemClock
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority
@@ -65,7 +66,7 @@ class Crowd:
     ) -> None:
         """Run a client's connection again and again, with pauses. As behind a load balancer, the clients of a dead
         replica spread over the others."""
-        endpoints, backoff_s = self.order.endpoints, _BACKOFF_S
+        endpoints, backoff = self.order.endpoints, Backoff(base_s=_BACKOFF_S, cap_s=backoff_s_max)
         candidates = [endpoints[number % len(endpoints)]]
         while True:
             began_s = time.monotonic()
@@ -80,9 +81,8 @@ class Crowd:
                 break
             candidates = random.sample(endpoints, len(endpoints))
             if time.monotonic() - began_s > _BACKOFF_S_MAX:
-                backoff_s = _BACKOFF_S
-            await asyncio.sleep(self.order.retry_s or backoff_s * (1 + random.random()))  # noqa: S311
-            backoff_s = min(2 * backoff_s, backoff_s_max)
+                backoff.reset()
+            await asyncio.sleep(self.order.retry_s or backoff.next_s() * (1 + random.random()))  # noqa: S311
 
     def fail(self, why: str) -> None:
         """Count a failure that is not a refusal."""

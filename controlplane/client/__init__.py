@@ -5,7 +5,7 @@ Processes that run an API server import the in-process client (``controlplane.cl
 - Clients of the resource API: ``grpc_client``, ``socket_client`` and ``inprocess``, all built on ``typed``;
   ``http_client`` for plain JSON.
 - Other clients: ``etcd_client``, ``members_client``, ``operator_client``, ``reviews``.
-- Fail-over: ``endpoints``, ``replicas``, ``retry``, ``backoff``, ``status``.
+- Fail-over: ``endpoints``, ``replicas``, ``retry``, ``status``.
 - For controllers: ``informer``, ``shared``, ``caches``, ``workqueue``, ``events``; for leaders: ``fence``, ``fenced``.
 - Particular objects: ``storage_objects``, ``backup_objects``.
 

@@ -23,6 +23,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any, Generic
 
+from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code
@@ -30,7 +31,6 @@ from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
-from controlplane.client.backoff import Backoff
 from controlplane.client.interface import ApiClient, ApiError, ExpiredError, UnavailableError, WatchEvent, WatchType
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import ObjT

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, TypeVar
 
+from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
 from controlplane.base.rate import TokenBucket
-from controlplane.client.backoff import Backoff
 from controlplane.client.interface import ApiError, UnavailableError
 
 __all__ = ["LOG_INDEX_KEY", "AttemptTimeout", "RetryBudget", "log_index_in", "retry_unavailable"]

@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
+from controlplane.base.backoff import doubled
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.cooperative import share_loop
@@ -104,7 +105,7 @@ class WorkQueue(Generic[KeyT]):
                 "key delayed queue=%s key=%s reason=processing the key adds it again and again", self._name, key
             )
         self._rounds[key] = min(rounds, self._rounds.get(key, rounds))
-        self.add_after(key, self._backoff_s(rounds - _ROUNDS_FREE - 1))
+        self.add_after(key, doubled(self._base_delay_s, rounds - _ROUNDS_FREE - 1, self._max_delay_s))
 
     async def wait_until_taken(self, key: KeyT) -> None:
         """Return when a worker has begun to process ``key``, or at once if the key is not in the queue."""
@@ -143,10 +144,7 @@ class WorkQueue(Generic[KeyT]):
         failures = self._failures.get(key, 0)
         self._failures[key] = failures + 1
         self._retries.inc()
-        self.add_after(key, self._backoff_s(failures))
-
-    def _backoff_s(self, times: int) -> float:
-        return min(self._max_delay_s, self._base_delay_s * (1 << min(times, 30)))
+        self.add_after(key, doubled(self._base_delay_s, failures, self._max_delay_s))
 
     def forget(self, key: KeyT) -> None:
         """Reset the back-off of a key after a success."""

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Final
 
+from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cloud import templates
@@ -153,7 +154,7 @@ class NewMachines:
         return added
 
     def _back_off(self, group: NodeGroup) -> None:
-        pause_s = min(_BACKOFF_S_MAX, _BACKOFF_S * 2 ** min(self._failures[group.name], 10))
+        pause_s = doubled(_BACKOFF_S, self._failures[group.name], _BACKOFF_S_MAX)
         self._failures[group.name] += 1
         self._paused_until_s[group.name] = self._clock.monotonic() + pause_s
 

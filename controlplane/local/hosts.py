@@ -21,12 +21,12 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.network.commands import LOAD_RULES, NetworkError, run_command
 
 __all__ = ["NETWORK_MAX", "OUTSIDE", "Hosts", "HostsError", "Link", "divert_text", "lose_text", "missing", "sever_text"]
 
@@ -93,7 +93,7 @@ class Hosts:
     def holders(self, address: str) -> list[str]:
         """Return the hosts that have this address on one of their devices now."""
         listing = ("-o", "address", "show", "to", f"{address}/32")
-        return [name for name in self.names if _run("ip", "-n", self._namespace(name), *listing).stdout.strip()]
+        return [name for name in self.names if _run("ip", "-n", self._namespace(name), *listing).strip()]
 
     def enter(self, name: str) -> list[str]:
         """Return the prefix for a command that runs on a host. The process keeps its pid."""
@@ -163,7 +163,7 @@ class Hosts:
         if self._pods is not None:
             _run("ip", "route", "add", self._pods, "dev", outside)
         self._in_switch("link", "set", "p0", "master", "switch0", "up")
-        _run(*self.enter_switch(), "nft", "-f", "-", text=_TABLES + _chain("p0"))
+        _run(*self.enter_switch(), *LOAD_RULES, text=_TABLES + _chain("p0"))
         if self._owner:
             self._in_switch("link", "set", "switch0", "alias", self._owner)
 
@@ -183,7 +183,7 @@ class Hosts:
             commands.append(("route", "add", self._pods, "dev", "eth0"))
         for command in commands:
             _run("ip", "-n", namespace, *command)
-        _run(*self.enter_switch(), "nft", "-f", "-", text=_chain(port))
+        _run(*self.enter_switch(), *LOAD_RULES, text=_chain(port))
         self._in_switch("link", "set", port, "master", "switch0", "up")
 
     def renew(self, name: str) -> None:
@@ -222,14 +222,14 @@ class Hosts:
         return sorted(path.name for path in _NAMESPACES.iterdir() if path.name.startswith(f"{self._tag}-"))
 
     def _inhabited(self) -> bool:
-        return any(_run("ip", "netns", "pids", name).stdout.strip() for name in self._namespaces())
+        return any(_run("ip", "netns", "pids", name).strip() for name in self._namespaces())
 
     def _found_owner(self) -> str:
-        shown = json.loads(_run("ip", "-n", self._switch, "-j", "link", "show", "switch0").stdout or "[]")
+        shown = json.loads(_run("ip", "-n", self._switch, "-j", "link", "show", "switch0") or "[]")
         return str(shown[0].get("ifalias", "")) if shown else ""
 
     def _ports(self) -> set[str]:
-        shown = json.loads(_run("ip", "-n", self._switch, "-j", "link", "show", "type", "veth").stdout or "[]")
+        shown = json.loads(_run("ip", "-n", self._switch, "-j", "link", "show", "type", "veth") or "[]")
         # A port that is not on the bridge belongs to an incomplete host.
         ports = {str(link["ifname"]): link.get("master") for link in shown if "ifname" in link}
         for port in [port for port, master in ports.items() if master is None]:
@@ -245,23 +245,23 @@ class Hosts:
             fault: the name under which the packets are counted and the fault is removed.
         """
         rules = lose_text(fault, [(self.mac(source), self.port(target)) for source, target in links], percent)
-        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+        _run(*self.enter_switch(), *LOAD_RULES, text=rules)
 
     def divert(self, fault: str, links: Iterable[Link], *, ends_only: bool = False) -> None:
         """Stop packets on these links in the switch, so that another program can forward them. With ``ends_only``, stop
         only packets that end a TCP stream (FIN)."""
         rules = divert_text(fault, [(self.port(source), self.port(target)) for source, target in links], ends_only)
-        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+        _run(*self.enter_switch(), *LOAD_RULES, text=rules)
 
     def sever(self, fault: str, some: Iterable[str], others: Iterable[str]) -> None:
         """Drop all Ethernet frames between the two groups, in both directions. That includes ARP and broadcasts."""
         rules = sever_text(fault, [self.port(name) for name in some], [self.port(name) for name in others])
-        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+        _run(*self.enter_switch(), *LOAD_RULES, text=rules)
 
     def drop(self, fault: str, links: Iterable[Link], match: str = "") -> None:
         """Drop the Ethernet frames on these links that the nftables expression ``match`` selects, or all frames."""
         rules = _drop_text(fault, [(self.port(source), self.port(target)) for source, target in links], match)
-        _run(*self.enter_switch(), "nft", "-f", "-", text=rules)
+        _run(*self.enter_switch(), *LOAD_RULES, text=rules)
 
     def set_carrier(self, name: str, *, up: bool) -> None:
         """Switch a host's port on or off. Unlike with a severed link, the host's kernel notices it."""
@@ -274,7 +274,7 @@ class Hosts:
             text = "".join(
                 f"delete rule {rule['family']} {_TABLE} {rule['chain']} handle {rule['handle']}\n" for rule in rules
             )
-            _run(*self.enter_switch(), "nft", "-f", "-", text=text)
+            _run(*self.enter_switch(), *LOAD_RULES, text=text)
 
     def lost(self, fault: str) -> int:
         """Return the number of packets that a fault has dropped or diverted so far."""
@@ -291,7 +291,7 @@ class Hosts:
         killed = 0
         for source, target in links:
             done = _run(*self.enter(source), "ss", "-K", "-H", "-t", "-n", "dst", self.address(target))
-            killed += len(done.stdout.splitlines())
+            killed += len(done.splitlines())
         return killed
 
     # -- the same for callers with one fault at a time ---------------------------------------------------------------
@@ -319,7 +319,7 @@ class Hosts:
     def _rules(self) -> list[dict[str, Any]]:
         if not _exists(self._switch):
             return []
-        listed = json.loads(_run(*self.enter_switch(), "nft", "-j", "list", "ruleset").stdout)
+        listed = json.loads(_run(*self.enter_switch(), "nft", "-j", "list", "ruleset"))
         return [item["rule"] for item in listed["nftables"] if "rule" in item]
 
     @property
@@ -391,13 +391,8 @@ def _exists(namespace: str) -> bool:
     return (_NAMESPACES / namespace).exists()
 
 
-def _run(*command: str, text: str | None = None) -> subprocess.CompletedProcess[str]:
-    """Run a command.
-
-    Raises:
-        HostsError: the command failed.
-    """
-    done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise HostsError(f"{' '.join(command)}: {done.stderr.strip() or f'exit {done.returncode}'}")
-    return done
+def _run(*command: str, text: str = "") -> str:
+    try:
+        return run_command(*command, text=text)
+    except NetworkError as error:  # as a ConfigError, it would count as wrong usage
+        raise HostsError(str(error)) from error

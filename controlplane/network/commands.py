@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 from collections.abc import Sequence
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.programs import run_program
 
-__all__ = ["NetworkError", "run_command"]
+__all__ = ["LOAD_RULES", "NetworkError", "load_rules", "load_rules_async", "run_command"]
 
 _TIMEOUT_S: Final = 20.0
+_ASYNC_TIMEOUT_S: Final = 30.0
+LOAD_RULES: Final = ("nft", "-f", "-")
 _ERROR_CHARS_MAX: Final = 300
 _PACKAGES: Final = {"nft": "nftables", "unshare": "util-linux", "iptables": "iptables", "iptables-restore": "iptables"}
 
@@ -36,3 +40,20 @@ def run_command(*command: str, text: str = "", enter: Sequence[str] = ()) -> str
     if done.returncode != 0:
         raise NetworkError(f"{' '.join(command)}: {' '.join(done.stderr.split())[:_ERROR_CHARS_MAX]}")
     return done.stdout
+
+
+def load_rules(text: str, enter: Sequence[str] = ()) -> None:
+    """Apply nftables commands in one transaction. Blocks. Raises NetworkError."""
+    run_command(*LOAD_RULES, text=text, enter=enter)
+
+
+async def load_rules_async(text: str, enter: Sequence[str] = ()) -> None:
+    """Apply nftables commands in one transaction. A cancelled call waits for the end of nft, which could otherwise
+    create a table that is being removed. Raises OSError."""
+    try:
+        async with asyncio.timeout(_ASYNC_TIMEOUT_S):
+            code, reason = await run_program((*enter, *LOAD_RULES), stdin=text.encode())
+    except TimeoutError:
+        code, reason = 1, "took too long"
+    if code != 0:
+        raise OSError(f"nft: {reason[:_ERROR_CHARS_MAX]}")

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.atomic_files import replace_file
-from controlplane.network.commands import NetworkError, run_command
+from controlplane.network.commands import NetworkError, load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.firewall import Firewall
 from controlplane.network.plan import (
@@ -109,7 +109,7 @@ class MachineNetwork:
             )
             plan = replace(plan, services=None)
         try:
-            self._run("nft", "-f", "-", text=filter_rules(plan))
+            load_rules(filter_rules(plan), self._enter)
             self._filter.remember()
         except NetworkError as error:
             if tunneled or plan.containers:
@@ -154,7 +154,7 @@ class MachineNetwork:
         """Let pods connect to addresses outside the cluster before the Nodes are known. After a reboot, they may start
         long before that. The rules of an earlier process stay. Raises NetworkError, OSError."""
         if FILTER_TABLE not in self._run("nft", "list", "tables", "ip").split():
-            self._run("nft", "-f", "-", text=filter_rules(plan))
+            load_rules(filter_rules(plan), self._enter)
         self.enable_forwarding()
         self._firewall.admit(plan.cluster)
 

@@ -27,6 +27,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
@@ -99,7 +100,7 @@ class Archiver:
         self._clock = clock
         self._delay = AttemptDelay(clock)
         self._position: _Position | None = None
-        self._retry_s = _RETRY_MIN_S
+        self._backoff = Backoff(base_s=_RETRY_MIN_S, cap_s=_RETRY_MAX_S)
         self._leads_since_ms: int | None = None
         #: Segments published since the last pack.
         self._loose: list[tuple[SegmentName, PackedSegment]] = []
@@ -146,16 +147,16 @@ class Archiver:
                     await self._pack_when_due()
             except Exception as error:  # catches defects too: an archive failure must not stop the replica
                 metrics.ARCHIVE_FAILURES.inc()
-                self.failure = str(error)
+                self.failure, retry_s = str(error), self._backoff.next_s()
                 log.error(
                     "event=archive-failed url=%s retry_s=%.1f lag_s=%.1f error=%r",
-                    self._repository.url, self._retry_s, self.lag_s(), str(error),
+                    self._repository.url, retry_s, self.lag_s(), str(error),
                     exc_info=None if isinstance(error, QuarterdeckError) else error,
                 )  # fmt: skip
-                await self._delay.sleep(self._retry_s)
-                self._retry_s = min(2 * self._retry_s, _RETRY_MAX_S)
+                await self._delay.sleep(retry_s)
                 continue
-            self._retry_s, self.failure = _RETRY_MIN_S, ""
+            self._backoff.reset()
+            self.failure = ""
             await self._delay.sleep(0.0 if more else max(0.0, self._period_s - (self._clock.monotonic() - began_s)))
 
     async def _step(self) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from dataclasses import dataclass
 
+from controlplane.base.backoff import doubled
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.scheduler import metrics
@@ -151,8 +152,7 @@ class SchedulingQueue:
             self._delay(uid, queued, _UNSCHEDULABLE, self._backoff_s(queued))
 
     def _backoff_s(self, queued: QueuedPod) -> float:
-        ceiling = min(_BACKOFF_MAX_S, _BACKOFF_BASE_S * (1 << min(queued.attempts, 20)))
-        return ceiling * (0.5 + 0.5 * self._rand.random())
+        return doubled(_BACKOFF_BASE_S, queued.attempts, _BACKOFF_MAX_S) * (0.5 + 0.5 * self._rand.random())
 
     def put_back_now(self) -> None:
         """Put back all pods in flight at the end of a term. They can be retried at once."""

@@ -35,6 +35,7 @@ from controlplane.api.nodes.running import AgentCalls
 from controlplane.api.request import CONTROL_PLANE
 from controlplane.api.server import ApiServer
 from controlplane.api.stored.listing import Page
+from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.work_marks import EXIT_OUT_OF_MEMORY, EXIT_STALLED, MARK_BYTES, read_mark
@@ -146,7 +147,7 @@ class ManagerProcess(ManagerLink):
             delay_s: delay of each start, unless :meth:`start_now` is called. A start takes a second of processor time,
                 which would slow down the manager that takes over.
         """
-        pause_s = _RESTART_S_MIN
+        backoff = Backoff(base_s=_RESTART_S_MIN, cap_s=_RESTART_S_MAX)
         while True:
             await wait_event(self._wanted, self._clock, delay_s)
             started_s = self._clock.monotonic()
@@ -160,10 +161,10 @@ class ManagerProcess(ManagerLink):
             self._wanted.clear()
             _ENDS.labels(reason.split()[0]).inc()
             if self._clock.monotonic() - started_s >= _STEADY_S:
-                pause_s = _RESTART_S_MIN
+                backoff.reset()
+            pause_s = backoff.next_s()
             log.warning("event=manager_ended reason=%s restart_s=%g", reason, pause_s + delay_s)
             await self._clock.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RESTART_S_MAX)
 
     async def _run_once(self) -> str:
         """Run one process until it ends, and return the reason."""

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Protocol
 
+from controlplane.base.backoff import Backoff
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import ConfigError, StorageError
@@ -81,7 +82,7 @@ async def supervise(
     Raises:
         QuarterdeckError: the reason why the last replica ended.
     """
-    wait_s = _RETRY_MIN_S
+    backoff = Backoff(base_s=_RETRY_MIN_S, cap_s=_RETRY_MAX_S)
     had_data = False
     while True:
         replica = make(had_data)
@@ -102,14 +103,14 @@ async def supervise(
             failure = error
         del replica
         if clock.monotonic() - began >= _STEADY_S:
-            wait_s = _RETRY_MIN_S
+            backoff.reset()
+        wait_s = backoff.next_s()
         DISK_FAILED.set(1)
         DISK_FAILURES.inc()
         _log.critical("replica closed because of a disk error, retrying in %gs error=%r", wait_s, str(failure))
         gc.collect()  # the closed replica contains reference cycles
         if await _wait_for_disk(failure, wait_s, stop, outage, free_bytes, clock):
             return
-        wait_s = min(2 * wait_s, _RETRY_MAX_S)
         _log.warning("restarting the replica after a disk error")
 
 

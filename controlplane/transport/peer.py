@@ -32,7 +32,8 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
-from controlplane.base.clock import Clock, next_tick, wait_event
+from controlplane.base.backoff import Backoff
+from controlplane.base.clock import Clock, wait_event
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
@@ -294,7 +295,7 @@ class PeerLinks:
     # -- outgoing connections ----------------------------------------------------------------------------------
 
     async def _keep_link(self, peer: PeerAddress) -> None:
-        backoff_s = _BACKOFF_MIN_S
+        backoff = Backoff(base_s=_BACKOFF_MIN_S, cap_s=_BACKOFF_MAX_S)
         just_lost = False
         called = self._called[peer.id]
         attempt = 0
@@ -321,7 +322,7 @@ class PeerLinks:
                     self._events.peer_died(peer.id)
                 just_lost = False
             else:
-                backoff_s = _BACKOFF_MIN_S
+                backoff.reset()
                 self._unreached.pop(peer.id, None)
                 await self._use(place, connection)
                 just_lost = True
@@ -329,8 +330,7 @@ class PeerLinks:
             attempt += 1
             if attempt % len(places):
                 continue
-            await wait_event(called, self._clock, backoff_s * (0.5 + self._rand.random()))
-            backoff_s = min(2 * backoff_s, _BACKOFF_MAX_S)
+            await wait_event(called, self._clock, backoff.next_s() * (0.5 + self._rand.random()))
 
     def _places(self, peer: PeerAddress) -> list[str]:
         """The addresses of a peer in the order to try them: the one that it sent itself, the one in the member list,
@@ -415,7 +415,7 @@ class PeerLinks:
             self._pings[self._ping_seq] = self._clock.monotonic()
             connection.send(Frame(ping=Ping(seq=self._ping_seq)))
             began_at = self._clock.monotonic()
-            await next_tick(self._clock, _PING_PERIOD_S)
+            await self._clock.sleep(_PING_PERIOD_S)
             # Do not count the time during which this process was suspended or busy, because it could
             # not read the connection then.
             now = self._clock.monotonic()

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from node.runtime.base import ImageError, Tell
@@ -25,7 +26,7 @@ class NotPulledError(QuarterdeckError):
 @dataclass(slots=True)
 class _Failure:
     why: str
-    pause_s: float
+    backoff: Backoff
     until_s: float
     is_told: bool = False
 
@@ -63,10 +64,10 @@ class PullAttempts:
             size = await pull()
         except NotPulledError as error:
             now_s = self._clock.monotonic()
-            pause_s = min(2 * last.pause_s, _PAUSE_S_MAX) if last is not None else _PAUSE_S_MIN
+            backoff = last.backoff if last is not None else Backoff(base_s=_PAUSE_S_MIN, cap_s=_PAUSE_S_MAX)
             # Remove old failures, because their pods may have been deleted.
             self._failures = {one: old for one, old in self._failures.items() if now_s < old.until_s + _PAUSE_S_MAX}
-            self._failures[key] = _Failure(str(error), pause_s, now_s + pause_s)
+            self._failures[key] = _Failure(str(error), backoff, now_s + backoff.next_s())
             raise ImageError("ErrImagePull", str(error)) from error
         self._failures.pop(key, None)
         took = _duration(self._clock.monotonic() - began_s)

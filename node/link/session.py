@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 import grpc
 
 from controlplane.base import failure_timings
+from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
-from controlplane.client.backoff import Backoff
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
     Assignments,

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.programs import run_program
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.kube.labels import Labels
 from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
 from controlplane.kube.objects import UNFINISHED, ObjT
+from controlplane.network.commands import load_rules_async
 from controlplane.network.drift import TableGuard
 from controlplane.network.plan import policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodStatus
@@ -42,7 +42,6 @@ _PAUSE_S: Final = 0.2
 _RETRY_S: Final = 10.0
 #: The interval at which the table is loaded again, in case a change by another program went unnoticed.
 _RELOAD_S: Final = 30.0
-_TIMEOUT_S: Final = 30.0
 #: The time that a new pod waits for the policies, and then for its rules.
 _ISOLATE_S: Final = 10.0
 
@@ -225,14 +224,14 @@ class PolicyEnforcer:
         if not text:
             self._loaded = ""
             if self._record.exists():
-                await _nft(remove_table(policy_table(self._node)), self._enter)
+                await load_rules_async(remove_table(policy_table(self._node)), self._enter)
                 self._record.unlink()
         elif text != self._loaded or self._clock.monotonic() >= self._loaded_s + _RELOAD_S:
             if not self._record.exists():  # the disk may have become read-only
                 self._record.touch()
             async with self._loading:
                 self._loaded = ""
-                await _nft(text, self._enter)
+                await load_rules_async(text, self._enter)
                 await asyncio.to_thread(self._guard.remember)
                 self._loaded, self._loaded_s = text, self._clock.monotonic()
         self.enforced.set()
@@ -245,14 +244,3 @@ class PolicyEnforcer:
         for key in affected.keys() - self._reported:
             self._report(affected[key], why)
         self._logged, self._reported = problems, set(affected)
-
-
-async def _nft(text: str, enter: Sequence[str]) -> None:
-    """Apply the commands in one transaction. Raises OSError."""
-    try:
-        async with asyncio.timeout(_TIMEOUT_S):
-            code, reason = await run_program((*enter, "nft", "-f", "-"), stdin=text.encode())
-    except TimeoutError:
-        code, reason = 1, "took too long"
-    if code != 0:
-        raise OSError(f"nft: {reason[:200]}")

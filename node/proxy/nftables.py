@@ -21,12 +21,11 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.base.programs import run_program
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
+from controlplane.network.commands import load_rules_async
 from controlplane.network.drift import TableGuard
 from node.proxy import conntrack, metrics, nft_rules
 from node.proxy.balancer import Balancer
@@ -40,8 +39,6 @@ from node.proxy.userspace import DRAIN_S
 __all__ = ["NftablesProxy", "missing"]
 
 log = logging.getLogger("quarterdeck.proxy")
-
-_TIMEOUT_S: Final = 30.0
 
 
 def missing() -> str | None:
@@ -83,7 +80,7 @@ class NftablesProxy(ServiceProxy):
         self._containers = containers
         self._relays: dict[Frontend, TcpFrontend] = {}
         self._netlink = netlink
-        self._command = (*enter, "nft", "-f", "-")
+        self._enter = enter
         #: The pod range with which the table in the kernel was created; None: this agent has created no table.
         self._made_for: str | None = None
         self._there: dict[Frontend, ServicePort] = {}
@@ -212,13 +209,8 @@ class NftablesProxy(ServiceProxy):
     async def _nft(self, text: str) -> bool:
         """Run ``nft`` with these commands. Return whether the kernel has applied them."""
         try:
-            # A cancelled call waits for the end of nft, which could otherwise create a table that is being removed.
-            async with asyncio.timeout(_TIMEOUT_S):
-                code, reason = await run_program(self._command, stdin=text.encode())
-        except TimeoutError:
-            code, reason = 1, "took too long"
+            await load_rules_async(text, self._enter)
         except OSError as error:
-            code, reason = 1, str(error)
-        if code != 0:
-            log.warning("event=nft-refused reason=%s", reason[:500])
-        return code == 0
+            log.warning("event=nft-refused reason=%s", error)
+            return False
+        return True

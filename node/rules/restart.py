@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from controlplane.base.backoff import doubled
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 
 __all__ = [
@@ -65,4 +66,4 @@ class RestartBackoff:
         self._quick_ends += 1
         if self._quick_ends == 1:
             return 0.0
-        return min(BACKOFF_MAX_S, BACKOFF_BASE_S * (1 << min(self._quick_ends - 2, 20)))
+        return doubled(BACKOFF_BASE_S, self._quick_ends - 2, BACKOFF_MAX_S)

@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from controlplane.api.rules.job_status import INDEXED, condition_of
+from controlplane.base.backoff import doubled
 from controlplane.base.cooperative import Parts
 from controlplane.controllers.workloads.job_count_decide import (
     FINALIZER,
@@ -302,7 +303,7 @@ def _backoff_s(pods: Sequence[Pod], now_s: int) -> float:
 def _pause_s(failures: int, last_s: int, now_s: int) -> float:
     """The rest of the back-off delay after this number of failures. The delay is 10 seconds after one failure and
     doubles with each further failure."""
-    delay_s = min(_BACKOFF_MAX_S, _BACKOFF_BASE_S * (1 << min(failures - 1, 10)))
+    delay_s = doubled(_BACKOFF_BASE_S, failures - 1, _BACKOFF_MAX_S)
     return min(delay_s, last_s + delay_s - now_s)  # the clock of the node may be ahead
 
 

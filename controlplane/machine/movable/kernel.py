@@ -13,7 +13,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.failure_timings import ADDRESS_LIFETIME_S
-from controlplane.network.commands import run_command
+from controlplane.network.commands import load_rules, run_command
 from controlplane.network.drift import TableGuard
 from controlplane.network.netlink import replace_address
 
@@ -73,7 +73,7 @@ class KernelAddress:
             chains += f"chain pause {{ type filter hook prerouting priority -300; {rule}; }}\n"
         if chains != self._chains:
             table = f"table ip {self._table} {{\n{chains}}}\n" if chains else ""
-            run_command("nft", "-f", "-", text=_no_table(self._table) + table)
+            load_rules(_no_table(self._table) + table)
             self._guard.remember()
             self._chains = chains
 
@@ -81,7 +81,7 @@ class KernelAddress:
 def remove_earlier_table(folder: Path) -> None:
     """Remove the rules that an earlier release has left at an upgrade. Its address expires by itself."""
     if (record := folder / _EARLIER_RECORD).exists():
-        run_command("nft", "-f", "-", text=_no_table(_EARLIER_TABLE))
+        load_rules(_no_table(_EARLIER_TABLE))
         record.unlink()
 
 

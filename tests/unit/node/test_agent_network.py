@@ -36,7 +36,7 @@ def tables(monkeypatch: pytest.MonkeyPatch) -> set[str]:
         return 0, ""
 
     monkeypatch.setattr("node.proxy.nftables.missing", lambda: None)
-    monkeypatch.setattr("node.proxy.nftables.run_program", nft)
+    monkeypatch.setattr("controlplane.network.commands.run_program", nft)
     monkeypatch.setattr(MachineNetwork, "remove_tables", lambda _, names: present.difference_update(names))
     return present
 

@@ -56,7 +56,7 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
     made = Rig(tmp_path)
     monkeypatch.setattr(asyncio, "to_thread", at_once)
-    monkeypatch.setattr("node.proxy.nftables.run_program", made.nft)
+    monkeypatch.setattr("controlplane.network.commands.run_program", made.nft)
     monkeypatch.setattr(DnsServer, "start", made.start_dns)
     assert made.network.why_not_ready()
     await made.api.create(node(2, "10.0.1.2/24"))

@@ -61,7 +61,7 @@ class Rig(Api):
 @pytest.fixture
 async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
     rig = Rig(await Cluster().start(), tmp_path)
-    monkeypatch.setattr("node.policy.enforcer.run_program", rig.nft)
+    monkeypatch.setattr("controlplane.network.commands.run_program", rig.nft)
     await rig.start_pod(running("db", "10.0.0.1"))
     task = asyncio.create_task(rig.enforcer.run())
     yield rig
