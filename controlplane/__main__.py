@@ -61,7 +61,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @click.option("--listen-client", default="", metavar="HOST:PORT", help="The same for clients.")
 @click.option("--listen-metrics", default="", metavar="HOST:PORT", help="The same for the HTTP port.")
 @_setting("--cluster-token", help="Name of the cluster, the same on all members.")
-@_setting("--heartbeat-ms", help="Interval of the leader's heartbeats.")
+@_setting("--heartbeat-ms", help="Interval of the leader's heartbeats; may double while nobody writes.")
 @_setting("--election-ms-min", help="Shortest election timeout.")
 @_setting("--election-ms-max", help="Longest election timeout.")
 @_setting("--service-cidr", help="Address range of Services.")

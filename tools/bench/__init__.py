@@ -5,7 +5,8 @@ Start with ``__main__`` for the first, and with ``scale`` for the second.
 - A run: ``budget`` has its sizes and durations, ``cases`` lists its measurements, and ``context`` collects their
   ``figures``. ``report`` stores the figures, and ``page`` turns them into the benchmark page.
 - Measurements: ``faults`` and ``gap``, ``address``, ``sizes``, ``checkperf``, ``api``, ``large``, ``non_voting``,
-  ``idle``, ``disk_writes``, ``envtest``, ``volumes`` and ``growth``. ``load`` generates load for the etcd API.
+  ``idle``, ``disk_writes``, ``envtest``, ``volumes`` and ``growth``. ``load`` generates load for the etcd API,
+  and ``watch_readers`` reads the watches of Kubernetes' API.
 - The systems under test: ``peers`` (three members of either store), ``apiserver`` and ``stock``. ``go_programs`` builds
   etcd and KWOK, and ``release`` prepares an earlier release.
 - Simulated nodes: ``kubelets``, ``agents`` and ``kwok``. ``observer``, ``prober``, ``usage`` and ``looplag`` watch a

@@ -1,7 +1,7 @@
 """`make bench`: compare Quarterdeck with etcd 3.7 and with Kubernetes' control plane on this machine.
 
-Without options, this measures the benchmark page, except `etcd-*`, in about 45 minutes. Each case starts its own
-clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
+Without options, this measures the benchmark page, except `scale` and `etcd-*`, in about 45 minutes. Each case starts
+its own clusters, and has a time limit. With --out, a finished case replaces its own section of that page, and the other
 sections stay. The cases from `steady` on are for developers: they run only with --only, and are only printed.
 
 With --release, an earlier release of Quarterdeck is the competitor. Both sides run compiled modules, or both run

@@ -11,7 +11,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from itertools import count
 from typing import Final
@@ -25,6 +25,7 @@ from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
 from tools.bench.load import Sample
 from tools.bench.peers import PEER
+from tools.bench.watch_readers import WatchReaders
 
 __all__ = [
     "Request",
@@ -173,6 +174,7 @@ async def _turn(context: BenchContext, front: ApiFront, turn: str) -> None:
     sample = await watched(front, turn, seconds)
     context.note(front.peer, f"{what}: events", sample.per_second, "/s", more_is_better=True)
     context.note(front.peer, f"{what}: p99 delay", percentile(sample.latencies_s, 0.99) * 1000, "ms")
+    context.note(front.peer, f"{what}: processor use of the client", 100 * sample.generator_share, "% of a core")
     context.check_generator(front.peer, what, sample)
 
 
@@ -275,15 +277,11 @@ async def watched(front: ApiFront, name: str, seconds: float, watches: int = _WA
     last one. Each latency is that of one event, from the start of the change until its arrival at one watch."""
     sample = Sample()
     everybody, changed = asyncio.Event(), asyncio.Event()
-    seen, opened, begun = 0, 0, 0.0
+    seen, begun = 0, 0.0
 
-    def on_open(status: int, _count: int) -> None:
-        nonlocal opened
-        if status != 200:
-            sample.errors.append(f"a watch was answered {status}")
-        opened += 1
-        if opened == watches or sample.errors:
-            everybody.set()
+    def on_end(why: str) -> None:
+        sample.errors.append(why)
+        everybody.set()
 
     def on_events(number: int) -> None:
         nonlocal seen
@@ -312,13 +310,12 @@ async def watched(front: ApiFront, name: str, seconds: float, watches: int = _WA
     # The watches start at the revision of a list, as those of real clients do.
     listed = (await front.read(_pods("watched")))["metadata"]["resourceVersion"]
 
-    def watch(client: Http1Client) -> None:
-        client.watch(f"{_pods('watched')}?watch=1&resourceVersion={listed}", on_open, on_events)
-
-    # The writer connects last, because servers close a connection that does not send its first request soon.
-    async with _connected(front, watches, watch), _connected(front, 1) as (writer,):
-        async with asyncio.timeout(seconds + 2 * _WAIT_S):
-            await everybody.wait()
+    path = f"{_pods('watched')}?watch=1&resourceVersion={listed}"
+    with closing(WatchReaders(on_events, on_end)) as readers:
+        for number in range(watches):
+            await readers.open(front.endpoints[number % len(front.endpoints)], front.tls, path)
+        # The writer connects last, because servers close a connection that does not send its first request soon.
+        async with _connected(front, 1) as (writer,), asyncio.timeout(seconds + 2 * _WAIT_S):
             await change(creates("watched", [name]))
             sample.latencies_s.clear()
             changes = patches("watched", _again_and_again([name]))

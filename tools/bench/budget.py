@@ -33,7 +33,7 @@ class BenchSettings:
         sizes: numbers of keys for restarts and memory.
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
-        kubelets: the number of nodes in the case ``kubelets``.
+        kubelets: the number of nodes in the cases ``kubelets`` and ``scale``.
         disk_observed_s: the duration of the case ``disk-writes``.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.
@@ -89,6 +89,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "idle": lambda s: [35.0] * s.turns,
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,
+    "scale": lambda s: [60 + s.kubelets / 5] * s.rounds,
     "database-pause": lambda s: [30 + gb * (12 + 8 * s.rounds) for gb in s.database_gb for _ in s.file_systems],
     "steady": _loads(3, 1.0),
     "mixed": _loads(1, 2.0),

@@ -21,6 +21,7 @@ from tools.bench.growth import growth
 from tools.bench.idle import idle, idle_disk_writes, idle_kubelets
 from tools.bench.non_voting import non_voting, replicas_on_etcd
 from tools.bench.peers import OURS, PEER, BenchCluster, started
+from tools.bench.scale import large_cluster
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
 
@@ -172,6 +173,7 @@ CASES: Final[Mapping[str, _Case]] = {
     "pods": large.pods,
     "etcd-pods": partial(large.pods, on_etcd=True),
     "etcd-replicas": replicas_on_etcd,
+    "scale": large_cluster,
     "nodes": large.nodes,
     "kubelets": idle_kubelets,
     "disk-writes": idle_disk_writes,
@@ -179,12 +181,12 @@ CASES: Final[Mapping[str, _Case]] = {
     "sizes": sizes,
 }
 WITHOUT_ETCD: Final = frozenset(
-    {"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets", "disk-writes"}
+    {"address", "non-voting", "volumes", "database-pause", "stalls", "growth", "kubelets", "disk-writes", "scale"}
 )
 WITH_KUBERNETES: Final = frozenset({"api", "pods", "etcd-pods", "idle", "envtest", "nodes"})
 WITH_KWOK: Final = frozenset({"pods", "etcd-pods", "nodes"})
 #: The cases that can compare with an earlier release.
 WITH_RELEASE: Final = frozenset(CASES) - {
     "address", "cut-links", "database-pause", "envtest", "etcd-pods", "etcd-replicas", "growth", "non-voting", "stalls",
-    "volumes",
+    "scale", "volumes",
 }  # fmt: skip

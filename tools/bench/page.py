@@ -78,7 +78,7 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "authorize an ordinary user with RBAC. The objects are pods of about 2 KB in JSON, which no scheduler "
         "handles. Quarterdeck also runs its controllers and archives its log; kube-apiserver runs alone.",
         ("Quarterdeck", "kube-apiserver"),
-        ("*: throughput", "*: events"),
+        ("*: throughput", "*: events", "*of the client"),
     ),
     "pods": PageSection(
         "Starting pods",
@@ -87,6 +87,13 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "of etcd, and one each of kube-apiserver, kube-controller-manager and kube-scheduler, with client limits "
         "raised to 5,000 requests a second. Both use TLS.",
         ("Quarterdeck", "stock"),
+    ),
+    "scale": PageSection(
+        "A large cluster",
+        "`make scale NODES=1000 PODS=10000` starts all pods at once on simulated kubelets, and kills the leader twice. "
+        "The three replicas, their managers and the kubelets share the processors, which are fully used while the "
+        "pods start. [Performance](../internals/performance.md#how-to-measure) explains the limits.",
+        ("Quarterdeck", "limit"),
     ),
     "non-voting": PageSection(
         "Replicas that do not vote",
@@ -125,8 +132,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         ("Quarterdeck", "restic alone"),
     ),
 }
-#: The cases of a run without --only. Those with etcd as our store would add seven minutes.
-BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith("etcd-"))
+#: The cases of a run without --only. The others would add twenty minutes.
+BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith(("etcd-", "scale")))
 
 _METHOD: Final = (
     "Quarterdeck and its competitor run on the same machine, and take turns. That machine also runs the load "
@@ -135,7 +142,8 @@ _METHOD: Final = (
     "divided by the second. [Sizing](../operating/sizing.md) says what a cluster needs."
 )
 _COMMAND: Final = (
-    "`make bench` measures everything in about 45 minutes, and writes this page and [its data]({link}). It builds etcd "
+    "`make bench` measures all sections except `scale` and `etcd-*` in about 45 minutes, and writes this page and "
+    "[its data]({link}). It builds etcd "
     "3.7 and KWOK with Go, and needs etcdctl, restic, keepalived and Kubernetes' programs on PATH. The name below a "
     'table renews only that section: `make bench BENCH="--only NAME"`.'
 )

@@ -15,6 +15,7 @@ Exit code: 0 PASS, 1 FAIL, 2 the run could not start, 130 interrupted.
 from __future__ import annotations
 
 import asyncio
+import math
 import resource
 import shutil
 import signal
@@ -34,17 +35,19 @@ from controlplane.local.programs import compiled
 from controlplane.local.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
 from tools.bench.apiserver import ApiFront, of_replicas, working
+from tools.bench.context import BenchContext
 from tools.bench.go_programs import current_etcd, put_on_path, version_of
 from tools.bench.observer import PODS, ClusterObserver, ReadyPods, observed
-from tools.bench.peers import OURS, BenchCluster, started
+from tools.bench.peers import OURS, PEER, BenchCluster, started
 from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProberProcess, TimedKind, probing
-from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge
+from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge, times_and_limits
 from tools.bench.usage import UsageRecord, disk_bytes, usage_of
 
-__all__ = ["ScalePlan", "main"]
+__all__ = ["ScalePlan", "large_cluster", "main"]
 
 _NODES_MAX: Final = 10_000
 _PODS_MAX: Final = 150_000
+_TIMEOUT_S: Final = 1_800.0
 #: Open files that a process needs besides one connection for each node.
 _OTHER_FILES: Final = 500
 #: Room for pods that the prober needs. A run whose nodes are fuller gets one more node.
@@ -89,7 +92,7 @@ class ScalePlan:
 @click.option("--store", type=click.Choice(STORES), default="embedded", help="Where the state is kept (STORE).")
 @click.option("--etcd", metavar="PATH", help="The program for --store etcd. Default: etcd 3.7 on PATH, or built.")
 @click.option("--kill/--no-kill", default=True, help="Kill the leader twice.")
-@click.option("--timeout", type=click.FloatRange(1), default=1_800.0, help="Seconds until all pods must be ready.")
+@click.option("--timeout", type=click.FloatRange(1), default=_TIMEOUT_S, help="Seconds until all pods must be ready.")
 @click.option(
     "--stall", type=click.FloatRange(0.01), default=STALL_S, help="Limit for write gaps and GETs, in seconds."
 )
@@ -144,6 +147,27 @@ def main(
     passed, lines = judge(outcome, stall_s=stall, slack=slack)
     click.echo("\n".join(lines))
     sys.exit(0 if passed else _FAILED)
+
+
+async def large_cluster(context: BenchContext) -> None:
+    """The case ``scale`` of `make bench`, whose competitor is the limit. Raises RuntimeError if a run is incomplete."""
+    nodes = context.settings.kubelets
+    plan = ScalePlan(nodes, 10 * nodes, None, with_agents=False, kill=True, timeout_s=_TIMEOUT_S)
+    _allow_open_files(nodes + _OTHER_FILES)
+    failures = 0
+    for _ in range(rounds := context.settings.rounds):
+        context.step(f"{plan.nodes:,} nodes and {plan.pods:,} pods")
+        outcome = await _run(plan, context.folder, context.port_base, None)
+        passed, lines = judge(outcome)
+        click.echo("\n".join(lines))
+        failures += not passed
+        for name, (took_s, limit_s) in times_and_limits(outcome).items():
+            if math.isinf(took_s):
+                raise RuntimeError(f"the run has not measured “{name}”; its verdict is above")
+            context.note_side(OURS, name, took_s, "s")
+            context.note_side(PEER, name, limit_s, "s")
+    if failures:
+        context.cautions[f"**The verdict was FAIL in {failures} of {rounds}.**"] = None
 
 
 def _allow_open_files(needed: int) -> None:

@@ -12,7 +12,7 @@ from tools.bench.figures import percentile
 from tools.bench.kwok import LATE_S
 from tools.bench.prober import CHANGES_PER_S, ProbeTiming, TimedKind
 
-__all__ = ["HEADER", "STALL_S", "ScaleOutcome", "control_limit_s", "figures_line", "judge"]
+__all__ = ["HEADER", "STALL_S", "ScaleOutcome", "control_limit_s", "figures_line", "judge", "times_and_limits"]
 
 HEADER: Final = "  time   nodes  pods ready                pods/s   GET p50   slowest     memory"
 #: The limit for write gaps and GETs.
@@ -123,11 +123,30 @@ def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
     yield bool(acknowledged) and not lost, text
 
 
-def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
+def times_and_limits(outcome: ScaleOutcome) -> dict[str, tuple[float, float]]:
+    """Return the main times of a run with kills, each with its limit, in seconds. A missing time is infinite."""
+    starts = [one.seconds for one in outcome.timed(TimedKind.POD_START, outcome.changes_began_s or math.inf)]
+    return {
+        "longest write gap": (_longest_s(_write_gaps(outcome)), STALL_S),
+        "slowest GET": (_longest_s(outcome.timed(TimedKind.GET)), STALL_S),
+        "controllers and scheduler work again": (_control_s(outcome), control_limit_s(outcome.pods)),
+        "start of a pod: p99": (_p99(starts), _POD_START_S),
+    }
+
+
+def _control_s(outcome: ScaleOutcome) -> float:
+    kill_s = outcome.kills_s[-1] if outcome.kills_s else math.inf
+    return next((one.ended_s - kill_s for one in outcome.timed(TimedKind.CONTROL, kill_s) if one.finished), math.inf)
+
+
+def _write_gaps(outcome: ScaleOutcome) -> list[ProbeTiming]:
     # The writer sends one write at a time, so a gap lasts from the end of a write to the end of the next one.
     writes = outcome.timed(TimedKind.WRITE)
-    gaps = [*writes[:1], *(later._replace(began_s=earlier.ended_s) for earlier, later in pairwise(writes))]
-    for what, stalls in (("longest write gap", gaps), ("slowest GET", outcome.timed(TimedKind.GET))):
+    return [*writes[:1], *(later._replace(began_s=earlier.ended_s) for earlier, later in pairwise(writes))]
+
+
+def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
+    for what, stalls in (("longest write gap", _write_gaps(outcome)), ("slowest GET", outcome.timed(TimedKind.GET))):
         if not stalls:
             yield False, f"{what}: the prober has measured nothing"
             continue
@@ -146,9 +165,8 @@ def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
         return
     if outcome.kills_s:
         what, limit_s = "controllers and scheduler work again after the last kill", control_limit_s(outcome.pods)
-        done = [one for one in outcome.timed(TimedKind.CONTROL, outcome.kills_s[-1]) if one.finished]
-        took_s = done[0].ended_s - outcome.kills_s[-1] if done else math.inf
-        took = f"{took_s:.2f} s" if done else "not until the end of the run"
+        took_s = _control_s(outcome)
+        took = f"{took_s:.2f} s" if took_s < math.inf else "not until the end of the run"
         yield took_s <= limit_s * slack, f"{what}: {took} (limit {limit_s * slack:.2f} s at this size)"
 
     def seconds(kind: TimedKind) -> list[float]:

@@ -145,10 +145,8 @@ class ApiServiceController(Controller):
         wanted = Endpoints(subsets=subsets_of(slices))
         wanted.metadata.name, wanted.metadata.namespace = NAME, NAMESPACE
         wanted.metadata.labels[SKIP_MIRROR] = "true"
-        try:  # if this copy is outdated, the write fails and is repeated
-            stored = as_message(
-                await self.env.client.get(_ENDPOINTS, NAME, namespace=NAMESPACE, serializable=True), Endpoints
-            )
+        try:
+            stored = as_message(await self.env.client.get(_ENDPOINTS, NAME, namespace=NAMESPACE), Endpoints)
         except NotFoundError:
             await self.env.client.create(as_unstructured(wanted, "v1"))
             return

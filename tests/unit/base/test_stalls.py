@@ -32,7 +32,7 @@ async def test_a_timer_that_fires_late_is_a_stall() -> None:
     assert abs(sample("quarterdeck_loop_lag_longest_seconds") - 0.3) < 1e-6
 
 
-@pytest.mark.parametrize(("share", "samples"), [(0.02, 4), (0.5, 16)])
+@pytest.mark.parametrize(("share", "samples"), [(0.02, 5), (0.5, 16)])
 async def test_an_idle_process_takes_fewer_samples_of_the_lag(share: float, samples: int) -> None:
     clock = ManualClock()
     before = sample("quarterdeck_loop_lag_seconds_count")

@@ -479,9 +479,37 @@ def test_the_inbox_is_bounded_while_the_disk_stalls(monkeypatch: pytest.MonkeyPa
 
 
 def _heartbeat(trio: Trio, leader: int, follower: int) -> RaftMessage:
-    trio.clock.advance(0.06)
+    trio.clock.advance(0.11)
     trio.step(leader)
     return trio.wires[leader, follower].pop()
+
+
+def _heartbeat_interval_ms(trio: Trio, leader: int) -> int:
+    engine = trio.cores[leader].engine
+    trio.clock.advance(max(0.0, engine.next_wake() - trio.clock.monotonic()) + 0.001)
+    trio.step(leader)
+    interval_ms = round(1000 * (engine.next_wake() - trio.clock.monotonic()))
+    trio.settle()
+    return interval_ms
+
+
+def test_heartbeats_are_rare_only_while_nobody_writes_and_all_followers_answer() -> None:
+    trio = Trio()
+    leader = trio.elect()
+    trio.pass_time(1)
+    assert _heartbeat_interval_ms(trio, leader) == 100
+    trio.propose(leader, b"x")
+    trio.settle()
+    assert _heartbeat_interval_ms(trio, leader) == 50
+    trio.pass_time(1)
+    assert _heartbeat_interval_ms(trio, leader) == 100
+    trio.isolate(leader % 3 + 1)
+    assert [_heartbeat_interval_ms(trio, leader) for _ in range(3)] == [100, 50, 50]
+
+
+@pytest.mark.parametrize(("heartbeat_ms", "idle_ms"), [(20, 40), (50, 100), (51, 51), (150, 150)])
+def test_idle_heartbeats_keep_their_interval_if_the_election_timeout_is_near(heartbeat_ms: int, idle_ms: int) -> None:
+    assert RaftConfig(heartbeat_ms=heartbeat_ms).idle_heartbeat_ms == idle_ms
 
 
 def test_followers_answer_heartbeats_without_steps_and_the_leader_stays() -> None:
@@ -489,7 +517,7 @@ def test_followers_answer_heartbeats_without_steps_and_the_leader_stays() -> Non
     leader = trio.elect()
     term = trio.cores[leader].engine.term
     for _ in range(50):
-        trio.clock.advance(0.06)
+        trio.clock.advance(0.11)
         trio.step(leader)
         for follower in {1, 2, 3} - {leader}:
             answers = trio.cores[follower].receive_without_step(leader, trio.wires[leader, follower].popleft())
