@@ -18,7 +18,6 @@ _ORDER: Final = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "no
 _ANNOUNCEMENT: Final = "experiment: "
 #: The starts of the runner's lines about problems, and about the clean-up after Ctrl-C.
 _PROBLEMS: Final = (
-    "keeping ",
     "unexpected:", "impossible:", "undoing", "faults are left:", "some keys may be left", "starting ", "keeping ",
 )  # fmt: skip
 
