@@ -12,7 +12,7 @@ import logging
 import resource
 import socket
 import ssl
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, cast
@@ -44,6 +44,10 @@ _HANDSHAKES_MAX: Final = 1_024
 #: While this number of an origin's recent handshakes wait for their clients, its other connections wait too. So a
 #: program that opens thousands of connections gets its answers only as fast as it can process them.
 _UNFINISHED_MAX: Final = 8
+#: If administrators have finished this many handshakes within this time, the port favours handshakes, and allows the
+#: last number of unfinished ones. Otherwise the first connections of a large client would take the processor, and its
+#: last ones would wait for seconds. Other callers cannot cause this.
+_BURST_HANDSHAKES, _BURST_S, _BURST_UNFINISHED_MAX = 16, 0.75, 64
 #: A handshake counts as recent for this time.
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.
@@ -99,6 +103,8 @@ class PacedPort:
         self._handshakes: dict[PacedTransport, float] = {}
         #: Maps the caller of an origin's answered handshakes to the held origin, and the timer that releases it.
         self._waits: dict[PortCaller, tuple[PortCaller, asyncio.TimerHandle]] = {}
+        #: When the last handshakes of administrators ended.
+        self._burst: deque[float] = deque([float("-inf")] * _BURST_HANDSHAKES, _BURST_HANDSHAKES)
         self._count = 0
         #: The bytes of each connection at the last audit, and for how long they have not shrunk.
         self._held: dict[PacedTransport, tuple[int, float]] = {}
@@ -200,6 +206,9 @@ class PacedPort:
             caller = self._caller(Lane.CLUSTER if groups & {NODES, MEMBERS} else lane, f"user {name}", is_known=True)
         else:
             caller = self._caller(Lane.CLIENTS, transport.address[0])
+        if caller.lane is Lane.ADMINISTRATORS:
+            self._burst.append(SOCKET_CLOCK.monotonic())
+            self._scheduler.favours_handshakes_until_s = self._burst[0] + _BURST_S
         self._move(transport, caller)
         return self._factory()
 
@@ -233,8 +242,10 @@ class PacedPort:
         answered = self._callers.get((Lane.HANDSHAKES, origin.name + _ANSWERED))
         if answered is None or origin.is_held or len(self._members[answered]) >= _SILENT_MIN:
             return
-        oldest = next(islice(reversed(self._members[answered]), _UNFINISHED_MAX - 1, None), None)
-        if oldest is not None and (wait_s := self._handshakes[oldest] + _UNFINISHED_S - SOCKET_CLOCK.monotonic()) > 0:
+        now_s = SOCKET_CLOCK.monotonic()
+        most = _BURST_UNFINISHED_MAX if now_s < self._scheduler.favours_handshakes_until_s else _UNFINISHED_MAX
+        oldest = next(islice(reversed(self._members[answered]), most - 1, None), None)
+        if oldest is not None and (wait_s := self._handshakes[oldest] + _UNFINISHED_S - now_s) > 0:
             self._end_wait(answered)
             self._scheduler.hold(origin)
             self._waits[answered] = origin, self._loop.call_later(wait_s, self._end_wait, answered)

@@ -11,6 +11,7 @@ the connections of a caller. A caller with one connection therefore waits for on
 The shares of one iteration add up to 17 ms: 10 ms for the lanes of a port, 1 ms for starting requests
 (``api.flow.control``), and 6 ms for background work (``cooperative``). On a busy loop, the lanes and long work get more
 so that they do not starve, and the sum is at most 65 ms. The last turn of each share may exceed it.
+While administrators open many connections, handshakes get 20 ms instead of 2 to 8 ms.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class Lane(IntEnum):
 
 #: The time of each lane in one iteration, in seconds. A lane always gets one turn.
 _BUDGETS_S: Final = (0.004, 0.003, 0.001, 0.002)
+_FAVOURED_HANDSHAKES_S: Final = 0.02
 #: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
@@ -99,6 +101,7 @@ class TurnScheduler:
     Attributes:
         needs_rearming: whether the system lacks epoll. Then a socket must call :meth:`rearm` whenever it has nothing
             left to read, or no room left to write.
+        favours_handshakes_until_s: until this time, handshakes get most of each iteration.
     """
 
     def __init__(
@@ -110,6 +113,7 @@ class TurnScheduler:
         # A request that asks for a turn must not pass its context variables on to the requests of other connections.
         self._context = contextvars.copy_context()
         self.needs_rearming = not hasattr(select, "epoll")
+        self.favours_handshakes_until_s = float("-inf")
         self._epoll: Any = None
         self._sockets: dict[int, Paced] = {}
         self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
@@ -212,7 +216,8 @@ class TurnScheduler:
                         paced.on_events(events)
             for number, lane in enumerate(self._lanes):
                 if lane and not self._gaps[number].lasts(self._now_s()):
-                    self._serve(lane, _BUDGETS_S[number] * stretch)
+                    is_favoured = number == Lane.HANDSHAKES and self._now_s() < self.favours_handshakes_until_s
+                    self._serve(lane, _FAVOURED_HANDSHAKES_S if is_favoured else _BUDGETS_S[number] * stretch)
                     if lane and number != Lane.CLUSTER:
                         self._gaps[number].begin(self._now_s())
         finally:

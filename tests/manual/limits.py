@@ -135,6 +135,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "connections of the HTTP port": f"{http._CONNECTIONS_MAX:,}, or {http._FILES_SHARE:.0%} of that limit",
         "TLS handshakes in progress on a port": paced_port._HANDSHAKES_MAX,
+        "unfinished handshakes of one address while administrators open many connections": (
+            paced_port._BURST_UNFINISHED_MAX
+        ),
         f"handshakes that one address may leave unfinished for {paced_port._UNFINISHED_S:g} s; further ones wait": (
             paced_port._UNFINISHED_MAX
         ),

@@ -31,6 +31,8 @@ _KEYS: Final = 10_000
 _VALUE_BYTES: Final = 256
 _WATCHERS: Final = 1_000
 _WATCHED_RATE: Final = 20
+#: Time for the work that follows the start of a cluster, such as the start of standby managers.
+_SETTLE_S: Final = 6.0
 
 _Stores = Sequence[BenchCluster]
 _Case = Callable[[BenchContext], Awaitable[None]]
@@ -90,6 +92,7 @@ async def check_perf(context: BenchContext) -> None:
         async with context.store(kind, tls=True) as peer:
             if kind != PEER:
                 await working(of_replicas(peer))
+            await asyncio.sleep(_SETTLE_S)
             found = await checkperf.check_perf([], "l", *etcdctl.flags(*peer.clients, tls=peer.cluster.pki.admin))
         context.note(peer, "writes", found.writes_per_s, "/s", more_is_better=True)
         context.note(peer, "slowest write", found.slowest_s * 1000, "ms")

@@ -258,6 +258,20 @@ async def test_an_origin_with_many_unfinished_handshakes_waits_and_others_do_not
     assert await third
 
 
+@pytest.mark.parametrize(("identity", "is_favoured"), [(ADMIN, True), (ALICE, False), (node("n1"), False)])
+async def test_only_a_burst_of_administrators_allows_more_unfinished_handshakes(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, identity: Identity, is_favoured: bool
+) -> None:
+    for name, value in (("_UNFINISHED_MAX", 1), ("_UNFINISHED_S", 600), ("_BURST_S", 600)):
+        monkeypatch.setattr(paced_port, name, value)
+    for _ in range(paced_port._BURST_HANDSHAKES):
+        (await rig.connect(identity)).transport.abort()
+    assert await (await say_hello(rig, "http/1.1"))
+    second = await say_hello(rig, "http/1.1")
+    assert await (await say_hello(rig, "h2"))
+    assert await second if is_favoured else second.cancel()
+
+
 async def test_silent_clients_delay_other_handshakes_of_their_origin_only_briefly(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,3 +104,11 @@ async def test_turns_do_not_see_the_context_of_the_request_that_asked(rig: Rig) 
     REQUEST.set("secret")
     rig.queue("a", Lane.CLIENTS)
     assert await rig.iterate() == ["a0"]
+
+
+@pytest.mark.parametrize(("until_s", "served"), [(0.0, 2), (1.0, 14)])
+async def test_favoured_handshakes_get_more_time_and_other_lanes_keep_theirs(rig: Rig, until_s, served) -> None:
+    rig.scheduler.favours_handshakes_until_s = until_s
+    rig.queue("h", Lane.HANDSHAKES, 100, takes_s=0.0015)
+    rig.queue("a", Lane.CLIENTS, 100)
+    assert "".join(name[0] for name in await rig.iterate()) == "aaa" + "h" * served

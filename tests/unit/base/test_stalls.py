@@ -39,7 +39,7 @@ async def test_an_idle_process_takes_fewer_samples_of_the_lag(share: float, samp
     watching = asyncio.ensure_future(watch_loop(clock, lambda: share * clock.monotonic()))
     await asyncio.sleep(0)
     for _ in range(16):
-        clock.advance(1 / 16)
+        clock.advance(0.063)
         await asyncio.sleep(0)
     watching.cancel()
     assert sample("quarterdeck_loop_lag_seconds_count") == before + samples
