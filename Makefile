@@ -98,7 +98,7 @@ down: setup ## Stop the cluster, and keep its data
 
 clean: ## Stop the cluster, and delete .quarterdeck, .venv, dist and caches
 	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/machines/network ]; then $(BIN)/qd chaos heal; fi
-	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy; fi
+	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy --yes; fi
 	@rm -rf .quarterdeck $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist
 	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

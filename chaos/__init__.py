@@ -6,7 +6,7 @@
                     │
                     └──> judge (checks, verdict) ──> report
 
-The verdict is computed only from the ``history`` file, so it can be computed again (``qd chaos verify``). This package
+The verdict is computed only from the ``history`` file, so it can be computed again (``qd verify``). This package
 uses only the client and the processes of a local cluster; it does not depend on the internals of a replica or an agent.
 
 Start with ``cli``, and then ``run``. ``experiment`` reads what a run does, ``faults`` has what it can inject into the

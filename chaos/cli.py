@@ -57,7 +57,15 @@ from controlplane.cli.bring_up import bring_up
 from controlplane.cli.candidates import SuggestedText
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.examples import ExampleFile
-from controlplane.cli.options import offer_namespaces, output_option
+from controlplane.cli.options import (
+    Seconds,
+    hidden_alias,
+    offer_namespaces,
+    output_option,
+    print_json,
+    print_report,
+    text_as_progress,
+)
 from controlplane.cli.tables import table
 from controlplane.client import GrpcClient
 from controlplane.client.endpoints import parse_endpoints
@@ -222,7 +230,7 @@ async def demo(
     context.exit(EXIT_CODES[found.verdict])
 
 
-@chaos.command("all")
+@chaos.command("all", hidden=True)
 @_if_started
 @_rate
 @_slack
@@ -235,6 +243,7 @@ async def demo(
     help="Number of trials of each experiment.",
 )
 @click.option("--only", multiple=True, metavar="NAME", help="Run only this experiment of the set; repeatable.")
+@output_option
 @click.pass_context
 @coroutine
 async def run_all(
@@ -245,6 +254,7 @@ async def run_all(
     seed: int | None,
     repeat: int,
     only: Sequence[str],
+    output: str,
     **wanted: Any,
 ) -> None:
     """Run the standard set of experiments one after the other, and print a table of the results.
@@ -255,7 +265,7 @@ async def run_all(
     chosen = _patient(_of_the_set(only), slack)  # unknown names are refused before a cluster is started
     cluster = await _started(settings_of(context), **wanted)
     verdict = await interruptible(
-        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), "table")
+        _play(lambda *_: nullcontext(cluster), chosen, _chosen(seed), repeat, _rates(rate, slack), output)
     )
     err.print(f"finished after {time.monotonic() - began:.0f} s; the cluster is still running")
     context.exit(EXIT_CODES[verdict])
@@ -294,6 +304,8 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @chaos.command()
 @click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
+@click.option("--standard", is_flag=True, help="Run the standard set of experiments, as `make chaos` does.")
+@click.option("--dry-run", "is_dry", is_flag=True, help="Only show the victims, and how each fault would be undone.")
 @click.option("--machines", is_flag=True, help="Run every experiment that creates its own machines. Needs root.")
 @click.option(
     "--release",
@@ -330,6 +342,8 @@ async def run(
     slack: float,
     output: str,
     allow_commands: bool = False,
+    standard: bool = False,
+    is_dry: bool = False,
     **application: Any,
 ) -> None:
     """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
@@ -339,6 +353,8 @@ async def run(
     An experiment with the tag `machines` needs root and no running cluster: it creates and removes its own machines.
     """
     known, settings, choice = catalogue(), settings_of(context), _choice(context, **application)
+    names = [*names, *(each.name for each in _of_the_set(()))] if standard else names
+    allow_commands |= is_dry  # a dry run starts none of them
     if (every or machines) == bool(names):
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
     found = (experiments.read(name, known, allow_commands=allow_commands) for name in names or experiments.names())
@@ -350,6 +366,9 @@ async def run(
         raise ConfigError(f"{on_machines[0]} creates its own machines, so it cannot run with --agents")
     if on_machines and choice.names_application:
         raise ConfigError(f"{on_machines[0]} brings its own application; to test yours on machines, use: qd chaos app")
+    if on_machines and is_dry:
+        name = on_machines[0]
+        raise ConfigError(f"{name} changes no running cluster, but creates its own; see: qd chaos describe {name}")
     if on_machines:
         machine_cluster.check_possible(on_machines[0])
     with ExitStack() as stack:
@@ -357,6 +376,9 @@ async def run(
         if every and local is not None:
             chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
         target = await _found(choice, local)
+        if is_dry and local is not None:
+            await _show_plans(local, chosen, _chosen(seed), target, output)
+            return
         chosen = _patient((retargeted(each, target) for each in chosen), slack)
 
         def cluster_for(each: Experiment, say: Callable[[str], None]) -> AbstractAsyncContextManager[LocalCluster]:
@@ -368,6 +390,19 @@ async def run(
         rates = _rates(rate, slack)
         verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target))
     context.exit(EXIT_CODES[verdict])
+
+
+async def _show_plans(
+    local: LocalCluster, chosen: Sequence[Experiment], seed: int, target: Target, output: str
+) -> None:
+    plans = []
+    click.echo(f"seed {seed}", err=output == "json")
+    for each in chosen:
+        _warn_of_few_cores(each)
+        click.echo(text := await dry_run(local, each, seed, target), err=output == "json")
+        plans.append({"name": each.name, "steps": [line.strip() for line in text.splitlines()[1:]]})
+    if output == "json":
+        print_json({"seed": seed, "experiments": plans})
 
 
 async def _play(
@@ -451,41 +486,33 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
 @chaos.command()
 @click.argument("name", metavar="NAME|FILE", type=_EXPERIMENT)
 @_target
+@output_option
 @click.pass_context
 @coroutine
-async def describe(context: click.Context, /, name: str, **application: Any) -> None:
+async def describe(context: click.Context, /, name: str, output: str, **application: Any) -> None:
     """Show the steps of an experiment, and how it is judged. For your own application, the cluster must run."""
     experiment, choice = experiments.read(name, catalogue(), allow_commands=True), _choice(context, **application)
     if choice.names_application and not experiment.settings.machines:
         target = await _found(choice, settings_of(context).local())
         experiment = retargeted(experiment, target)
-    click.echo(describe_experiment(experiment))
-    if needed := needed_machine(experiment):
-        click.echo(f"{needed} to meet its budgets")
+    needed = needed_machine(experiment)
+    text = describe_experiment(experiment) + (f"\n{needed} to meet its budgets" if needed else "")
+    parts = {"hypothesis": experiment.hypothesis, "method": experiment.method, "rollbacks": experiment.rollbacks}
+    steps = {part: [{"kind": one.kind, "name": one.name} for one in found] for part, found in parts.items()}
+    head = {"name": experiment.name, "title": experiment.title, "description": experiment.description}
+    print_report(output, {**head, **steps, "budgets": dict(experiment.settings.budgets), "text": text}, text)
 
 
-@chaos.command("dry-run")
+@chaos.command("dry-run", hidden=True)
 @click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...", type=_EXPERIMENT)
 @_target
 @_agents
 @_seed
+@output_option
 @click.pass_context
-@coroutine
-async def dry_run_command(
-    context: click.Context, /, names: Sequence[str], agents: str, seed: int | None, **application: Any
-) -> None:
-    """Show what an experiment would do to this cluster now, and how it would be undone. Changes nothing."""
-    known = catalogue()
-    chosen = [experiments.read(name, known, allow_commands=True) for name in names]  # none of them is run
-    if own := [each.name for each in chosen if each.settings.machines]:
-        raise ConfigError(f"{own[0]} changes no running cluster, but creates its own; see: qd chaos describe {own[0]}")
-    seed = _chosen(seed)
-    click.echo(f"seed {seed}")
-    with reached(settings_of(context), agents) as cluster:
-        target = await _found(_choice(context, **application), cluster)
-        for each in chosen:
-            _warn_of_few_cores(each)
-            click.echo(await dry_run(cluster, each, seed, target))
+def dry_run_command(context: click.Context, /, **given: Any) -> None:
+    """The same as `qd chaos run --dry-run`."""
+    context.invoke(run, is_dry=True, **given)
 
 
 @chaos.command()
@@ -568,17 +595,16 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
 @_if_started
 @_rate
 @_seed
+@click.option("--hours", required=True, type=Seconds("1ns", "1000h", unit_s=3_600), help="Duration, such as 2 or 90m.")
 @click.option(
-    "--hours", required=True, type=click.FloatRange(min=0, min_open=True, max=1000), help="Duration in hours."
-)
-@click.option(
-    "--minutes", default=5.0, show_default=True, type=click.FloatRange(0.25, 60), help="Time between verdicts."
+    "--minutes", default=5.0, show_default=True, type=Seconds("15s", "1h", unit_s=60), help="Time between verdicts."
 )
 @click.option("--machines", is_flag=True, help="Break links, disks and processes of three test machines. Needs root.")
 @click.option("--keep-going", is_flag=True, help="With --machines: count failures instead of shrinking the first one.")
 @click.option(
     "--release", type=click.Choice(list(releases.RELEASES)), help="With --machines: test this earlier release."
 )
+@output_option
 @click.pass_context
 @coroutine
 async def soak_command(
@@ -588,6 +614,7 @@ async def soak_command(
     seed: int | None,
     hours: float,
     minutes: float,
+    output: str,
     machines: bool = False,
     keep_going: bool = False,
     release: str | None = None,
@@ -599,6 +626,7 @@ async def soak_command(
 
     With --machines, it creates its own cluster and load, and saves each failure as an experiment file.
     """
+    seed = _chosen(seed)
     if machines:
         store = wanted.pop("store")
         if given := [
@@ -607,21 +635,23 @@ async def soak_command(
             raise click.UsageError(f"--machines has its own cluster and load: leave out --{given[0].replace('_', '-')}")
         machine_cluster.check_possible("--machines")
         search = FaultSearch(_machines_root(settings_of(context)), release or "", catalogue(), store=store)
-        searching = search.run(_chosen(seed), hours=hours, minutes=minutes, keep_going=keep_going)
-        context.exit(EXIT_CODES[await interruptible(searching)])
-    if keep_going or release:
+        searching = search.run(seed, hours=hours, minutes=minutes, keep_going=keep_going)
+    elif keep_going or release:
         raise click.UsageError("--keep-going and --release need --machines")
-    cluster = await _started(settings_of(context), **wanted)
-    chosen = experiments.read("everything-at-once", catalogue())
-    verdict = await interruptible(
-        soak(cluster, chosen, seed=_chosen(seed), hours=hours, minutes=minutes, rates=Rates(writes=rate))
-    )
+    else:
+        cluster = await _started(settings_of(context), **wanted)
+        chosen = experiments.read("everything-at-once", catalogue())
+        searching = soak(cluster, chosen, seed=seed, hours=hours, minutes=minutes, rates=Rates(writes=rate))
+    with text_as_progress(output):
+        verdict = await interruptible(searching)
+    if output == "json":
+        print_json({"verdict": verdict.value, "seed": seed})
     context.exit(EXIT_CODES[verdict])
 
 
 chaos.add_command(agent)
 chaos.add_command(app)
-chaos.add_command(verify)
+chaos.add_command(hidden_alias(verify))
 
 
 def _chosen(seed: int | None) -> int:
@@ -629,7 +659,7 @@ def _chosen(seed: int | None) -> int:
 
 
 def _where(found: RunResult) -> None:
-    err.print(f"history  {found.folder / 'history.jsonl'}  (to check it again: qd chaos verify FILE)")
+    err.print(f"history  {found.folder / 'history.jsonl'}  (to check it again: qd verify FILE)")
     err.print(f"report   {found.folder / 'report.html'}  (seed {found.seed})")
     if found.cut_short:
         err.print(f"ended early: {found.cut_short}")

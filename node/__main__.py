@@ -23,6 +23,7 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.failure_timings import PULSE_DEAD_S
+from controlplane.base.options import parse_seconds
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -106,6 +107,8 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--reset-connections-after",
     "reset_after_s",
+    type=parse_seconds,
+    metavar="DURATION",
     default=PULSE_DEAD_S,
     show_default=True,
     help="With --pod-network, seconds until connections to the pods of a silent machine are reset; 2 to 3600.",
@@ -166,6 +169,8 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--shutdown-grace",
     "shutdown_grace_s",
+    type=parse_seconds,
+    metavar="DURATION",
     default=10.0,
     show_default=True,
     help="Time for pods to end when the machine shuts down, in seconds.",
@@ -211,6 +216,8 @@ async def _serve(config: AgentConfig) -> None:
 @click.option(
     "--eviction-pressure-transition-period",
     "eviction_transition_s",
+    type=parse_seconds,
+    metavar="DURATION",
     default=300.0,
     show_default=True,
     help="Shortest duration of a pressure condition of the node, in seconds.",

@@ -24,6 +24,7 @@ import click
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import parse_seconds
 from controlplane.base.process import LEVELS, raise_open_files_limit, setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.base.signals import STOP_S, on_signals
@@ -82,6 +83,8 @@ def _report(service: Service, reason: str, message: str) -> None:
 @click.option(
     "--drain",
     "drain_s",
+    type=parse_seconds,
+    metavar="DURATION",
     default=DRAIN_S,
     show_default=True,
     envvar="QD_EDGE_DRAIN",

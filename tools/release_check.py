@@ -75,7 +75,7 @@ def _install_and_start(requirement: str, folder: Path) -> None:
         qd("rollout", "status", "deployment/web")
     finally:
         if (empty / ".quarterdeck").exists():
-            qd("local", "down", "--destroy")
+            qd("local", "down", "--destroy", "--yes")
 
 
 def _from_wheel() -> None:

@@ -32,7 +32,7 @@ from chaos.verify import EXIT_CODES
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CommandError, coroutine, err, find_folder, settings_of
-from controlplane.cli.options import Seconds, namespace_option, output_option
+from controlplane.cli.options import Seconds, output_option
 from controlplane.kube.quantity import QuantityError, to_milli
 from controlplane.local.cluster import FOLDER
 
@@ -71,7 +71,7 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A value of the Helm chart; repeatable.")
 @click.option("--release", default="", metavar="NAME", help="Name of the Helm release. Default: that of the chart.")
 @click.option("--recursive", "-R", is_flag=True, hidden=True, expose_value=False, help="Subfolders are always read.")
-@namespace_option
+@click.option("--namespace", "-n", help="Namespace, if not the one named default.")
 @click.option(
     "--only", multiple=True, metavar="FAULT[:SUBJECT]",
     help="Play only these trials: kill, drain, unplug, rollout or restore; repeatable.",
@@ -111,7 +111,7 @@ async def app(
     values: Sequence[str],
     settings: Sequence[str],
     release: str,
-    namespace: str,
+    namespace: str | None,
     only: Sequence[str],
     budget_s: float | None,
     wait_s: float,
@@ -132,7 +132,7 @@ async def app(
     Ingresses, HTTPRoutes and Services. It never changes your files. Run it as root to get test machines.
     """
     deadline_s, say = time.monotonic() + (math.inf if budget_s is None else budget_s), timed_printer(err)
-    check = check_command(check)
+    check, namespace = check_command(check), namespace or settings_of(context).namespace or "default"
     seed = SystemRand().randint(0, _SEED_MAX) if seed is None else seed
     installed: list[Application] = []
     for path in install:

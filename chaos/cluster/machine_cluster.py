@@ -1,7 +1,7 @@
 """A temporary cluster on test machines, which ``qd server`` and ``qd join`` set up with their defaults.
 
 The class replaces a local cluster for faults, probes and the runner. Each machine has a replica and a node, and both
-have the machine's name. The cluster has one free address, as ``qd api-address`` sets it. Layout of its folder::
+have the machine's name. The cluster has one free address, as ``qd address api`` sets it. Layout of its folder::
 
     chaos/      the runs, and the undo list
     network     the number of the machines' network, while they exist

@@ -13,7 +13,7 @@ Selectors:
   that workload). Pods of other applications never match.
 - ``container`` (any container of the workload), ``container/POD/NAME``.
 - ``address-holder``, ``other-machine`` (any without the address), ``majority-with-holder``: test machines, by the
-  address of ``qd api-address``. The replica and the node of a machine have its name, such as ``m1``.
+  address of ``qd address api``. The replica and the node of a machine have its name, such as ``m1``.
 - ``victim``: a node that an active fault has hit, if possible one whose replica is down.
 - ``cluster``: no process in particular.
 

@@ -71,7 +71,7 @@ async def start_machines(cluster: MachineCluster, say: Callable[[str], None], *o
     try:
         if cluster.installed:  # an earlier release is set up in the order of its manual
             await joining
-        say(f"{first}: qd api-address {cluster.address}")
+        say(f"{first}: qd address api {cluster.address}")
         await run_in_thread(machines.qd, first, "api-address", cluster.address)
         await joining
     finally:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 import click
 
 from controlplane.base.errors import ConfigError
-from controlplane.base.options import parse_duration_s
+from controlplane.base.options import parse_seconds
 
 __all__ = ["SYNC_PERIOD_MAX_S", "SYNC_PERIOD_MIN_S", "AutoscalerSettings", "autoscaler_options"]
 
@@ -40,7 +40,7 @@ class _Flag(NamedTuple):
 
     def parse(self, text: str) -> float:
         try:
-            value = parse_duration_s(text) if self.field.endswith("_s") else float(text)
+            value = parse_seconds(text) if self.field.endswith("_s") else float(text)
         except ValueError as error:
             raise ConfigError(f"{self.name}: {error}") from error
         if not self.least <= value <= self.most:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,25 +22,55 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-_DURATION_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3_600}
-_DURATION_PART: Final = re.compile(r"([0-9]{1,18}(?:\.[0-9]{0,18})?|\.[0-9]{1,18})(ns|us|µs|μs|ms|s|m|h)")
+_GO_UNITS_NS: Final = {"ns": 1, "us": 10**3, "µs": 10**3, "μs": 10**3, "ms": 10**6, "s": 10**9}
+_GO_UNITS_NS.update(m=60 * 10**9, h=3_600 * 10**9)
+_UNITS_NS: Final = {**_GO_UNITS_NS, "d": 86_400 * 10**9, "w": 604_800 * 10**9}
+_DURATION_PART: Final = re.compile(rf"(?=\.?[0-9])0*+([0-9]{{0,20}})(?:\.([0-9]*+))?({'|'.join(_UNITS_NS)})")
+_YEARS_MAX: Final = 1_000
+
+
+def _sum_ns(text: str, units_ns: Mapping[str, int]) -> int | None:
+    """Add up numbers with units, such as ``1h30m``. Return None for any other text."""
+    total_ns = position = 0
+    while (part := _DURATION_PART.match(text, position)) and part[3] in units_ns:
+        fraction = (part[2] or "")[:18]
+        total_ns += int(f"0{part[1]}{fraction}") * units_ns[part[3]] // 10 ** len(fraction)
+        position = part.end()
+    return total_ns if text == "0" or 0 < position == len(text) else None
 
 
 def parse_duration_s(text: str) -> float:
-    """Parse a duration in the format of Go, such as ``1m30s`` or ``0.5s``, to seconds.
+    """Parse a duration in the format of Go, such as ``1m30s`` or ``0.5s``, to seconds. Kubernetes' objects use it.
 
     Raises:
-        ValueError: the text is not a duration, or is negative.
+        ValueError: the text is not a duration, or has a sign.
     """
-    if text != "0" and (not text or _DURATION_PART.sub("", text)):
+    if (total_ns := _sum_ns(text, _GO_UNITS_NS)) is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 30s or 1m30s")
-    return float(sum(float(number) * _DURATION_UNITS_S[unit] for number, unit in _DURATION_PART.findall(text)))
+    return total_ns / 10**9
+
+
+def parse_seconds(value: str | float, unit_s: float = 1) -> float:
+    """Parse the duration of an option: Go's format with days and weeks, or a plain number of ``unit_s``.
+
+    Raises:
+        ValueError: the value is not a duration, is negative, or is longer than 1,000 years.
+    """
+    text = str(value).strip()
+    try:
+        seconds = float(text) * unit_s
+    except ValueError:
+        total_ns = _sum_ns(re.sub(r" ?([a-z]+) ?", r"\1", text), _UNITS_NS)
+        seconds = -1 if total_ns is None else total_ns / 10**9
+    if not 0 <= seconds <= _YEARS_MAX * 365 * 86_400:
+        raise ValueError(
+            f"{text[:40]!r} is not a duration between 0 and {_YEARS_MAX} years; write 90, 500ms, 30s, 5m, 1h30m or 7d"
+        )
+    return seconds
 
 
 #: The default of ``--auto-compaction-retention``.
 RETENTION_DEFAULT_S: Final = 300
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600}
-_PART = re.compile(r"(\d+)([smh])")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +95,9 @@ def parse_retention(mode: str, text: str) -> Retention:
         return Retention(revisions=int(text) or None)
     if mode != "periodic":
         raise ConfigError(f"auto-compaction mode {mode!r}: want periodic or revision")
-    if text.isdecimal():
-        return Retention(seconds=float(text) * 3_600 or None)
-    if not text or _PART.sub("", text):
+    try:
+        return Retention(seconds=parse_seconds(text, unit_s=3_600) or None)
+    except ValueError:
         raise ConfigError(
             f"auto-compaction retention {text!r}: want a duration such as 5m or 1h30m, or a number of hours"
-        )
-    return Retention(seconds=float(sum(int(n) * _UNITS_S[unit] for n, unit in _PART.findall(text))) or None)
+        ) from None

@@ -3,8 +3,7 @@
 It accesses a cluster only through ``controlplane.client``, and the processes of this machine only through
 ``controlplane.local``. The result goes to standard output and can be piped. Progress and messages go to standard error.
 
-Exit codes: 0 success; 1 the cluster refused, or the answer to the question is no; 2 wrong usage or configuration; 3 no
-replica could be reached, or the outcome of a write is unknown; 130 interrupted.
+``options`` has the conventions of all commands, and ``docs/reference/exit-codes.md`` their exit codes.
 
 Start with ``main``, which lists the commands. Most commands have a module or a package with their name. ``common`` has
 the settings and the error handling that all of them share.
@@ -13,10 +12,10 @@ The other modules support the commands:
 
 - Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``.
 - The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules,
-  and ``global_check`` applies these.
+  and ``global_check`` applies these. ``kubeconfig`` finds the cluster if nothing else names one.
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
 - Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),
-  ``address_checks`` (``qd address`` and ``qd api-address``), ``prometheus_config`` (``qd prometheus``),
+  ``address_checks`` (``qd address``), ``prometheus_config`` (``qd prometheus``),
   ``certs_revoke``, ``certs_roles`` and ``certs_rotate`` (``qd certs``).
 """

@@ -11,7 +11,14 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up, users_of_addresses
+from controlplane.cli.api_address import api_address
 from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.cli.options import (
+    destructive_options,
+    may_proceed,
+    output_option,
+    print_report,
+)
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.kube.movable_addresses import ADDRESSES_MAX
@@ -25,9 +32,12 @@ __all__ = ["address"]
 def address() -> None:
     """Manage the addresses that move to another machine when theirs fails.
 
-    LoadBalancer Services and Ingresses get these addresses, and the one of `qd api-address`. Services with different
+    LoadBalancer Services and Ingresses get these addresses, and the one of `qd address api`. Services with different
     ports share an address, so you need another one only for a second Service with the same port.
     """
+
+
+address.add_command(api_address, "api")
 
 
 @address.command("add")
@@ -65,9 +75,10 @@ async def add(context: click.Context, ip: str) -> None:
 @address.command("remove")
 @click.argument("ip")
 @click.option("--force", is_flag=True, help="Remove the address even if Services or Ingresses use it.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def remove(context: click.Context, ip: str, force: bool) -> None:
+async def remove(context: click.Context, ip: str, force: bool, dry_run: bool, yes: bool) -> None:
     """Stop using IP."""
     ip, settings = _parsed(ip), settings_of(context)
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
@@ -76,19 +87,23 @@ async def remove(context: click.Context, ip: str, force: bool) -> None:
         if ip not in known.ips:
             fail(f"the cluster has no address {ip}; see `qd address list`")
         if known.api_port_of(ip):
-            fail(f"{ip} is the address of the API: remove it with `qd api-address --remove`")
+            fail(f"{ip} is the address of the API: remove it with `qd address api --remove`")
         async with GrpcClient(endpoints, credentials=credentials) as api:
             users = (await users_of_addresses(api)).get(ip, [])
         if users and not force:
             fail(f"{ip} is used by {', '.join(users)}. With --force, they get another address, and clients must follow")
+        action = f"remove the address {ip}" + (f" of {', '.join(users)}" if users else "")
+        if not may_proceed(action, dry_run=dry_run, yes=yes):
+            return
         await remove_address(client, ip)
     err.print(f"removed {ip}")
 
 
 @address.command("list")
+@output_option
 @click.pass_context
 @coroutine
-async def list_addresses(context: click.Context) -> None:
+async def list_addresses(context: click.Context, output: str) -> None:
     """Show each address, the machine that has it now, and what uses it.
 
     Only root on a machine of their network can see which machine has an address.
@@ -97,17 +112,18 @@ async def list_addresses(context: click.Context) -> None:
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
     async with EtcdClient(endpoints, credentials=credentials) as client:
         known = await load_addresses(client, await load_address(client))
-    if not known.ips:
+    if not known.ips and output != "json":
         err.print("the cluster has no movable address; add one with: qd address add IP")
         return
     async with GrpcClient(endpoints, credentials=credentials) as api:
         users = await users_of_addresses(api)
     holders = await asyncio.gather(*(asyncio.to_thread(holder_of, ip) for ip in known.ips))
     rows = [
-        (ip, holder, ", ".join([*(["the API"] if known.api_port_of(ip) else []), *users.get(ip, [])]) or "<none>")
+        (ip, holder, [*(["the API"] if known.api_port_of(ip) else []), *users.get(ip, [])])
         for ip, holder in zip(known.ips, holders, strict=True)
     ]
-    click.echo(table(("ADDRESS", "MACHINE", "USED BY"), rows))
+    text = table(("ADDRESS", "MACHINE", "USED BY"), [(ip, at, ", ".join(by) or "<none>") for ip, at, by in rows])
+    print_report(output, [{"address": ip, "machine": at, "used_by": by} for ip, at, by in rows], text)
 
 
 def _parsed(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Checks a movable address from the machine of the command, for ``qd api-address`` and ``qd address``."""
+"""Checks a movable address from the machine of the command, for ``qd address api`` and ``qd address``."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def check_free(host: str, port: int, endpoints: Sequence[str], credentials
     if outside := await asyncio.to_thread(cannot_hold, host, replicas):
         raise ConfigError(
             f"the replica at {', '.join(outside)} is outside the network of {host}, so its machine could not take the "
-            "address over. Use a load balancer, or give `qd api-address` a name that you point at all replicas"
+            "address over. Use a load balancer, or give `qd address api` a name that you point at all replicas"
         )
     # A firewall can drop the connection, but not ARP. Without root, only the connection is possible.
     answers, claimant = await asyncio.gather(_answers(host, port), asyncio.to_thread(_claimant, host))

@@ -1,4 +1,4 @@
-"""``qd api-address`` shows and sets the address of the API that survives the loss of a machine."""
+"""``qd address api`` shows and sets the address of the API that survives the loss of a machine."""
 
 from __future__ import annotations
 
@@ -11,6 +11,12 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
 from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.cli.options import (
+    destructive_options,
+    may_proceed,
+    output_option,
+    print_report,
+)
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.machine.api_address import is_movable, load_address, store_address
 from controlplane.machine.movable.stored import add_address, load_addresses, remove_address
@@ -20,12 +26,16 @@ from controlplane.transport.tls import Reloader
 __all__ = ["api_address"]
 
 
-@click.command("api-address")
+@click.command("api", short_help="Show or set the address of the API.")
 @click.argument("host", required=False)
 @click.option("--remove", is_flag=True, help="Stop using the address.")
+@destructive_options
+@output_option
 @click.pass_context
 @coroutine
-async def api_address(context: click.Context, host: str | None, remove: bool) -> None:
+async def api_address(
+    context: click.Context, host: str | None, remove: bool, dry_run: bool, yes: bool, output: str
+) -> None:
     """Show or set the address that `qd certs issue user --kubeconfig` gives to kubectl, and
     `qd token create --kubelet` to kubelets.
 
@@ -35,22 +45,28 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
     """
     if host and remove:
         raise ConfigError("give either HOST or --remove")
+    if output == "json" and (host is not None or remove):
+        raise ConfigError("-o json shows the address: leave out HOST and --remove")
     settings = settings_of(context)
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
     async with EtcdClient(endpoints, credentials=credentials) as client:
         before = await load_address(client)
-        if remove:
+        if host is None and not remove:
+            if before or output == "json":
+                print_report(output, {"address": before or None}, before)
+            if not before:
+                fail("the cluster has no API address; set one with: qd address api HOST")
+            return
+        if host is None or remove:
+            if before and not may_proceed(f"remove the API address {before}", dry_run=dry_run, yes=yes):
+                return
             users = await _keep_for_applications(client, before, endpoints, credentials)
-            await store_address(client, "")
+            if before:
+                await store_address(client, "")
             err.print(
                 f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no API address"
             )
             _tell_of_old_address(before, users)
-            return
-        if host is None:
-            if not before:
-                fail("the cluster has no API address; set one with: qd api-address HOST")
-            click.echo(before)
             return
         if credentials is None:
             raise ConfigError("this cluster has no certificates, so it was not created by `qd server`")
@@ -60,6 +76,9 @@ async def api_address(context: click.Context, host: str | None, remove: bool) ->
         if is_movable(chosen.client) and host not in (await load_addresses(client, before)).ips:
             await check_free(host, port, endpoints, credentials)
         is_other = chosen.client.rpartition(":")[0] != before.rpartition(":")[0]
+        action = f"set the API address to {chosen.client}" + (f" instead of {before}" if before else "")
+        if not may_proceed(action, dry_run=dry_run, yes=yes or not (before and is_other)):
+            return
         users = await _keep_for_applications(client, before, endpoints, credentials) if is_other else []
         await store_address(client, chosen.client)
         if is_movable(chosen.client):

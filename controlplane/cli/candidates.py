@@ -41,7 +41,7 @@ def object_names(context: click.Context, info: KindInfo) -> list[str]:
         # The default of the sub-command's own option does not yet include a namespace that was given before the
         # sub-command.
         is_said = context.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
-        namespace = (context.params.get("namespace") if is_said else settings.namespace) or "default"
+        namespace = (context.params.get("namespace") if is_said else settings.default_namespace()) or "default"
         async with settings.connected() as client:
             found = await client.list(info.message, namespace=namespace if info.namespaced else "", limit=_NAMES_MAX)
             return [item.metadata.name for item in found.items]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 import json
 import os
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,12 @@ from controlplane.cli.certs_roles import bind_role
 from controlplane.cli.certs_rotate import AuthorityRotation, RotationOptions
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.global_options import given_namespace
-from controlplane.cli.options import Seconds, output_option
+from controlplane.cli.options import (
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+)
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.client.members_client import MembersClient
@@ -43,7 +47,10 @@ _WHERE = (
     "another --data-dir. Only for a new cluster: qd certs init"
 )
 
-_days = click.option("--days", default=LEAF_DAYS, show_default=True, help="How long the certificate is valid.")
+_DAYS = Seconds(unit_s=86_400, is_whole=True)
+_days = click.option(
+    "--days", type=_DAYS, default=LEAF_DAYS, show_default=True, help="How long the certificate is valid."
+)
 _names = click.option(
     "--address",
     "-a",
@@ -82,13 +89,19 @@ def pki_of_command(context: click.Context) -> Pki:
 
 
 @certs.command()
-@click.option("--days", default=CA_DAYS, show_default=True, help="How long the authority is valid.")
+@click.option("--days", type=_DAYS, default=CA_DAYS, show_default=True, help="How long the authority is valid.")
 @click.option("--force", is_flag=True, help="Replace an existing authority. Both are trusted until `retire`.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def init(context: click.Context, days: int, force: bool) -> None:
+async def init(context: click.Context, days: int, force: bool, dry_run: bool, yes: bool) -> None:
     """Make a certificate authority and the administrator's certificate."""
     replaces = pki_of_command(context).exists
+    if dry_run and replaces and not force:
+        raise ConfigError(f"{pki_of_command(context).folder} has an authority; to replace it, add --force")
+    action = f"{'replace the' if replaces else 'make an'} authority in {pki_of_command(context).folder}"
+    if not may_proceed(action, dry_run=dry_run, yes=yes or not (replaces and force)):
+        return
     made = Pki.create(pki_of_command(context).folder, days=days, force=force)
     _print(made.all())
     err.print(f"keep {made.folder / 'ca.key'} secret: with this key, anybody can make an administrator's certificate")
@@ -241,7 +254,7 @@ async def _servers_of_machines(settings: CliSettings) -> dict[str, dict[str, str
         first, second, *_ = servers
         err.print(
             f"kubectl uses one machine at a time. If {first} is lost, run `kubectl config use-context {second}`. "
-            "For a file that needs no such step, first run: qd api-address FREE-ADDRESS"
+            "For a file that needs no such step, first run: qd address api FREE-ADDRESS"
         )
     return servers
 
@@ -274,9 +287,10 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
 @certs.command()
 @click.argument("name")
 @click.option("--machine/--user", "is_machine", default=None, help="What NAME is, if both have this name.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def revoke(context: click.Context, name: str, is_machine: bool | None) -> None:
+async def revoke(context: click.Context, name: str, is_machine: bool | None, dry_run: bool, yes: bool) -> None:
     """Revoke all certificates of the user or machine NAME, in the whole cluster. This cannot be undone, but a
     certificate that you issue afterwards is valid."""
     pki = _authority(context)
@@ -291,14 +305,17 @@ async def revoke(context: click.Context, name: str, is_machine: bool | None) -> 
     if len(kinds) > 1:
         raise click.UsageError(f"{name} is a user and a machine: add --user or --machine")
     is_machine = next(iter(kinds), is_machine)
-    if (machine := MachineSettings.load(pki.folder.parent)) is not None:
-        if not machine.replica:
-            raise ConfigError("this machine has no administrator's certificate: run this on a machine with a replica")
+    machine = MachineSettings.load(pki.folder.parent)
+    if machine is not None and not machine.replica:
+        raise ConfigError("this machine has no administrator's certificate: run this on a machine with a replica")
+    if machine is None and is_machine is None:
+        raise click.UsageError(f"0 certificates of {name} in {pki.folder}; to revoke the name, add --user or --machine")
+    if not may_proceed(f"revoke all certificates of {name} for good", dry_run=dry_run, yes=yes):
+        return
+    if machine is not None:
         await revoke_in_cluster(pki, machine.replicas, name, is_machine)
         if name == ADMIN.name or name == machine.name:
             return  # the running machine needs its files, and replaces the administrator's certificate itself
-    elif is_machine is None:
-        raise click.UsageError(f"0 certificates of {name} in {pki.folder}; to revoke the name, add --user or --machine")
     else:
         pki.revocations().revoking(common_names(name, is_machine), SystemClock().wall_ms()).add_to(pki.revoked_names)
         err.print(
@@ -327,7 +344,7 @@ async def revoked(context: click.Context, output: str) -> None:
 @certs.command()
 @click.option(
     "--days",
-    type=click.IntRange(LEAF_DAYS, 36_500),
+    type=Seconds(f"{LEAF_DAYS}d", "36500d", unit_s=86_400, is_whole=True),
     default=CA_DAYS,
     show_default=True,
     help="How long the authority is valid.",
@@ -354,10 +371,10 @@ async def revoked(context: click.Context, output: str) -> None:
     is_flag=True,
     help="Also end the tokens of all service accounts. Then restart the pods that use the API.",
 )
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def rotate(context: click.Context, /, yes: bool, **options: Any) -> None:
+async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options: Any) -> None:
     """Replace the authority on all machines while applications serve. All users need new kubeconfigs afterwards.
 
     If the command is interrupted or a machine is off, the cluster keeps working: run the command again.
@@ -368,18 +385,21 @@ async def rotate(context: click.Context, /, yes: bool, **options: Any) -> None:
             "run this on a machine of `qd server` or `qd join` that has the authority's key. For other clusters, see "
             "`qd certs init --force`"
         )
-    if not yes and sys.stdin.isatty():
-        click.confirm("Replace the authority, and invalidate the certificates of all users?", abort=True, err=True)
-    await AuthorityRotation(folder, machine, RotationOptions(**options), SystemClock()).run()
+    if may_proceed("replace the authority, and invalidate the certificates of all users", dry_run=dry_run, yes=yes):
+        await AuthorityRotation(folder, machine, RotationOptions(**options), SystemClock()).run()
 
 
 @certs.command()
+@destructive_options
 @click.pass_context
 @coroutine
-async def retire(context: click.Context) -> None:
+async def retire(context: click.Context, dry_run: bool, yes: bool) -> None:
     """Trust only the newest authority. This is the last step of its replacement (`init --force`). Refused while
     certificates of an older authority are in use here."""
     pki = pki_of_command(context)
+    action = f"refuse the certificates of all authorities in {pki.ca} but the newest"
+    if pki.retire(dry_run=True) and not may_proceed(action, dry_run=dry_run, yes=yes):
+        return
     if pki.retire():
         err.print(
             f"{pki.ca} now contains only the newest authority; copy it to the machines and clients that have a copy"

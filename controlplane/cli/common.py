@@ -6,8 +6,8 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import dataclass, replace
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeVar
@@ -26,6 +26,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.tls import Reloader, TlsFiles
 
 if TYPE_CHECKING:
+    from controlplane.cli.kubeconfig import KubeconfigCluster
     from controlplane.client.http_client import HttpClient
 
 __all__ = [
@@ -115,6 +116,7 @@ class CliSettings:
     connect: Callable[[Sequence[str]], Client] | None = None
     namespace: str = ""
     connect_http: Callable[[Sequence[str]], AbstractAsyncContextManager[HttpClient]] | None = None
+    _kubeconfigs: dict[str, KubeconfigCluster | ConfigError] = field(default_factory=dict, init=False, compare=False)
 
     @classmethod
     def said(
@@ -150,7 +152,7 @@ class CliSettings:
         )
 
     def resolve_endpoints(self) -> list[str]:
-        """Return the given endpoints, or those from the environment, or those of the local cluster.
+        """Return the given endpoints, or those of the local cluster, of this machine, or of ``KUBECONFIG``.
 
         Raises:
             ConfigError: there are no endpoints, or one is not HOST:PORT. The message says what to do.
@@ -164,14 +166,43 @@ class CliSettings:
         folder = find_folder()
         if folder is not None:
             return LocalCluster.open(folder).spec.endpoints
+        if (named := self._kubeconfig()) is not None:
+            return list(named.endpoints)
         raise ConfigError(
             f"no cluster: there is no {FOLDER} in this folder or its parents. Start a cluster with "
-            f"`{hints.start()}`, or give the addresses of one with --endpoints HOST:PORT,HOST:PORT or QD_ENDPOINTS"
+            f"`{hints.start()}`, or name one with KUBECONFIG, --endpoints HOST:PORT,HOST:PORT or QD_ENDPOINTS"
         )
 
     def has_cluster(self) -> bool:
-        """Whether the options, the current folder or this machine name a cluster."""
+        """Whether the options, the current folder, this machine or ``KUBECONFIG`` name a cluster that qd can use."""
+        with suppress(ConfigError):
+            if self._kubeconfig() is not None:
+                return True
         return bool(self.endpoints or self.folder or self.tls or find_folder() or self._machine())
+
+    def default_namespace(self) -> str:
+        """Return the given namespace, or that of the kubeconfig if it chooses the cluster, or ``default``."""
+        with suppress(ConfigError):  # the command reports the error when it connects
+            if not self.namespace and (named := self._kubeconfig()) is not None:
+                return named.namespace or "default"
+        return self.namespace or "default"
+
+    def _kubeconfig(self) -> KubeconfigCluster | None:
+        """Return the cluster of ``KUBECONFIG``, unless anything else names a cluster. Raises ConfigError."""
+        files = os.environ.get("KUBECONFIG", "").strip(os.pathsep)
+        if not files or self.endpoints or self.folder or find_folder() or self._machine():
+            return None
+        if files not in self._kubeconfigs:
+            from controlplane.cli.kubeconfig import read_kubeconfig  # a slow import: YAML
+
+            try:
+                self._kubeconfigs[files] = read_kubeconfig(files, self.tls)
+            except ConfigError as error:
+                self._kubeconfigs[files] = ConfigError(f"no cluster here, and qd cannot use KUBECONFIG: {error}")
+        # An error is kept too: after a later success, the command would use the wrong namespace.
+        if isinstance(found := self._kubeconfigs[files], ConfigError):
+            raise found
+        return found
 
     def local_at(self, endpoints: Sequence[str]) -> LocalCluster | None:
         """Return the local cluster, if the endpoints belong to it."""
@@ -247,6 +278,8 @@ class CliSettings:
         belong."""
         if self.tls is not None:
             return self.tls
+        if (named := self._kubeconfig()) is not None:
+            return named.tls
         if (machine := self._machine()) is not None and set(self.endpoints) <= set(machine[0]):
             return machine[1]
         folder = self.folder or find_folder()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from textwrap import indent as indented
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -12,7 +12,11 @@ from controlplane.base.text import printable
 from controlplane.cli.common import coroutine, err, settings_of
 from controlplane.cli.kinds import KindType, discover, kind_of, targets
 from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery
-from controlplane.cli.options import namespace_option
+from controlplane.cli.options import (
+    namespace_option,
+    output_option,
+    print_json,
+)
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient
@@ -70,33 +74,38 @@ def _lines(text: str) -> list[str]:
 @click.argument("what", nargs=-1, type=KindType(), metavar="KIND [NAME]... | KIND/NAME...")
 @namespace_option
 @click.option("--selector", "-l", default="", help="Label selector, instead of names.")
+@output_option
 @click.pass_context
 @coroutine
-async def describe(context: click.Context, what: Sequence[str], namespace: str, selector: str) -> None:
+async def describe(context: click.Context, what: Sequence[str], namespace: str, selector: str, output: str) -> None:
     """Show objects in detail, with their events. Without a name, show all objects of the kind."""
-    separator = ""
+    described: list[Any] = []
     async with settings_of(context).http() as http:
         for info, name in targets(what, await discover(http)):
             for found in (await ObjectQuery(info, namespace, name, "" if name else selector).read(http))[0]:
-                click.echo(separator + await _description(http, found))
-                separator = "\n\n"
-    if not separator:
+                value, text = await _description(http, found, as_table=output != "json")
+                if output != "json":
+                    click.echo(f"\n\n{text}" if described else text)
+                described.append(value)
+    if output == "json":
+        print_json(described)
+    elif not described:
         err.print(f"No resources found in {namespace} namespace.")
 
 
-async def _description(http: HttpClient, found: Found) -> str:
+async def _description(http: HttpClient, found: Found, *, as_table: bool) -> tuple[dict[str, Any], str]:
+    """Return an object with its related objects, as a value and as text."""
     obj, meta, kind = found.obj, found.obj["metadata"], (found.info.api_version, found.info.kind)
     if kind == ("v1", "Secret"):  # as by kubectl, show only the sizes of the values
         obj["data"] = {key: f"{len(text.rstrip('=')) * 3 // 4} bytes" for key, text in obj.get("data", {}).items()}
+        meta["annotations"] = {key: text for key, text in meta.get("annotations", {}).items() if key not in _HIDDEN}
+    value: dict[str, Any] = {"object": obj}
     lines = outline(obj)
-    if kind == ("v1", "Node"):
-        lines.append(await _related(http, "Pods", "", f"spec.nodeName={meta['name']}"))
+    pods = [("Pods", "", f"spec.nodeName={meta['name']}")] if kind == ("v1", "Node") else []
     about = f"involvedObject.kind={found.info.kind},involvedObject.name={meta['name']}"
-    return "\n".join([*lines, await _related(http, "Events", meta.get("namespace", "default"), about)])
-
-
-async def _related(http: HttpClient, title: str, namespace: str, fields: str) -> str:
-    found, _ = await ObjectQuery(kind_of(title), namespace, fields=fields, as_table=True).read(http)
-    if not found:
-        return f"{title}:  <none>"
-    return f"{title}:\n{indented(ObjectPrinter(namespaces=not namespace).rows(found), '  ')}"
+    for title, namespace, fields in (*pods, ("Events", meta.get("namespace", "default"), about)):
+        related, _ = await ObjectQuery(kind_of(title), namespace, fields=fields, as_table=as_table).read(http)
+        value[title.lower()] = [one.obj for one in related]
+        rows = f"\n{indented(ObjectPrinter(namespaces=not namespace).rows(related), '  ')}" if related else "  <none>"
+        lines.append(f"{title}:{rows}")
+    return value, "\n".join(lines)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
@@ -14,6 +14,10 @@ from controlplane.base.options import split_address
 from controlplane.base.text import printable
 from controlplane.cli.bundle import write_bundle
 from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.cli.options import (
+    output_option,
+    print_report,
+)
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.doctor.checkup import check_up, role_of_machine
 from controlplane.local.cluster import LocalCluster
@@ -39,10 +43,11 @@ _NAME_WIDTH = 17
     type=click.Path(path_type=Path, dir_okay=False),
     help="Also write status, settings and logs without secrets to this .tar.gz file, for a bug report.",
 )
+@output_option
 @click.pass_context
 @coroutine
 async def doctor(
-    context: click.Context, other: str | None, data_dir: Path | None, port: int | None, bundle: Path | None
+    context: click.Context, other: str | None, data_dir: Path | None, port: int | None, bundle: Path | None, output: str
 ) -> None:
     """Check this machine, before or after it joins a cluster. Nothing is changed.
 
@@ -54,14 +59,16 @@ async def doctor(
         raise ConfigError(f"cannot write {bundle}: the folder {bundle.parent} does not exist")
     folder = (data_dir or settings.folder or (None if other else find_folder()) or default_folder()).absolute()
     role = _role(folder, other, port)
-    lines, problems = [], 0
+    lines, reports, problems = [], [], 0
     checks = check_up(role, Host())
     while (result := await asyncio.to_thread(next, checks, None)) is not None:
         problems += len(result[1].defects)
+        reports.append({"name": result[0], "ok": not result[1].defects, **asdict(result[1])})
         for line in _lines(*result):
             lines.append(line)
-            click.echo(line)
-    click.echo(f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status")
+            click.echo(line, err=output == "json")
+    summary = f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status"
+    print_report(output, {"problems": problems, "checks": reports}, summary)
     if bundle is not None:
         names = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))
         err.print(f"wrote {bundle} with {len(names)} files. Credentials are removed; names and addresses are not")

@@ -5,13 +5,21 @@ from __future__ import annotations
 import click
 
 from controlplane.base.failpoints import FAILPOINTS, VARIABLE
+from controlplane.cli.options import (
+    output_option,
+    print_json,
+)
 
 __all__ = ["failpoints"]
 
 
 @click.command()
-def failpoints() -> None:
+@output_option
+def failpoints(output: str) -> None:
     """List the failpoints. Tests use them to make a replica fail at a certain point."""
+    if output == "json":
+        print_json([{"name": name, "moment": moment} for name, moment in FAILPOINTS.items()])
+        return
     width = max(map(len, FAILPOINTS))
     for name, moment in FAILPOINTS.items():
         click.echo(f"{name:<{width}}  {moment}")

@@ -69,7 +69,7 @@ async def forecast(
     The forecast names Services without endpoints, pods that fit nowhere, stranded volumes, budgets that block a drain,
     and a lost majority. It covers all namespaces. Name machines or zones to see all of their findings.
 
-    If qd finds no cluster of its own, it reads the cluster of the variable KUBECONFIG.
+    If qd finds no cluster of its own, it reads the cluster of the variable KUBECONFIG, which may be any Kubernetes.
     """
     settings = settings_of(context)
     context.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))

@@ -11,8 +11,13 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError
 from controlplane.cli.common import Client, coroutine, err, settings_of
 from controlplane.cli.kinds import BUILT_IN, KindType, discover, kind_of, targets
-from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery
-from controlplane.cli.options import all_namespaces_option, namespace_option
+from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery, listing_order
+from controlplane.cli.options import (
+    all_namespaces_option,
+    namespace_option,
+    output_option,
+    print_report,
+)
 from controlplane.cli.tables import table
 from controlplane.client import ExpiredError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
@@ -141,12 +146,16 @@ async def follow(http: HttpClient, printer: ObjectPrinter, chosen: ObjectQuery, 
 @all_namespaces_option
 @click.option("--for", "target", default="", metavar="KIND/NAME", help="Only events about this object.")
 @click.option("--watch", "-w", is_flag=True, help="Print events as they happen.")
+@output_option
 @click.pass_context
 @coroutine
-async def events(context: click.Context, namespace: str, all_namespaces: bool, target: str, watch: bool) -> None:
+async def events(
+    context: click.Context, namespace: str, all_namespaces: bool, target: str, watch: bool, output: str
+) -> None:
     """List events, oldest first."""
-    scope, printer = "" if all_namespaces else namespace, ObjectPrinter(namespaces=all_namespaces)
-    chosen = ObjectQuery(kind_of("events"), scope, as_table=True)
+    form = None if output == "table" else "json-lines" if watch else "json"
+    scope, printer = "" if all_namespaces else namespace, ObjectPrinter(form, namespaces=all_namespaces)
+    chosen = ObjectQuery(kind_of("events"), scope, as_table=printer.tabular)
     async with settings_of(context).http() as http:
         if target:
             info, name = targets([target], await discover(http))[0]
@@ -154,7 +163,7 @@ async def events(context: click.Context, namespace: str, all_namespaces: bool, t
                 raise ConfigError(f"--for {target}: must be KIND/NAME, such as pod/web-1")
             chosen = chosen._replace(fields=f"involvedObject.kind={info.kind},involvedObject.name={name}")
         found, version = await chosen.read(http)
-        printer.show(found)
+        printer.show(sorted(found, key=listing_order), as_list=not watch)
         if watch:
             await follow(http, printer, chosen, version)
         elif not found:
@@ -162,9 +171,10 @@ async def events(context: click.Context, namespace: str, all_namespaces: bool, t
 
 
 @click.command("api-resources")
+@output_option
 @click.pass_context
 @coroutine
-async def api_resources(context: click.Context) -> None:
+async def api_resources(context: click.Context, output: str) -> None:
     """List the kinds that the cluster serves. Without a cluster, list the most common ones."""
     try:
         async with settings_of(context).http() as http:
@@ -176,4 +186,9 @@ async def api_resources(context: click.Context) -> None:
     for info, (short_names, _) in served.items():
         cells = [info.resource, ",".join(short_names), info.api_version, str(info.namespaced).lower(), info.kind]
         rows.setdefault(info.qualified, cells)
-    click.echo(table(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], list(rows.values())))
+    listed = [
+        {"name": name, "short_names": short.split(",") if short else [], "api_version": version, "kind": kind,
+         "namespaced": namespaced == "true"}
+        for name, short, version, namespaced, kind in rows.values()
+    ]  # fmt: skip
+    print_report(output, listed, table(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], list(rows.values())))

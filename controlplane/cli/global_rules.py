@@ -280,7 +280,7 @@ RULES: Final[dict[str, CommandRules]] = {
     "rebalance": replace(_NAMESPACED, namespace=_if("auto", Refusal("--auto applies to the whole cluster"), HONOURED)),
     # the cluster and its nodes
     **_all(_CLUSTER, "status", "api-resources", "api-address", "cordon", "uncordon", "leader move", "store move"),
-    **_verbs(_CLUSTER, "address", "add list remove"),
+    **_verbs(_CLUSTER, "address", "add api list remove"),
     **_verbs(_CLUSTER, "member", "add list promote remove update"),
     **_verbs(_CLUSTER, "token", "create list revoke"),
     "drain": _whole_cluster("it evicts the pods of all namespaces from the node"),

@@ -16,6 +16,12 @@ from rich.filesize import decimal
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import coroutine, fail, find_folder, settings_of
+from controlplane.cli.options import (
+    destructive_options,
+    may_proceed,
+    output_option,
+    print_report,
+)
 from controlplane.cli.tables import table
 from controlplane.machine.settings import default_folder
 
@@ -28,20 +34,24 @@ _ID_DIGITS: Final = 12
 
 
 @click.group(invoke_without_command=True)
+@output_option
 @click.pass_context
-def images(context: click.Context) -> None:
+def images(context: click.Context, output: str) -> None:
     """List the images of the nodes on this machine, pull images, and remove them.
 
     Nodes that run containers have the images of their runtime: use `crictl images` there.
     """
     if context.invoked_subcommand is None:
-        context.invoke(list_images)
+        context.invoke(list_images, output=output)
+    elif output == "json":
+        raise click.UsageError("-o json belongs after the command: qd images list -o json")
 
 
 @images.command("list")
+@output_option
 @click.pass_context
 @coroutine
-async def list_images(context: click.Context) -> None:
+async def list_images(context: click.Context, output: str) -> None:
     """List images, with the nodes that have them."""
     rows: dict[tuple[str, str, int], list[str]] = {}
     for answer in await _ask_all(context, "GET", ""):
@@ -52,7 +62,8 @@ async def list_images(context: click.Context) -> None:
         (name, digest.partition(":")[2][:_ID_DIGITS], decimal(size) if size else "-", ",".join(sorted(nodes)))
         for (name, digest, size), nodes in sorted(rows.items())
     ]
-    click.echo(table(("IMAGE", "ID", "SIZE", "NODES"), shown) if shown else "No images found.")
+    listed = [{"name": name, "id": digest, "bytes": size, "nodes": on} for (name, digest, size), on in rows.items()]
+    print_report(output, listed, table(("IMAGE", "ID", "SIZE", "NODES"), shown) if shown else "No images found.")
 
 
 @images.command()
@@ -68,10 +79,15 @@ async def pull(context: click.Context, names: Sequence[str]) -> None:
 
 @images.command("rm")
 @click.argument("names", nargs=-1, required=True, metavar="IMAGE...")
+@destructive_options
 @click.pass_context
 @coroutine
-async def remove(context: click.Context, names: Sequence[str]) -> None:
+async def remove(context: click.Context, names: Sequence[str], dry_run: bool, yes: bool) -> None:
     """Remove images that no container uses from all nodes of this machine."""
+    nodes = ", ".join(answer["node"] for answer in await _ask_all(context, "GET", ""))
+    action = f"remove {', '.join(names)} from {nodes}, where present and not in use"
+    if not may_proceed(action, dry_run=dry_run, yes=yes):
+        return
     for name in names:
         for answer in await _ask_all(context, "DELETE", name):
             click.echo(f"{name} removed from {answer['node']}")

@@ -13,6 +13,9 @@ from typing import Any
 import click
 
 from controlplane.base.system import exit_unless_linux, is_linux
+from controlplane.cli.options import (
+    hidden_alias,
+)
 
 __all__ = ["LazyGroup"]
 
@@ -21,7 +24,8 @@ class LazyGroup(click.Group):
     """A group of commands.
 
     Args:
-        table: maps each command's name to its module, its attribute there, and one line of help.
+        table: maps each command's name to its module, its attribute there, and one line of help. Without that line,
+            the name is a hidden alias.
         hints: maps names of missing commands to advice on what to use instead.
         linux_only: the commands that other systems refuse, and never import.
         sections: maps each heading of the help to the names of its commands. Other commands come last.
@@ -58,7 +62,7 @@ class LazyGroup(click.Group):
         if cmd_name in self._linux_only and not is_linux():
             return click.Command(cmd_name, help=summary)  # for shell completion; resolve_command refuses to run it
         command: click.Command = getattr(importlib.import_module(module), attribute)
-        return command
+        return command if summary else hidden_alias(command)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -79,7 +83,8 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help lines of the table, so that showing the help imports no command."""
-        others = [name for name in self._table if all(name not in names for names in self._sections.values())]
+        shown = [name for name, (_, _, summary) in self._table.items() if summary]
+        others = [name for name in shown if all(name not in names for names in self._sections.values())]
         width = max(map(len, self._table))
         for heading, names in {**self._sections, "Other commands" if self._sections else "Commands": others}.items():
             with formatter.section(heading):
@@ -95,6 +100,8 @@ def _plain_switches(command: click.Command, words: list[str]) -> list[str]:
         if word == "--":
             return found + words[number:]
         name, separator, value = word.partition("=")
+        if name == "--dry-run":  # kubectl's values
+            value = {"client": "true", "server": "true", "none": "false"}.get(value, value)
         if not separator or name not in off or value.lower() not in ("true", "false"):
             found.append(word)
         elif value.lower() == "true":

@@ -16,6 +16,9 @@ from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.text import printable
 from controlplane.cli.common import CliSettings
 from controlplane.cli.live_view import live_view
+from controlplane.cli.options import (
+    print_json,
+)
 from controlplane.cli.tables import table
 from controlplane.console.machine import state_of
 
@@ -30,12 +33,16 @@ _SECONDS: Final = 60
 _PROBLEMS_MAX: Final = 5
 
 
-async def follow(settings: CliSettings) -> None:
+async def follow(settings: CliSettings, *, as_json: bool = False) -> None:
     """Show the status until cancelled. A terminal shows everything. If the output is piped, one line is printed every
     second."""
     clock, terminal = SystemClock(), Console(highlight=False)
 
     async def show() -> None:
+        while as_json:
+            await clock.sleep(_PERIOD_PIPED_S)
+            now = live.sections()
+            print_json({"at_ms": clock.wall_ms(), **now["serving"], "replicas": now["replicas"]}, is_stream=True)
         if not terminal.is_terminal:
             while True:
                 await clock.sleep(_PERIOD_PIPED_S)

@@ -35,7 +35,7 @@ async def live_view(
             ReplicaMonitor(settings.resolve_endpoints(), settings.credentials(), history, clock, explain),
             history,
             machine=machine,
-            namespace=settings.namespace or "default",
+            namespace=settings.default_namespace(),
             clock=clock,
             rand=SystemRand(),
             forecasts=forecasts,

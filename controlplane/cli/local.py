@@ -16,6 +16,13 @@ from controlplane.cli.bring_up import bring_up
 from controlplane.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.local_restore import restore_local
+from controlplane.cli.options import (
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+    print_report,
+)
 from controlplane.cli.tables import table
 from controlplane.cli.waiting import POLL_S
 from controlplane.client import GrpcClient, NotFoundError
@@ -83,9 +90,10 @@ def local() -> None:
 @click.option(
     "--timeout",
     "timeout_s",
+    type=Seconds(),
     default=60.0,
     show_default=True,
-    help="How long to wait until the cluster serves, in seconds.",
+    help="How long to wait until the cluster serves.",
 )
 @click.pass_context
 @coroutine
@@ -187,12 +195,16 @@ async def _show(settings: CliSettings, cluster: LocalCluster) -> None:
 
 @local.command()
 @click.option("--destroy", is_flag=True, help="Also remove the data.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def down(context: click.Context, destroy: bool) -> None:
+async def down(context: click.Context, destroy: bool, dry_run: bool, yes: bool) -> None:
     """Stop every process of the cluster. `up` starts it again with the same data."""
     cluster = settings_of(context).local()
     count = len(cluster.running())
+    action = f"stop {count} processes" + (f", and delete {cluster.root} with all data and volumes" if destroy else "")
+    if not may_proceed(action, dry_run=dry_run, yes=yes or not destroy):
+        return
     for name in cluster.down():
         err.print(f"{name} did not stop in time and was killed")
     err.print(f"stopped {count} processes" if count else "nothing was running")
@@ -202,29 +214,32 @@ async def down(context: click.Context, destroy: bool) -> None:
 
 
 @local.command()
+@output_option
 @click.pass_context
 @coroutine
-async def env(context: click.Context) -> None:
+async def env(context: click.Context, output: str) -> None:
     """Print the environment for kubectl, etcdctl and qd: eval "$(qd local env)"."""
     cluster = settings_of(context).local()
-    for name, value in etcdctl.environment(cluster).items():
-        click.echo(f"export {name}={shlex.quote(value)}")
     shared = await shared_address(cluster, timeout_s=_SHARED_WAIT_S) if cluster.running() else None
-    click.echo(f"export KUBECONFIG={shlex.quote(str(write_kubeconfig(cluster, shared)))}")
-    click.echo(f"export QD_FOLDER={shlex.quote(str(cluster.root.resolve()))}")
+    own = {"KUBECONFIG": str(write_kubeconfig(cluster, shared)), "QD_FOLDER": str(cluster.root.resolve())}
+    values = {**etcdctl.environment(cluster), **own}
+    print_report(output, values, "\n".join(f"export {name}={shlex.quote(value)}" for name, value in values.items()))
 
 
 @local.command("status")
+@output_option
 @click.pass_context
 @coroutine
-async def local_status(context: click.Context) -> None:
+async def local_status(context: click.Context, output: str) -> None:
     """List the processes of the cluster, running or not."""
     cluster = settings_of(context).local()
     rows = []
     for name in cluster.names:
         pid = cluster.processes.pid(name)
-        rows.append([name, "running" if pid else "stopped", str(pid or "-"), str(cluster.processes.log_path(name))])
-    click.echo(table(["NAME", "STATE", "PID", "LOG"], rows))
+        log = str(cluster.processes.log_path(name))
+        rows.append({"name": name, "state": "running" if pid else "stopped", "pid": pid, "log": log})
+    cells = [[str(value or "-") for value in row.values()] for row in rows]
+    print_report(output, rows, table(["NAME", "STATE", "PID", "LOG"], cells))
 
 
 @local.command()
@@ -282,20 +297,21 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
         raise ProcessError(f"{name} does not run")
 
 
-@local.command()
+@local.command(hidden=True)
 @click.argument("path", type=click.Path(exists=True, path_type=Path))
-@click.option("--yes", is_flag=True, help="Do not ask before the replicas' data directories are replaced.")
-@click.option("--timeout", "timeout_s", default=60.0, show_default=True, help="Seconds to wait until it serves.")
+@click.option("--timeout", "timeout_s", type=Seconds(), default=60.0, show_default=True, help="How long to wait.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def restore(context: click.Context, path: Path, yes: bool, timeout_s: float) -> None:
+async def restore(context: click.Context, path: Path, yes: bool, timeout_s: float, dry_run: bool) -> None:
     """Bring the control plane back from a snapshot: new data directories for all replicas, then start them.
 
     Refused while a replica runs. Agents and pods keep running. With an etcd cluster as the store, the file is one of
     `etcdctl snapshot save`. The replaced data stays in a folder before-restore-N. To go back, give that folder as PATH,
     even while the replicas run.
     """
-    await restore_local(settings_of(context).local(), path, said=str(path), yes=yes, timeout_s=timeout_s)
+    cluster = settings_of(context).local()
+    await restore_local(cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s)
 
 
 @local.command("add-node")
@@ -311,12 +327,16 @@ async def add_node(context: click.Context) -> None:
 
 @local.command("remove-node")
 @click.argument("name", metavar="PROCESS")
+@destructive_options
 @click.pass_context
 @coroutine
-async def remove_node(context: click.Context, name: str) -> None:
+async def remove_node(context: click.Context, name: str, dry_run: bool, yes: bool) -> None:
     """Stop a node agent with its pods, delete what it has, volumes too, and its Node object."""
     settings = settings_of(context)
     cluster = settings.local()
+    action = f"remove the node {cluster.node(name).name} with its pods and volumes"
+    if not may_proceed(action, dry_run=dry_run, yes=yes):
+        return
     cluster.remove_node(name)
     client = GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials())
     try:

@@ -13,10 +13,11 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-import click
-
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
+from controlplane.cli.options import (
+    may_proceed,
+)
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import next_folder, save_kept_state
@@ -27,16 +28,22 @@ __all__ = ["restore_local"]
 
 
 async def restore_local(
-    cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0
-) -> None:
-    """Restore a local cluster, for ``qd local restore``, and for ``qd snapshot restore`` if no replica is running.
+    cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0,
+    dry_run: bool = False,
+) -> None:  # fmt: skip
+    """Restore a local cluster, for ``qd snapshot restore`` if no replica is running.
     ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
     has the data that an earlier restore replaced."""
     cluster.refuse_if_moved("a restore")
     if cluster.spec.store and not (await asyncio.to_thread(path.is_dir) or is_bolt_file(path)):
         raise ConfigError(f"etcd cannot read {said}: restore it into a cluster with the built-in store, and move that")
-    if not yes:
-        click.confirm(f"Replace the data of {len(cluster.spec.replicas)} replicas with {said}?", abort=True, err=True)
+    if dry_run and not cluster.spec.store and not await asyncio.to_thread(path.is_dir):
+        from controlplane.recovery.restore import plan_of  # a slow import
+
+        await asyncio.to_thread(plan_of, path)  # refuses a damaged file
+    action = f"replace the data of {len(cluster.spec.replicas)} replicas with {said}"
+    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+        return
     kept = next_folder(cluster)
     try:
         with tempfile.TemporaryDirectory(dir=cluster.root) as scratch:
@@ -44,7 +51,7 @@ async def restore_local(
             await _restore(cluster, file, force=force, timeout_s=timeout_s)
     finally:
         if kept.exists():
-            undo = shlex.join(["qd", "--folder", str(cluster.root), "local", "restore", str(kept), "--yes"])
+            undo = shlex.join(["qd", "--folder", str(cluster.root), "snapshot", "restore", str(kept), "--yes"])
             err.print(f"the replaced data is kept. To go back: {undo}")
 
 

@@ -21,7 +21,7 @@ from controlplane.cli.options import offer_namespaces
 
 __all__ = ["cli", "main"]
 
-#: Maps each command's name to its module, its attribute there, and one line of help.
+#: Maps each command's name to its module, its attribute there, and one line of help, which an alias lacks.
 _COMMANDS: dict[str, tuple[str, str, str]] = {
     "server": ("controlplane.cli.server", "server", "Start a new cluster on this machine, or run the machine again"),
     "join": ("controlplane.cli.join", "join", "Add this machine to a running cluster"),
@@ -29,8 +29,8 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "upgrade": ("controlplane.cli.upgrade", "upgrade", "Upgrade this machine to the installed release"),
     "doctor": ("controlplane.cli.doctor", "doctor", "Check this machine, or collect logs for a bug report"),
     "uninstall": ("controlplane.cli.uninstall", "uninstall", "Remove this machine and all its data"),
-    "api-address": ("controlplane.cli.api_address", "api_address", "Give the API an address that survives machines"),
-    "address": ("controlplane.cli.address", "address", "Give applications addresses that survive machines"),
+    "api-address": ("controlplane.cli.api_address", "api_address", ""),
+    "address": ("controlplane.cli.address", "address", "Give the API and applications addresses that survive machines"),
     "get": ("controlplane.cli.get", "get", "Show objects, as a table, YAML or JSON"),
     "describe": ("controlplane.cli.describe", "describe", "Show one object in full, with its events"),
     "apply": ("controlplane.cli.write", "apply", "Create or update objects from manifests"),
@@ -76,7 +76,7 @@ _SECTIONS = {
     "Start here": ("local", "examples", "apply", "get", "status", "console"),
     "Test applications, operators and clusters": ("chaos", "forecast", "operator", "envtest", "verify", "failpoints"),
     "Work with objects": ("describe", "logs", "events", "scale", "rollout", "delete", "api-resources"),
-    "Set up machines": ("server", "token", "join", "address", "api-address", "doctor", "upgrade", "uninstall"),
+    "Set up machines": ("server", "token", "join", "address", "doctor", "upgrade", "uninstall"),
     "Maintain nodes": ("cordon", "uncordon", "drain", "rebalance", "images"),
     "Maintain the control plane": ("member", "leader", "store", "certs", "prometheus"),
     "Back up and recover": ("backup", "snapshot", "diff", "recover"),
@@ -120,7 +120,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     envvar="QD_ENDPOINTS",
     show_envvar=True,
     metavar="HOST:PORT,...",
-    help="Client endpoints of the replicas. Default: the local cluster of this folder.",
+    help="Client endpoints of the replicas. Default: the cluster of this folder, this machine or KUBECONFIG.",
 )
 @click.option(
     "--folder",
@@ -162,6 +162,9 @@ def cli(context: click.Context, /, **said: Any) -> None:
     commands are also here, for machines without it.
 
     A command refuses an option below if it cannot honour it, and ignores that option's variable.
+
+    Commands that report have -o json. Commands that destroy have --dry-run, and ask on a terminal unless you add --yes.
+    Durations look like 90 (seconds), 500ms, 5m, 1h30m or 7d.
     """
     from controlplane.cli.common import CliSettings
 

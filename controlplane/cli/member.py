@@ -15,7 +15,13 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
-from controlplane.cli.options import Seconds, output_option
+from controlplane.cli.options import (
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+    text_as_progress,
+)
 from controlplane.cli.tables import table
 from controlplane.client.interface import ApiError
 from controlplane.client.members_client import MembersClient
@@ -217,9 +223,10 @@ async def update(context: click.Context, which: str, peer: str, output: str) -> 
 @member.command()
 @click.argument("which", metavar="NAME|ID")
 @output_option
+@destructive_options
 @click.pass_context
 @coroutine
-async def remove(context: click.Context, which: str, output: str) -> None:
+async def remove(context: click.Context, which: str, output: str, dry_run: bool, yes: bool) -> None:
     """Remove a member for good. Its replica stops, and cannot return with its old data.
 
     The certificates of a machine of `qd server` or `qd join` are revoked.
@@ -230,9 +237,13 @@ async def remove(context: click.Context, which: str, output: str) -> None:
     async with _client(settings) as client:
         gone, tls = await _find(client, which), await machine_credentials(settings)
         others = [_address(one.clientURLs) for one in await client.members() if one.clientURLs and one.ID != gone.ID]
-        await client.remove(gone.ID)
-        err.print(f"member {gone.name or which} ({gone.ID:x}) removed")
-        if tls is not None and gone.name:
+        action = f"remove member {gone.name or which} for good" + (", and revoke its certificates" if tls else "")
+        with text_as_progress(output):
+            proceeds = may_proceed(action, dry_run=dry_run, yes=yes)
+        if proceeds:
+            await client.remove(gone.ID)
+            err.print(f"member {gone.name or which} ({gone.ID:x}) removed")
+        if proceeds and tls is not None and gone.name:
             await revoke_removed(others, tls, [gone.name])
             err.print("it also had the keys of an administrator: if others can read its disk, run `qd certs rotate`")
         if output == "json":

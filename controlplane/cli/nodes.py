@@ -11,7 +11,11 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.move import check_movable, move_living, volumes_on
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.eviction import NodeEviction, is_daemon, is_replaced, pods_of_node
-from controlplane.cli.options import Seconds
+from controlplane.cli.options import (
+    Seconds,
+    confirm,
+    destructive_options,
+)
 from controlplane.kube.backups import claim_of
 from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import claims_of
@@ -67,8 +71,8 @@ async def uncordon(context: click.Context, nodes: Sequence[str]) -> None:
 @click.option(
     "--grace-period",
     "grace_period_s",
-    type=int,
-    help="Seconds that each pod gets to stop; default: the pod's own setting.",
+    type=Seconds(is_whole=True, may_be_unset=True),
+    help="Time that each pod gets to stop; default: the pod's own setting.",
 )
 @click.option(
     "--timeout", "timeout_s", type=Seconds(), default=120.0, show_default=True, help="Time limit of the drain."
@@ -83,7 +87,7 @@ async def uncordon(context: click.Context, nodes: Sequence[str]) -> None:
     is_flag=True,
     help="Also move persistent volumes to other nodes, through the backups, without loss.",
 )
-@click.option("--dry-run", is_flag=True, help="Only print the forecast and the pods to evict; change nothing.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def drain(
@@ -94,6 +98,7 @@ async def drain(
     force: bool,
     ignore_daemonsets: bool,
     delete_emptydir_data: bool,
+    yes: bool,
     move_volumes: bool = False,
     dry_run: bool = False,
 ) -> None:
@@ -108,6 +113,7 @@ async def drain(
         await client.get(Node, name)  # a wrong name or an unreachable cluster needs no forecast
         await announce_drain(settings_of(context), client, name, moves_volumes=move_volumes)
         if not dry_run:
+            confirm(f"Cordon {name}, and evict its pods?", yes=yes)
             await _mark(client, name, unschedulable=True)
         state = f"node/{name} {'is unchanged (dry run)' if dry_run else 'stays cordoned'}"
         pods = await pods_of_node(client, name)

@@ -18,7 +18,7 @@ from controlplane.kube.kinds import KindInfo
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient
 
-__all__ = ["Found", "ObjectPrinter", "ObjectQuery"]
+__all__ = ["Found", "ObjectPrinter", "ObjectQuery", "listing_order"]
 
 
 class Found(NamedTuple):
@@ -82,7 +82,7 @@ class ObjectPrinter:
     """Prints objects in one format. A table keeps the widths of its columns between calls, as a watch needs.
 
     Args:
-        output: None (table), ``wide``, ``json``, ``yaml`` or ``name``.
+        output: None (table), ``wide``, ``json``, ``json-lines``, ``yaml`` or ``name``.
         namespaces, headers: whether tables have a NAMESPACE column, and a heading row.
         kind_in_name: whether names have the form ``pod/web-1``.
     """
@@ -112,8 +112,8 @@ class ObjectPrinter:
         click.echo(text, nl=bool(text))
 
     def _document(self, document: dict[str, Any]) -> str:
-        if self._output == "json":
-            return json.dumps(document, indent=4)
+        if self._output in ("json", "json-lines"):
+            return json.dumps(document, indent=4 if self._output == "json" else None)
         separator, self._separator = self._separator, "---\n"
         return separator + dump_yaml(document).rstrip()
 
@@ -124,7 +124,7 @@ class ObjectPrinter:
             headings = [name.upper() for name, _ in self._cells(found[0], found[0].columns)]
             self._tables[info] = Table(headings, headings_shown=self._headers), found[0].columns
         table, columns = self._tables[info]
-        return table.add([[cell for _, cell in self._cells(one, columns)] for one in sorted(found, key=_order)])
+        return table.add([[cell for _, cell in self._cells(one, columns)] for one in sorted(found, key=listing_order)])
 
     def _cells(self, found: Found, columns: Sequence[dict[str, Any]]) -> list[tuple[str, str]]:
         texts = [one if isinstance(one, str) else "" if one is None else json.dumps(one) for one in found.cells]
@@ -142,7 +142,8 @@ class ObjectPrinter:
         ]
 
 
-def _order(found: Found) -> tuple[str, str]:
+def listing_order(found: Found) -> tuple[str, str]:
+    """Return the key that sorts events by time, and other objects by name."""
     obj, meta = found.obj, found.obj["metadata"]
     if found.info.kind == "Event":
         return obj.get("lastTimestamp") or obj.get("eventTime") or meta["creationTimestamp"], meta["name"]

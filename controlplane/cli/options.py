@@ -1,20 +1,39 @@
-"""Options and argument types that several commands share."""
+"""The options and conventions that all commands share.
+
+A command that reports has ``output_option``. A command that destroys has ``destructive_options``, and calls
+:func:`may_proceed` or :func:`confirm` before its first change. Every duration has the type :class:`Seconds`.
+"""
 
 from __future__ import annotations
 
-import re
+import copy
+import json
+import math
+import os
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
+from dataclasses import dataclass
+from typing import Any
 
 import click
 
-__all__ = ["Seconds", "all_namespaces_option", "namespace_option", "offer_namespaces", "output_option"]
+from controlplane.base.options import parse_seconds
+from controlplane.base.text import printable
+
+__all__ = [
+    "Seconds", "all_namespaces_option", "confirm", "destructive_options", "has_terminal", "hidden_alias", "may_proceed",
+    "namespace_option", "offer_namespaces", "output_option", "print_json", "print_report", "text_as_progress",
+]  # fmt: skip
 
 
 def _namespace() -> str:
-    """Return the namespace that was given before the sub-command, as kubectl also allows."""
+    """Return the namespace that was given before the sub-command, as kubectl also allows, or in the kubeconfig."""
     from controlplane.cli.common import CliSettings
 
     settings = click.get_current_context().find_object(CliSettings)
-    return (settings.namespace if settings is not None else "") or "default"
+    return settings.default_namespace() if settings is not None else "default"
 
 
 def offer_namespaces(context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -33,25 +52,107 @@ namespace_option = click.option(
 )
 all_namespaces_option = click.option("--all-namespaces", "-A", is_flag=True, help="Every namespace.")
 output_option = click.option(
-    "--output", "-o", type=click.Choice(["table", "json"]), default="table", show_default=True
-)  # fmt: skip
-
-_UNITS_S = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
-_PART = re.compile(r"(\d+(?:\.\d+)?)(ms|h|m|s)")
+    "--output", "-o", type=click.Choice(["table", "json"]), default="table", show_default=True, help="Output format."
+)
 
 
+def print_json(value: object, *, is_stream: bool = False) -> None:
+    """Print a JSON document. In a stream, each document is one line."""
+    click.echo(json.dumps(value, indent=None if is_stream else 2))
+
+
+def print_report(output: str, value: object, text: str) -> None:
+    """Print the value for ``-o json``, and otherwise the text."""
+    click.echo(json.dumps(value, indent=2) if output == "json" else text)
+
+
+def text_as_progress(output: str) -> AbstractContextManager[object]:
+    """For ``-o json``, send the text that a block prints to standard error."""
+    return redirect_stdout(sys.stderr) if output == "json" else ExitStack()
+
+
+def destructive_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--dry-run`` and ``--yes``."""
+    dry_run = click.option("--dry-run", is_flag=True, help="Only show what would be done, and change nothing.")
+    return dry_run(click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")(command))
+
+
+def has_terminal() -> bool:
+    """Whether a person can see a question and answer it. A script that captures the output may still pass on its
+    terminal as standard input, and a background job would be stopped if it read from there."""
+    if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # the terminal has no job control over this process
+        return True
+
+
+def confirm(question: str, *, yes: bool = False, in_scripts: bool = False) -> None:
+    """Ask on a terminal, unless ``yes``. End the command with exit code 1 if the user declines.
+
+    Args:
+        in_scripts: also ask without a terminal, so that a script needs ``--yes`` or an answer on standard input.
+    """
+    if yes or not (in_scripts or has_terminal()):
+        return
+    with ExitStack() as stack:
+        # With asyncio's handler, Ctrl-C would not end the question. Only the main thread can replace it.
+        with suppress(ValueError):
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+        try:
+            click.confirm(printable(question), abort=True, err=True)
+        except click.Abort:
+            if not has_terminal():
+                click.echo("\nwithout a terminal, confirm with --yes", err=True)
+            raise
+
+
+def may_proceed(action: str, *, dry_run: bool, yes: bool, in_scripts: bool = False) -> bool:
+    """Print an action such as "remove member r2" and return False in a dry run. Otherwise :func:`confirm` it."""
+    if dry_run:
+        click.echo(printable(f"would {action} (dry run)"))
+    else:
+        confirm(f"{action[0].upper()}{action[1:]}?", yes=yes, in_scripts=in_scripts)
+    return not dry_run
+
+
+def hidden_alias(command: click.Command) -> click.Command:
+    """Return a copy of a command that the help, the manual and completion leave out."""
+    alias = copy.copy(command)
+    alias.hidden = True
+    return alias
+
+
+@dataclass(eq=False)
 class Seconds(click.ParamType[float]):
-    """A duration in seconds (``90``) or in kubectl's format (``90s``, ``1m30s``, ``500ms``)."""
+    """A duration, such as ``90``, ``500ms``, ``1h30m`` or ``7d``.
+
+    Attributes:
+        least, most: the limits, as durations.
+        unit_s: the unit of a plain number and of the result, for an option such as ``--days``.
+        is_whole: round up to an integer.
+        may_be_unset: accept a negative integer, with which kubectl asks for the default.
+        ignores_case: accept ``5M``. Where a user may mean months, that would be dangerous.
+    """
 
     name = "duration"
+    least: str = "0"
+    most: str = ""
+    unit_s: int = 1
+    is_whole: bool = False
+    may_be_unset: bool = False
+    ignores_case: bool = False
 
     def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the seconds. Fails with a usage error that shows the allowed formats."""
-        if isinstance(value, (int, float)):
-            return float(value)
-        if re.fullmatch(r"\d+(\.\d+)?", value):
-            return float(value)
-        parts = _PART.findall(value)
-        if not parts or "".join(number + unit for number, unit in parts) != value:
-            self.fail(f"{value!r} is not a duration; write 90, 90s or 1m30s", param, ctx)
-        return sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+        """Return the number of units. Fails with a usage error that shows the allowed formats."""
+        text = str(value).lower() if self.ignores_case else str(value)
+        if self.may_be_unset and text.startswith("-") and text[1:].isdecimal():
+            return -1
+        try:
+            seconds = parse_seconds(text, self.unit_s)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if not parse_seconds(self.least) <= seconds <= parse_seconds(self.most or seconds):
+            self.fail(f"{text}: must be between {self.least} and {self.most or '1000 years'}", param, ctx)
+        return math.ceil(seconds / self.unit_s) if self.is_whole else seconds / self.unit_s

@@ -155,7 +155,7 @@ async def _discovery_of_machines(settings: CliSettings) -> Discovery:
     if status is None:
         fail(await settings.obstacle() or f"no replica answers at {', '.join(endpoints)}", EXIT_UNREACHABLE)
     address = await _api_address(settings) if tls is not None else ""
-    if tls is not None and address:
+    if tls is not None and address and tls.ca.resolve().exists():  # an embedded authority has no file for Prometheus
         if await _http_status(f"https://{address}/prometheus/replicas", tls.ca) == 200:
             return Discovery(address, tls.ca.resolve())
         err.print(f"the API address {address} does not list the targets for a client without a certificate")
@@ -166,7 +166,7 @@ async def _discovery_of_machines(settings: CliSettings) -> Discovery:
         fail("the replicas run a release that cannot list targets for Prometheus; upgrade at least one of them")
     err.print(
         f"Prometheus will ask {', '.join(sorted(replicas))} for its targets. Repeat this command after you remove one "
-        "of them, or first give the cluster an address with `qd api-address`."
+        "of them, or first give the cluster an address with `qd address api`."
     )
     return Discovery(replicas=replicas)
 

@@ -20,7 +20,16 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.text import printable
 from controlplane.cli.common import EXIT_INTERRUPTED, Client, coroutine, err, fail, settings_of
 from controlplane.cli.get import list_all
-from controlplane.cli.options import Seconds, offer_namespaces
+from controlplane.cli.options import (
+    Seconds,
+    confirm,
+    destructive_options,
+    offer_namespaces,
+    output_option,
+    print_json,
+    print_report,
+    text_as_progress,
+)
 from controlplane.client import Informer, NotFoundError
 from controlplane.controllers.ownership import controller_of
 from controlplane.controllers.workloads.deployment_decide import revision_of
@@ -74,12 +83,13 @@ class _Plan:
 @click.argument("deployments", nargs=-1, metavar="[DEPLOYMENT]...")
 @click.option("--namespace", "-n", shell_complete=offer_namespaces, help="Only this namespace.")
 @click.option("--all-namespaces", "-A", is_flag=True, help="Every namespace; the default without names.")
-@click.option("--dry-run", is_flag=True, help="Show the moves, and change nothing.")
 @click.option(
     "--delete-emptydir-data", is_flag=True, help="Also move pods with emptyDir volumes; their data is deleted."
 )
 @click.option("--timeout", "timeout_s", type=Seconds(), default=600.0, show_default=True, help="Cancel after this.")
 @click.option("--auto", type=click.Choice(["on", "off", "show"]), help="Set or show the cluster's automatic mode.")
+@destructive_options
+@output_option
 @click.pass_context
 @coroutine
 async def rebalance(
@@ -91,6 +101,8 @@ async def rebalance(
     delete_emptydir_data: bool,
     timeout_s: float,
     auto: str | None,
+    yes: bool,
+    output: str,
 ) -> None:
     """Spread the pods of Deployments over the nodes.
 
@@ -102,16 +114,31 @@ async def rebalance(
     if all_namespaces and (deployments or namespace):
         raise click.UsageError("--all-namespaces cannot be combined with names or --namespace")
     settings = settings_of(context)
-    namespace = "" if all_namespaces else namespace or settings.namespace or ("default" if deployments else "")
+    namespace = (
+        ""
+        if all_namespaces
+        else namespace or settings.namespace or (settings.default_namespace() if deployments else "")
+    )
     scope = _Scope(namespace, frozenset(map(_deployment_name, deployments)), delete_emptydir_data)
     mode = WITH_EMPTY_DIRS if delete_emptydir_data else ENABLED
     async with settings.connected() as client:
+        if delete_emptydir_data and auto in (None, "on"):
+            confirm("Delete the emptyDir data of the pods that move?", yes=yes or dry_run)
         if auto:
-            await _set_automatic(client, auto, mode)
-        elif dry_run:
-            _show(await _plan(client, scope), suffix=" (dry run)")
-        else:
-            await _spread(client, scope, mode, timeout_s)
+            await _set_automatic(client, auto, mode, output)
+            return
+        with text_as_progress(output):
+            if dry_run:
+                _show(await _plan(client, scope), suffix=" (dry run)")
+            else:
+                await _spread(client, scope, mode, timeout_s)
+        if output == "json":
+            print_json([_as_json(plan) for plan in await _plan(client, scope)])
+
+
+def _as_json(plan: _Plan) -> dict[str, object]:
+    moves = [{"pod": one.pod.metadata.name, "from": one.pod.spec.nodeName, "to": one.node} for one in plan.moves]
+    return {"deployment": plan.label, "possible_moves": moves, "obstacle": plan.obstacle}
 
 
 def _deployment_name(word: str) -> str:
@@ -121,14 +148,16 @@ def _deployment_name(word: str) -> str:
     return name
 
 
-async def _set_automatic(client: Client, choice: str, mode: str) -> None:
+async def _set_automatic(client: Client, choice: str, mode: str, output: str) -> None:
     if choice == "show":
         stored = await client.get(Namespace, SETTINGS_NAMESPACE)
     else:
         patch = {"metadata": {"annotations": {REBALANCE: mode if choice == "on" else None}}}
         stored = await client.patch(Namespace, SETTINGS_NAMESPACE, patch)
     states = {ENABLED: "on", WITH_EMPTY_DIRS: "on, also for pods with emptyDir volumes"}
-    click.echo(f"automatic rebalancing is {states.get(stored.metadata.annotations.get(REBALANCE, ''), 'off')}")
+    mode = stored.metadata.annotations.get(REBALANCE, "")
+    value = {"automatic": mode in states, "delete_emptydir_data": mode == WITH_EMPTY_DIRS}
+    print_report(output, value, f"automatic rebalancing is {states.get(mode, 'off')}")
 
 
 async def _plan(client: Client, scope: _Scope) -> list[_Plan]:

@@ -9,6 +9,11 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.cli.common import coroutine, err
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+    has_terminal,
+)
 from controlplane.external.config import REVISION_FILE
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan
 from controlplane.recovery.lost_quorum import recover as carry_out
@@ -27,14 +32,14 @@ _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
     type=_DIRECTORY,
     help="Data directory of a surviving replica; repeat it for each.",
 )
-@click.option("--yes", is_flag=True, help="Change the data. Without this, only show the plan and what would be lost.")
+@destructive_options
 @coroutine
-async def recover(data_dirs: tuple[Path, ...], yes: bool) -> None:
+async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None:
     """Rebuild a cluster that has lost its majority, from the data of the surviving replicas. Stop them first.
 
     Give every data directory that is left. The one with the most entries becomes a cluster with one member and the same
     cluster id. Start this replica as before, then add the others again (qd member add). The original directory is kept
-    as a backup. Do not use this while a majority is alive.
+    as a backup. Do not use this while a majority is alive. Without a terminal, only --yes changes the data.
     """
     survivors = []
     for data_dir in data_dirs:
@@ -58,9 +63,10 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool) -> None:
     click.echo(
         "  - the old data is kept, but no command goes back, because the old members could form a second cluster"
     )
-    if not yes:
+    if dry_run or not (yes or has_terminal()):
         click.echo("\nNothing was changed. To recover the cluster, run this again with --yes")
-        raise click.exceptions.Exit(1)
+        raise click.exceptions.Exit(0 if dry_run else 1)
+    confirm(f"Make {decided.chosen.name} the only member?", yes=yes)
     backup = carry_out(decided, clock=SystemClock())
     click.echo(f"\nDone. The original data of {decided.chosen.data_dir} is in {backup}")
     click.echo(

@@ -14,7 +14,13 @@ from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.kinds import KindType, kind_of, label_of, targets
-from controlplane.cli.options import Seconds, namespace_option
+from controlplane.cli.options import (
+    Seconds,
+    namespace_option,
+    output_option,
+    print_json,
+    print_report,
+)
 from controlplane.cli.tables import table
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 
@@ -86,34 +92,40 @@ def rollout_state(deployment: Deployment) -> tuple[str, bool]:
     type=Seconds(),
     default=300.0,
     show_default=True,
-    help="Time limit in seconds; 0 checks once.",
+    help="Time limit; 0 checks once.",
 )
 @click.option(
     "--watch", "-w", type=bool, is_flag=False, flag_value=True, default=True, show_default=True,
     help="With false, check once and exit with 0.",
 )  # fmt: skip
+@output_option
 @click.pass_context
 @coroutine
 async def rollout_status(
-    context: click.Context, what: Sequence[str], namespace: str, timeout_s: float, watch: bool
+    context: click.Context, what: Sequence[str], namespace: str, timeout_s: float, watch: bool, output: str
 ) -> None:
     """Wait until a rollout is complete. Exit code 1 if it is not."""
     name = _name(what)
     client = settings_of(context).client()
     deadline = time.monotonic() + timeout_s
-    said = ""
+    said, complete = "", False
     try:
         while True:
             text, complete = rollout_state(await client.get(Deployment, name, namespace=namespace))
             if text != said:
-                click.echo(text)
+                click.echo(text, err=output == "json")
                 said = text
             if complete or not watch:
                 return
             if time.monotonic() >= deadline:
                 fail("the rollout is not complete" + (f" after {timeout_s:g} s" if timeout_s else ""))
             await asyncio.sleep(_POLL_S)
+    except RolloutError as error:
+        said = str(error)
+        raise
     finally:
+        if said and output == "json":
+            print_json({"name": name, "namespace": namespace, "complete": complete, "message": said})
         await client.close()
 
 
@@ -132,18 +144,22 @@ async def _history(client: Client, deployment: Deployment) -> list[tuple[int, Re
 @rollout.command()
 @_WHAT
 @namespace_option
+@output_option
 @click.pass_context
 @coroutine
-async def history(context: click.Context, what: Sequence[str], namespace: str) -> None:
+async def history(context: click.Context, what: Sequence[str], namespace: str, output: str) -> None:
     """List the revisions of a Deployment."""
     async with settings_of(context).connected() as client:
         rows = []
         deployment = await client.get(Deployment, _name(what), namespace=namespace)
         for revision, rs in await _history(client, deployment):
-            cause = rs.metadata.annotations.get("kubernetes.io/change-cause", "<none>")
-            rows.append([str(revision), rs.metadata.name, str(rs.spec.replicas), cause])
-        click.echo(_label(deployment.metadata.name))
-        click.echo(table(["REVISION", "REPLICASET", "PODS", "CHANGE-CAUSE"], rows))
+            cause = rs.metadata.annotations.get("kubernetes.io/change-cause")
+            rows.append(
+                {"revision": revision, "replicaset": rs.metadata.name, "pods": rs.spec.replicas, "cause": cause}
+            )
+    cells = [["<none>" if value is None else str(value) for value in row.values()] for row in rows]
+    text = table(["REVISION", "REPLICASET", "PODS", "CHANGE-CAUSE"], cells)
+    print_report(output, rows, f"{_label(deployment.metadata.name)}\n{text}")
 
 
 @rollout.command()

@@ -415,11 +415,11 @@ async def status(context: click.Context, output: str, watch: bool, check: bool) 
     if watch:
         from controlplane.cli.live_status import follow
 
-        if output != "table":
-            raise click.UsageError("--watch prints text: leave out --output")
+        if output == "yaml":
+            raise click.UsageError("--watch prints text or JSON lines: leave out --output yaml")
         if check:
             raise click.UsageError("--watch never ends by itself: leave out --check")
-        await follow(settings_of(context))
+        await follow(settings_of(context), as_json=output == "json")
         return
     found = await gather(settings_of(context))
     if output == "json":

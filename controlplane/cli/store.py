@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Collection
 from contextlib import suppress
@@ -13,6 +12,10 @@ import click
 import grpc
 
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+)
 from controlplane.cli.store_options import access_of, etcd_options
 from controlplane.client import OperatorClient
 from controlplane.client.interface import ApiError
@@ -38,8 +41,7 @@ def store() -> None:
 @etcd_options
 @click.option("--overwrite", is_flag=True, help="Replace the state that an earlier move has left in this etcd.")
 @click.option("--leave-other-keys", is_flag=True, help="Move although clients of the etcd API have keys of their own.")
-@click.option("--dry-run", is_flag=True, help="Only check whether the move is possible.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def move(
@@ -66,8 +68,7 @@ async def move(
     if any(map(_is_moving, before.values())):
         err.print("waiting for the end of an earlier move")
         before = await _settled(settings, before)
-    if not (yes or dry_run) and sys.stdin.isatty():
-        click.confirm(f"Refuse writes for a while, and move the cluster to {destination}?", abort=True, err=True)
+    confirm(f"Refuse writes for a while, and move the cluster to {destination}?", yes=yes or dry_run)
     began_s, (endpoint, first) = time.monotonic(), max(before.items(), key=lambda one: one[1].ready)
     steps, failure = await _request(settings, endpoint, request)
     if failure and not steps:

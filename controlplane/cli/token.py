@@ -15,7 +15,12 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
-from controlplane.cli.options import Seconds, output_option
+from controlplane.cli.options import (
+    Seconds,
+    destructive_options,
+    may_proceed,
+    output_option,
+)
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
@@ -111,7 +116,7 @@ async def _endpoint_for_kubelets(settings: CliSettings) -> str:
         address = await load_address(client)
     if not address:
         if len(replicas) > 1:
-            err.print(f"kubelets will depend on the replica at {replicas[0]}. To avoid that, first run qd api-address")
+            err.print(f"kubelets will depend on the replica at {replicas[0]}. To avoid that, first run qd address api")
         return replicas[0]
     credentials, host = settings.credentials(), host_of(address)
     assert credentials is not None, "the caller has checked that the cluster has certificates"
@@ -147,12 +152,16 @@ def _utc(at_s: int | None) -> dt.datetime | None:
 
 @token.command()
 @click.argument("which", metavar="ID|TOKEN")
+@destructive_options
 @click.pass_context
 @coroutine
-async def revoke(context: click.Context, which: str) -> None:
+async def revoke(context: click.Context, which: str, dry_run: bool, yes: bool) -> None:
     """Revoke a token. Machines that have joined with it stay in the cluster."""
     token_id = which.partition(".")[0]
     async with _client(settings_of(context)) as client, _kubelet_tokens(settings_of(context)) as tokens:
-        if not (await _tokens(client).revoke(token_id) or await tokens.revoke(token_id)):
+        is_valid = token_id in {one.id for one in await _tokens(client).all()} | {one.id for one in await tokens.all()}
+        if is_valid and not may_proceed(f"revoke the token {token_id}", dry_run=dry_run, yes=yes):
+            return
+        if dry_run or not (await _tokens(client).revoke(token_id) or await tokens.revoke(token_id)):
             fail(f"no token {token_id!r}; `qd token list` shows them")
     err.print(f"token {token_id} is revoked")

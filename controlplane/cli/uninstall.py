@@ -15,6 +15,11 @@ from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.cli.certs_revoke import revoke_removed
 from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+    may_proceed,
+)
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.client.members_client import MembersClient
 from controlplane.machine.etcd_access import etcd_of
@@ -32,11 +37,11 @@ _EVERYTHING: Final = "the only replica, and with it ALL OBJECTS OF THE CLUSTER"
 
 @click.command()
 @click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="As for `qd server`.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Do not tell the cluster, for example because it no longer exists.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, force: bool) -> None:
+async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, force: bool, dry_run: bool) -> None:
     """Remove Quarterdeck from this machine: its processes, pods, mounts, network settings, service and data.
 
     A replica leaves its cluster first. The Python package and files of other programs stay.
@@ -49,9 +54,11 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
         raise ConfigError(f"{folder} belongs to another user: run this as root")
     is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
     is_copy = await _is_copy(folder, machine)
-    if not yes:
+    if dry_run or not yes:
         err.print(_losses(folder, machine))
-        click.confirm(f"Remove machine {machine.name} and delete its data?", abort=True, err=True)
+    action = f"remove machine {machine.name} and delete its data"
+    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+        return
     if is_copy:
         stop_machine(folder, machine, err.print)
     elif is_member and not force:
@@ -130,7 +137,7 @@ async def _leave(folder: Path, machine: MachineSettings, admin: Reloader, *, ask
             return False
         if len(found) == 1:
             if asks:
-                click.confirm(f"The other replicas have left. Delete {_EVERYTHING}?", abort=True, err=True)
+                confirm(f"The other replicas have left. Delete {_EVERYTHING}?", in_scripts=True)
             return False
         await members.remove(ours.ID)
     err.print(f"member {machine.name} has left the cluster")

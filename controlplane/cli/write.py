@@ -15,7 +15,14 @@ from controlplane.cli.examples import ExampleFile
 from controlplane.cli.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
 from controlplane.cli.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
 from controlplane.cli.objects import ObjectQuery
-from controlplane.cli.options import Seconds, all_namespaces_option, namespace_option
+from controlplane.cli.options import (
+    Seconds,
+    all_namespaces_option,
+    confirm,
+    destructive_options,
+    has_terminal,
+    namespace_option,
+)
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import unwrap_any
 from controlplane.kube.objects import AGENT_HTTP_PORT
@@ -82,8 +89,8 @@ async def apply(
 @click.option("--selector", "-l", default="", help="Delete every object that matches the selector.")
 @click.option("--all", "everything", is_flag=True, help="Delete every object of the kind in the namespace.")
 @click.option(
-    "--grace-period", "grace_period_s", type=click.IntRange(-1), default=-1,
-    help="Seconds that a pod gets to stop; 0 deletes it immediately. Default: its own setting.",
+    "--grace-period", "grace_period_s", type=Seconds(is_whole=True, may_be_unset=True), default=-1,
+    help="Time that a pod gets to stop; 0 deletes it immediately. Default: its own setting.",
 )  # fmt: skip
 @click.option("--force", is_flag=True, help="The same as --grace-period 0.")
 @click.option(
@@ -93,6 +100,7 @@ async def apply(
 @click.option("--wait/--no-wait", default=True, show_default=True, help="Wait until the objects are gone.")
 @click.option("--timeout", "timeout_s", type=Seconds(), default=60.0, show_default=True, help="How long to wait.")
 @click.option("--ignore-not-found", is_flag=True, help="Do not fail if an object does not exist.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def delete(
@@ -110,6 +118,8 @@ async def delete(
     wait: bool,
     timeout_s: float,
     ignore_not_found: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Delete objects of any kind by name, by selector, or from manifests.
 
@@ -118,7 +128,8 @@ async def delete(
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
     grace = 0 if force else None if grace_period_s < 0 else grace_period_s
-    options = {"gracePeriodSeconds": grace, "propagationPolicy": cascade.capitalize()}
+    options: dict[str, Any] = {"gracePeriodSeconds": grace, "propagationPolicy": cascade.capitalize()}
+    options |= {"dryRun": ["All"]} if dry_run else {}
     gone: list[tuple[ObjectQuery, str]] = []
     missing: list[str] = []
     refused: list[str] = []
@@ -129,7 +140,11 @@ async def delete(
         else:
             wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
-        agents = [one for one in chosen if await _is_node_of_agent(http, one)]
+        if chosen and not (yes or dry_run) and has_terminal():
+            for one in chosen:
+                err.print(label_of(one.info, one.name) + (f" in {one.namespace}" if one.info.namespaced else ""))
+            confirm("Delete this object?" if len(chosen) == 1 else f"Delete these {len(chosen)} objects?")
+        agents = [one for one in chosen if not dry_run and await _is_node_of_agent(http, one)]
         for one in chosen:
             try:
                 gone.append((one, await _delete(http, one, options)))
@@ -137,8 +152,8 @@ async def delete(
                 if not selector and not everything:  # otherwise the object was removed meanwhile
                     missing.append(api_error_text(error))
                 continue
-            click.echo(f'{title_of(one.info)} "{one.name}" deleted')
-        if wait:
+            click.echo(f'{title_of(one.info)} "{one.name}" deleted{" (server dry run)" if dry_run else ""}')
+        if wait and not dry_run:
             await _wait_gone(http, gone, timeout_s)
     if nodes := [one.name for one, _ in gone if one in agents]:
         from controlplane.cli.certs_revoke import revoke_deleted_nodes  # a slow import: cryptography

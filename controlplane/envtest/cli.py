@@ -19,6 +19,10 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, coroutine, fail
+from controlplane.cli.options import (
+    output_option,
+    print_json,
+)
 from controlplane.envtest.quick_start import prepare_imports
 from controlplane.envtest.scripts import default_folder, variables, write_scripts
 
@@ -55,7 +59,8 @@ def envtest() -> None:
     show_default=True,
     help="Format of the output; dotenv is for editors and for $GITHUB_ENV.",
 )
-def env(folder: Path | None, shell: str) -> None:
+@output_option
+def env(folder: Path | None, shell: str, output: str) -> None:
     """Print the variables that make envtest start Quarterdeck.
 
     \b
@@ -67,6 +72,9 @@ def env(folder: Path | None, shell: str) -> None:
         write_scripts(folder)
     except ConfigError as error:
         fail(str(error), EXIT_USAGE)
+    if output == "json":
+        print_json(variables(folder))
+        return
     for name, value in variables(folder).items():
         quoted = shlex.quote(value)
         lines = {"sh": f"export {name}={quoted}", "fish": f"set -gx {name} {quoted};", "dotenv": f"{name}={value}"}

@@ -10,10 +10,14 @@ The search covers several years of minutes. It moves in steps of a day, an hour 
 
 from __future__ import annotations
 
+import math
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
+
+from controlplane.base.options import parse_duration_s
 
 __all__ = ["CronSchedule", "Interval", "Schedule", "ScheduleError", "parse", "zone"]
 
@@ -39,9 +43,6 @@ _FIELDS: Final = (
 _NUMBER: Final = re.compile(r"\+?0*([0-9]{1,18})")
 _ZONE_PREFIX: Final = re.compile(r"(?:CRON_)?TZ=([^ ]*) (.*)", re.DOTALL)
 _EVERY: Final = "@every "
-_UNITS_NS: Final = {"ns": 1, "us": 10**3, "\u00b5s": 10**3, "\u03bcs": 10**3, "ms": 10**6, "s": 10**9}
-_UNITS_NS.update(m=60 * 10**9, h=3600 * 10**9)
-_DURATION_PART: Final = re.compile(rf"(?=\.?[0-9])0*+([0-9]{{0,19}})(?:\.([0-9]*+))?({'|'.join(_UNITS_NS)})")
 #: A date that does not occur within this many days, such as the 30th of February, never occurs.
 _DAYS_MAX: Final = 5 * 366
 
@@ -145,14 +146,10 @@ def parse(text: str, time_zone: str = "") -> Schedule:
 def _duration_s(text: str) -> int:
     """Parse a duration in the format of Go, such as ``1h30m``, to whole seconds."""
     unsigned = text[1:] if text.startswith(("+", "-")) else text
-    total_ns = position = 0
-    while part := _DURATION_PART.match(unsigned, position):
-        fraction = (part[2] or "")[:18]
-        total_ns += int(f"0{part[1]}{fraction}") * _UNITS_NS[part[3]] // 10 ** len(fraction)
-        position = part.end()
-    if unsigned != "0" and not (0 < position == len(unsigned) and total_ns < 2**63):
-        raise ScheduleError(f"{text!r} is not a duration such as 90s or 1h30m")
-    return (-total_ns if text.startswith("-") else total_ns) // 10**9
+    with suppress(ValueError):
+        if (seconds := parse_duration_s(unsigned)) <= 2**63 / 10**9:
+            return math.floor(-seconds if text.startswith("-") else seconds)
+    raise ScheduleError(f"{text!r} is not a duration such as 90s or 1h30m")
 
 
 def _field(text: str, name: str, low: int, high: int, names: tuple[str, ...]) -> tuple[frozenset[int], bool]:

@@ -1,6 +1,6 @@
 """The addresses that move between the machines of a cluster. This module does no I/O.
 
-``qd api-address`` and ``qd address`` store them in keys that only administrators read. The machines with a replica copy
+``qd address api`` and ``qd address`` store them in keys that only administrators read. The machines with a replica copy
 them to an annotation of the Namespace ``kube-system``, where the manager and the agents find them.
 """
 

@@ -102,7 +102,7 @@ class Pki:
             made.issue(ADMIN)
         return made
 
-    def retire(self) -> int:
+    def retire(self, *, dry_run: bool = False) -> int:
         """Trust only the newest authority. Return the number of removed ones.
 
         Raises:
@@ -117,7 +117,7 @@ class Pki:
                 f"{', '.join(left)}: these still use certificates of an older authority and would be refused. First "
                 "run `qd certs renew`, and copy the new files to their machines"
             )
-        if others:
+        if others and not dry_run:
             write_public(self.ca, newest)
         return len(others)
 

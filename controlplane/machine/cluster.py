@@ -95,7 +95,7 @@ class JoinableCluster(Protocol):
         ...
 
     async def api_address(self) -> str:
-        """Return the address of ``qd api-address``, or an empty string."""
+        """Return the address of ``qd address api``, or an empty string."""
         ...
 
 
@@ -173,7 +173,7 @@ class ClusterClient:
         await release(self._etcd, is_known)
 
     async def api_address(self) -> str:
-        """Return the address of ``qd api-address``, or an empty string."""
+        """Return the address of ``qd address api``, or an empty string."""
         return await load_address(self._etcd)
 
     async def movable_addresses(self, api_address: str) -> MovableAddresses:

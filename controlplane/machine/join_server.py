@@ -315,7 +315,7 @@ class JoinServer:
         if machine.address in outside:
             raise RefusedError(
                 f"{machine.address} is outside the network of the cluster's API address {host}, so it could not "
-                "take that address over. Join with --node, or first give `qd api-address` a name instead"
+                "take that address over. Join with --node, or first give `qd address api` a name instead"
             )
 
     async def _add(self, peer: str, *, votes: bool) -> None:

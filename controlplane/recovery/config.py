@@ -5,23 +5,22 @@ This module does not import the backup code: every replica reads these settings,
 
 from __future__ import annotations
 
-import re
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
 from controlplane.base.errors import ConfigError
-
-_UNITS_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
-_AGE = re.compile(r"(\d+)([smhdw])")
+from controlplane.base.options import parse_seconds
 
 
 def parse_age_s(text: str) -> int:
-    """Convert a duration such as ``30d`` or ``1h30m`` to seconds. Raises ConfigError."""
-    if not text or _AGE.sub("", text):
-        raise ConfigError(f"age {text!r}: want a duration such as 30d, 12h or 1h30m")
-    return sum(int(number) * _UNITS_S[unit] for number, unit in _AGE.findall(text))
+    """Convert a duration such as ``30d`` or ``1h30m`` to seconds, rounded up. Raises ConfigError."""
+    try:
+        return math.ceil(parse_seconds(text))
+    except ValueError:
+        raise ConfigError(f"age {text!r}: want a duration such as 30d, 12h or 1h30m") from None
 
 
 @dataclass(frozen=True, slots=True)

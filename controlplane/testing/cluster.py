@@ -22,10 +22,11 @@ from typing import Any, Final, Literal, Self, TypeVar
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.directories import unmount_below
+from controlplane.base.errors import ConfigError
+from controlplane.base.options import parse_seconds
 from controlplane.base.system import linux_refusal
 from controlplane.kube.selector_text import parse_label_selector
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.recovery.config import parse_age_s
 from controlplane.testing.guard import Guard, memory_folder
 from controlplane.testing.kubeconfig import kubeconfig_text
 from controlplane.testing.played import ContainerBehaviour, ExecAnswer
@@ -291,4 +292,7 @@ class Pods:
 def in_seconds(duration: Duration) -> float:
     if isinstance(duration, timedelta):
         return duration.total_seconds()
-    return parse_age_s(duration) if isinstance(duration, str) else float(duration)
+    try:
+        return parse_seconds(duration) if isinstance(duration, str) else float(duration)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None

@@ -7,10 +7,10 @@ Hooks have Velero's format; see https://velero.io/docs/main/backup-hooks/. As in
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import dataclass
 from typing import Final
 
+from controlplane.base.options import parse_duration_s
 from controlplane.kube.backups import GROUP
 from controlplane.kube.objects import BACKUP_HOOK
 from controlplane.pb.k8s.core_v1_pb2 import Pod
@@ -21,8 +21,6 @@ PAUSE_LIMIT: Final = f"{GROUP}/pause-limit"
 _PAUSE_LIMIT_S: Final = 60.0
 _TIMEOUT_S: Final = 30.0
 _DURATION_S_MAX: Final = 86_400.0
-_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0}
-_PART: Final = re.compile(rf"([0-9]{{1,20}}(?:\.[0-9]*)?|\.[0-9]+)({'|'.join(_UNITS_S)})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +72,7 @@ def _argv(text: str) -> tuple[str, ...]:
 
 def _seconds(text: str) -> float:
     """Parse a duration of Go, such as ``1m30s``. Return 0 if it is invalid."""
-    text = text.removeprefix("+")
-    if len(text) > 64 or _PART.sub("", text):
+    try:
+        return min(parse_duration_s(text.removeprefix("+")), _DURATION_S_MAX) if len(text) <= 64 else 0.0
+    except ValueError:
         return 0.0
-    return min(sum(float(number) * _UNITS_S[unit] for number, unit in _PART.findall(text)), _DURATION_S_MAX)

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import parse_seconds
 from controlplane.kube.quantity import to_whole
 from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
@@ -46,9 +48,6 @@ SIGNALS: Final = {
     "nodefs.inodesFree": ("DiskPressure", "inodes", ""),
     "pid.available": ("PIDPressure", "pids", ""),
 }
-#: A duration in Go's notation.
-_DURATION: Final = re.compile(r"(?:([0-9]{1,9})h)?(?:([0-9]{1,9})m)?(?:([0-9]{1,9}(?:\.[0-9]{1,9})?)s)?")
-_UNITS_S: Final = (3600, 60, 1)
 _THRESHOLD: Final = re.compile(r"([a-zA-Z.]+)<([0-9.]+)%|([a-zA-Z.]+)<([0-9a-zA-Z.]+)")
 
 
@@ -125,12 +124,11 @@ def parse_soft_thresholds(text: str, graces: str) -> tuple[Threshold, ...]:
     grace_s: dict[str, float] = {}
     for part in filter(None, (one.strip() for one in graces.split(","))):
         signal, _, duration = part.partition("=")
-        match = _DURATION.fullmatch(duration)
-        if signal not in SIGNALS or signal in grace_s or match is None or not duration:
-            raise ConfigError(f"{option} {part!r}: want SIGNAL=DURATION once each, such as memory.available=1m30s")
-        grace_s[signal] = sum(
-            float(number or 0) * unit_s for number, unit_s in zip(match.groups(), _UNITS_S, strict=True)
-        )
+        with suppress(ValueError):
+            if signal in SIGNALS and signal not in grace_s:
+                grace_s[signal] = parse_seconds(duration)
+                continue
+        raise ConfigError(f"{option} {part!r}: want SIGNAL=DURATION once each, such as memory.available=1m30s")
     found = parse_thresholds(text, "--eviction-soft")
     for one in found:
         if one.signal not in grace_s:

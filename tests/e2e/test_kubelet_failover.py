@@ -1,4 +1,4 @@
-"""A kubelet that has joined at the address of ``qd api-address`` survives the loss of a replica's machine."""
+"""A kubelet that has joined at the address of ``qd address api`` survives the loss of a replica's machine."""
 
 from __future__ import annotations
 

@@ -13,7 +13,11 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import POLL_S, current_status
 from controlplane.cli.backup.volume_undo import list_replaced
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.options import offer_namespaces
+from controlplane.cli.options import (
+    destructive_options,
+    may_proceed,
+    offer_namespaces,
+)
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import claim_of
@@ -27,19 +31,25 @@ _REPORT_POLLS: Final = 100
 @click.command()
 @click.option("--namespace", "-n", shell_complete=offer_namespaces, help="The namespace, or that of the claim.")
 @click.option("--claim", help="Only this claim, and the other claims of its pod.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def accept(context: click.Context, namespace: str | None, claim: str | None) -> None:
+async def accept(context: click.Context, namespace: str | None, claim: str | None, dry_run: bool, yes: bool) -> None:
     """Keep the present files of claims that went back in time, so that `qd status` stops reporting the loss.
 
     The replaced files are deleted when they are seven days old. Until then, `qd backup undo` still works.
     """
-    namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
+    namespace = namespace or (settings_of(context).default_namespace() if claim else settings_of(context).namespace)
     if not namespace:
         raise ConfigError("give --namespace or --claim; `qd backup status` names the claims")
     async with settings_of(context).connected() as client:
         await current_status(client)
-        if not (accepted := await accept_losses(client, namespace, claim or "")):
+        replaced = await list_replaced(client, namespace, claim or "")
+        lost = {claim_of(volume) for volume, files in replaced if any(files.losses())}
+        action = f"accept the losses of {', '.join(sorted(lost))}, so that the replaced files expire"
+        if lost and not may_proceed(action, dry_run=dry_run, yes=yes):
+            return
+        if not lost or not (accepted := await accept_losses(client, namespace, claim or "")):
             fail(f"{f'claim {namespace}/{claim}' if claim else f'namespace {namespace}'} has no loss to accept")
         for name, loss in accepted:
             click.echo(f"accepted: {name} {loss}")

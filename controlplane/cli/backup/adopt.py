@@ -12,6 +12,10 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.common import coroutine, fail, settings_of
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+)
 from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
@@ -23,10 +27,10 @@ _PATIENCE_S: Final = 60
 
 @click.command()
 @click.argument("cluster")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@destructive_options
 @click.pass_context
 @coroutine
-async def adopt(context: click.Context, cluster: str, yes: bool) -> None:
+async def adopt(context: click.Context, cluster: str, yes: bool, dry_run: bool) -> None:
     """Take over the volume backups of CLUSTER, such as the cluster from which this one was restored.
 
     No cluster deletes the backups of another one, so those of a lost cluster would stay for ever. After this command,
@@ -43,9 +47,12 @@ async def adopt(context: click.Context, cluster: str, yes: bool) -> None:
             if cluster not in others:
                 raise ConfigError(f"the place has no other cluster {cluster!r}; it has {', '.join(others) or 'none'}")
             backups = (await files.read(cluster)).backups.values()
+            if dry_run:
+                click.echo(f"would adopt {len(backups)} backups of cluster {cluster} (dry run)")
+                return
             if backups and not yes:
                 last = moment_text(max(one.time_ms for one in backups))
-                click.confirm(f"Its last backup is of {last}. Is that cluster gone for good?", abort=True, err=True)
+                confirm(f"Its last backup is of {last}. Is that cluster gone for good?", in_scripts=True)
             for backup in backups:
                 with contextlib.suppress(AlreadyExistsError):
                     await client.create(backup_object(backup))

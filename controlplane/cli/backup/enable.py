@@ -19,6 +19,9 @@ from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
 from controlplane.cli.backup.common import current_status, given_secret, warn_about_token
 from controlplane.cli.backup.requests import save_objects
 from controlplane.cli.common import Client, CliSettings, coroutine, err, fail, find_folder, settings_of
+from controlplane.cli.options import (
+    Seconds,
+)
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text
@@ -26,7 +29,7 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.machine.backups import ClusterKeys, save_keys_in
 from controlplane.machine.settings import MachineSettings, default_folder
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
-from controlplane.recovery.config import KEEP, KeepRules, parse_age_s
+from controlplane.recovery.config import KEEP, KeepRules
 from controlplane.recovery.encryption import new_identity
 from controlplane.recovery.lineage import lineage_of, other_writer
 from controlplane.recovery.object_store import is_url
@@ -34,14 +37,13 @@ from controlplane.recovery.place import BackupPlace, credentials_in, keys_of, pl
 from controlplane.recovery.repository import Repository, clusters
 
 _STATUS_MS: Final = 10_000
-_EVERY_S_MIN: Final = 5
-_EVERY_S_MAX: Final = 366 * 86_400
+_PERIOD: Final = Seconds("5s", "366d", is_whole=True)
 
 
 @click.command()
 @click.argument("place")
-@click.option("--every", metavar="TIME", help="Time between two backups of a volume. Default: 1h.")
-@click.option("--trial-every", metavar="TIME", help="Time between two restore trials. Default: 24h.")
+@click.option("--every", type=_PERIOD, help="Time between two backups of a volume. Default: 1h.")
+@click.option("--trial-every", type=_PERIOD, help="Time between two restore trials. Default: 24h.")
 @click.option("--keep", metavar="RULES", help=f"Backups to keep. Default: {KEEP}.")
 @click.option("--key-file", type=click.Path(dir_okay=False, path_type=Path), help="Use the secret in this file.")
 @click.pass_context
@@ -49,8 +51,8 @@ _EVERY_S_MAX: Final = 366 * 86_400
 async def enable(
     context: click.Context,
     place: str,
-    every: str | None,
-    trial_every: str | None,
+    every: int | None,
+    trial_every: int | None,
     keep: str | None,
     key_file: Path | None,
 ) -> None:
@@ -97,13 +99,8 @@ async def enable(
         await _confirm(client, settings)
 
 
-def _changes(every: str | None, trial_every: str | None, keep: str | None) -> dict[str, Any]:
-    changes: dict[str, Any] = {}
-    for field, option, text in (("every_s", "--every", every), ("trial_every_s", "--trial-every", trial_every)):
-        if text is not None:
-            changes[field] = parse_age_s(text)
-            if not _EVERY_S_MIN <= changes[field] <= _EVERY_S_MAX:
-                raise ConfigError(f"{option} {text}: must be between {_EVERY_S_MIN}s and {_EVERY_S_MAX // 86_400}d")
+def _changes(every: int | None, trial_every: int | None, keep: str | None) -> dict[str, Any]:
+    changes = {field: value for field, value in (("every_s", every), ("trial_every_s", trial_every)) if value}
     if keep is not None:
         rules = KeepRules.parse(keep)
         changes |= {"keep_last": rules.last, "keep_hourly": rules.hourly, "keep_daily": rules.daily}

@@ -12,6 +12,10 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+)
 from controlplane.cli.tables import table
 from controlplane.client import NotFoundError
 from controlplane.client.backup_objects import give_order, list_backups, list_groups, list_local_volumes
@@ -69,8 +73,7 @@ async def _missing(
 
 @click.command()
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...")
-@click.option("--dry-run", is_flag=True, help="Only show how much each volume would lose.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def move(context: click.Context, nodes: Sequence[str], dry_run: bool, yes: bool) -> None:
@@ -110,7 +113,7 @@ async def move_lost(client: Client, nodes: Sequence[str], *, dry_run: bool, yes:
     if orders and not dry_run:
         if not yes:
             question = "Are the machines switched off or wiped? Restore these volumes, and lose the later writes?"
-            click.confirm(question, abort=True, err=True)
+            confirm(question, in_scripts=True)
         for volume, order in orders:
             await give_order(client, volume, order)
         await follow_orders(client, [name for _, order in orders for name in order.group], order_id)

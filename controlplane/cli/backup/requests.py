@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Final
 
 import click
@@ -13,7 +13,12 @@ import click
 from controlplane.base.text import printable
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.options import Seconds
+from controlplane.cli.options import (
+    Seconds,
+    output_option,
+    print_json,
+    print_report,
+)
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups
 from controlplane.kube.backups import (
@@ -90,9 +95,10 @@ def _describe(backup: VolumeBackup) -> str:
 
 @click.command()
 @_TIMEOUT
+@output_option
 @click.pass_context
 @coroutine
-async def now(context: click.Context, timeout_s: float) -> None:
+async def now(context: click.Context, timeout_s: float, output: str) -> None:
     """Back up all volumes, then save a snapshot of the objects. The exit code is 1 if any of this fails."""
     began = time.monotonic()
     async with settings_of(context).connected() as client:
@@ -101,13 +107,14 @@ async def now(context: click.Context, timeout_s: float) -> None:
         known = {one.name for one in await list_backups(client, place_id)}
         number = await _request(client, "volumes")
         report = (await _wait(client, lambda status: status.volumes.request >= number, timeout_s)).volumes
-        for backup in {
-            one.volume: one for one in await list_backups(client, place_id) if one.name not in known
-        }.values():
-            click.echo(_describe(backup))
+        made = {one.volume: one for one in await list_backups(client, place_id) if one.name not in known}
+        for backup in made.values():
+            click.echo(_describe(backup), err=output == "json")
         for subject, note in report.notes.items():
             err.print(f"{subject} {note}")
         failures = {**report.failures, **await save_objects(client)}
+    if output == "json":
+        print_json({"volumes": [asdict(one) for one in made.values()], "failures": failures})
     if failures:
         fail("\n".join(["the backup is incomplete", *(f"! {subject}: {why}" for subject, why in failures.items())]))
     err.print(f"done in {time.monotonic() - began:.1f} s")
@@ -115,9 +122,10 @@ async def now(context: click.Context, timeout_s: float) -> None:
 
 @click.command()
 @_TIMEOUT
+@output_option
 @click.pass_context
 @coroutine
-async def trial(context: click.Context, timeout_s: float) -> None:
+async def trial(context: click.Context, timeout_s: float, output: str) -> None:
     """Restore the newest backup into a temporary control plane, and read back a sample of each volume.
 
     The cluster also does this on a schedule. The exit code is 1 if the trial fails.
@@ -126,7 +134,8 @@ async def trial(context: click.Context, timeout_s: float) -> None:
         await _check_active(client)
         number = await _request(client, "trial")
         status = await _wait(client, lambda now: all(one.request >= number for one in now.trials.values()), timeout_s)
-    for part, result in status.trials.items():
-        click.echo(printable(f"{part}: {result.outcome} in {span_text(result.took_ms)}: {result.result}"))
+    trials = status.trials.items()
+    lines = [printable(f"{part}: {one.outcome} in {span_text(one.took_ms)}: {one.result}") for part, one in trials]
+    print_report(output, {part: asdict(one) for part, one in trials}, "\n".join(lines))
     if not all(one.passed for one in status.trials.values()):
         fail("the trial restore failed, so a real restore would fail too")

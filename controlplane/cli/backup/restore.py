@@ -21,7 +21,11 @@ from controlplane.cli.backup.common import current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
 from controlplane.cli.common import Client, coroutine, fail, settings_of
-from controlplane.cli.options import offer_namespaces
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+    offer_namespaces,
+)
 from controlplane.cli.snapshot.source import encryption_option, parse_time_ms
 from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_volumes
@@ -67,9 +71,8 @@ class _Restore:
 )
 @click.option("--as", "new_name", metavar="NAME", help="Restore into the namespace or claim with this name.")
 @encryption_option
-@click.option("--dry-run", is_flag=True, help="Only show what would be restored.")
-@click.option("--yes", is_flag=True, help="Do not ask before existing files or immutable objects are replaced.")
 @click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def restore(
@@ -90,7 +93,7 @@ async def restore(
     of an existing claim are restarted. `qd backup undo` takes the restore back. The exit code is 0 only if everything
     is back. If a claim was deleted and created again, the command lists its volumes, and you choose with --volume.
     """
-    namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
+    namespace = namespace or (settings_of(context).default_namespace() if claim else settings_of(context).namespace)
     if not namespace:
         raise ConfigError("give --namespace or --claim; to restore the whole cluster, use `qd server --restore PLACE`")
     if check_name_label(namespace):
@@ -125,7 +128,7 @@ async def restore(
             if not yes:
                 confirm_replacements(plan.objects)
                 if plan.record.has_volumes:
-                    click.confirm("Restart the pods of these claims with the earlier files?", abort=True, err=True)
+                    confirm("Restart the pods of these claims with the earlier files?", in_scripts=True)
             await _carry_out(client, plan, is_alone=bool(claim), no_undo=no_undo)
         fail_for(plan.objects.problems)
 

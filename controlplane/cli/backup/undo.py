@@ -13,7 +13,11 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
 from controlplane.cli.common import Client, coroutine, fail, settings_of
-from controlplane.cli.options import offer_namespaces
+from controlplane.cli.options import (
+    confirm,
+    destructive_options,
+    offer_namespaces,
+)
 from controlplane.cli.snapshot.undoable import begin_record, fail_for, undoable
 from controlplane.client.backup_objects import list_local_volumes
 from controlplane.kube.backups import claim_of, moment_text, order_of
@@ -27,9 +31,8 @@ __all__ = ["undo"]
 @click.option("--namespace", "-n", shell_complete=offer_namespaces, help="The namespace that was restored.")
 @click.option("--claim", default="", help="Undo only the last restore or fail-over of this claim's files.")
 @click.option("--id", "restore_id", default="", metavar="ID", help="The id that a restore printed. Default: the last.")
-@click.option("--dry-run", is_flag=True, help="Only show what would be changed.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def undo(
@@ -40,7 +43,7 @@ async def undo(
     Objects that were reset get their earlier state, and claims their earlier files. Objects that were created are
     removed, but the volumes of removed claims are retained.
     """
-    namespace = namespace or settings_of(context).namespace or ("default" if claim else "")
+    namespace = namespace or (settings_of(context).default_namespace() if claim else settings_of(context).namespace)
     if check_name_label(namespace):
         raise ConfigError("give the name of the namespace that was restored, with --namespace")
     async with settings_of(context).connected() as client:
@@ -75,7 +78,7 @@ async def undo(
         if dry_run:
             return
         if not yes:
-            click.confirm("Make these changes?", abort=True, err=True)
+            confirm("Make these changes?", in_scripts=True)
         record = replace(record, has_volumes=volumes is not None)
         async with undoable(client, plan, record, no_undo=no_undo) as writer:
             stopped = [] if volumes is None else await writer.stop_other_versions()

@@ -7,8 +7,14 @@ import time
 import click
 
 from controlplane.cli.common import coroutine, err, settings_of
+from controlplane.cli.options import (
+    Seconds,
+    confirm,
+    destructive_options,
+    has_terminal,
+)
 from controlplane.cli.snapshot.place import CLUSTER_OPTION, local_place, open_repository
-from controlplane.recovery.config import KeepRules, parse_age_s
+from controlplane.recovery.config import KeepRules
 from controlplane.recovery.retention import prune
 
 
@@ -24,9 +30,9 @@ from controlplane.recovery.retention import prune
 @click.option(
     "--keep-daily", default=0, metavar="N", help="Keep the newest snapshot of each of the last N days with a snapshot."
 )
-@click.option("--older-than", metavar="AGE", help="Keep all snapshots that are younger than this: 30d, 12h.")
-@click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
+@click.option("--older-than", type=Seconds(is_whole=True), help="Keep all snapshots younger than this: 30d, 12h.")
 @CLUSTER_OPTION
+@destructive_options
 @click.pass_context
 @coroutine
 async def prune_(
@@ -35,19 +41,25 @@ async def prune_(
     keep_last: int,
     keep_hourly: int,
     keep_daily: int,
-    older_than: str | None,
+    older_than: int | None,
     dry_run: bool,
     cluster: str | None,
+    yes: bool,
 ) -> None:
     """Remove the snapshots that no option keeps, and log segments that only they needed.
 
     The newest snapshot is always kept. The log is kept from the oldest remaining snapshot on, so every state since then
     can still be restored. Prints what is removed.
     """
-    keep = KeepRules(keep_last, keep_hourly, keep_daily, None if older_than is None else parse_age_s(older_than))
+    keep = KeepRules(keep_last, keep_hourly, keep_daily, older_than)
     keep.validate()
     repository = open_repository(place or local_place(settings_of(context)), cluster)
-    removal = prune(repository, keep, time.time_ns() // 1_000_000, dry_run=dry_run)
+    now_ms = time.time_ns() // 1_000_000
+    if not (yes or dry_run) and has_terminal():
+        plan = prune(repository, keep, now_ms, dry_run=True)
+        if (count := len(plan.snapshots) + len(plan.unpublished)) or plan.segments:
+            confirm(f"Remove {count} snapshots and {len(plan.segments)} log segments, and keep {len(plan.kept)}?")
+    removal = prune(repository, keep, now_ms, dry_run=dry_run)
     for name in (*removal.unpublished, *removal.snapshots):
         click.echo(repository.locate(name))
     err.print(

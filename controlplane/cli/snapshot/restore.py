@@ -7,6 +7,7 @@ state.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
@@ -28,11 +29,16 @@ from controlplane.cli.common import (
 )
 from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
-from controlplane.cli.options import offer_namespaces
+from controlplane.cli.options import (
+    destructive_options,
+    may_proceed,
+    offer_namespaces,
+)
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient
 from controlplane.config import parse_initial_cluster
 from controlplane.local.cluster import LocalCluster
+from controlplane.recovery.bolt_file import is_bolt_file
 
 if TYPE_CHECKING:
     from controlplane.kube.kinds import KindInfo
@@ -52,8 +58,6 @@ if TYPE_CHECKING:
     help="Restore only this namespace. With --object: the namespace of the object.",
 )
 @click.option("--object", "objects", multiple=True, metavar="KIND/NAME", help="Restore only this object; repeatable.")
-@click.option("--dry-run", is_flag=True, help="With --namespace or --object: show the changes, but do not make them.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--no-undo", is_flag=True, help="Do not save the present state of a running cluster first.")
 @click.option(
     "--force", is_flag=True, help="Also restore another cluster's snapshot, or one that turns authentication on or off."
@@ -66,6 +70,7 @@ if TYPE_CHECKING:
 )
 @click.option("--initial-cluster", help="With --name: NAME=PEER@CLIENT@METRICS,... as the replicas will be started.")
 @click.option("--cluster-token", help="With --name: a new token; start all replicas with the same one.")
+@destructive_options
 @click.pass_context
 @coroutine
 async def restore(
@@ -97,19 +102,20 @@ async def restore(
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
     machines, run it once for each with --name, --data-dir, --initial-cluster and --cluster-token, then start them.
+    A local cluster keeps its replaced data in a folder before-restore-N. To go back, give that folder as SOURCE.
 
     With --namespace or --object, only these objects are restored: missing ones are created, changed ones are reset, and
     newer ones stay. `qd backup undo` takes that back.
     """
     if namespace == "" or (is_typed(context, "namespace") and not given_namespace(context)):
         raise ConfigError("--namespace is empty: give a name, or leave out the option to restore the whole cluster")
-    namespace = given_namespace(context) or (settings_of(context).namespace if objects else "")
+    namespace = given_namespace(context) or (settings_of(context).default_namespace() if objects else "")
     if name is not None and (namespace or objects):
         raise ConfigError("--name writes the whole state for a member: leave out --namespace and --object, or --name")
-    if dry_run and not (namespace or objects):
-        raise ConfigError(
-            "--dry-run needs --namespace or --object; `qd diff SOURCE` shows the changes of a full restore"
-        )
+    is_whole = not (namespace or objects or name or to_time) and to_revision is None
+    if is_whole and (local := _local_cluster_for(settings_of(context), Path(source))):
+        await restore_local(local, Path(source), said=source, yes=yes, dry_run=dry_run)
+        return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
     async with snapshot_file(chosen) as path:
         if namespace or objects:
@@ -119,7 +125,9 @@ async def restore(
             )  # fmt: skip
         else:
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
-            await _restore_all(settings_of(context), path, chosen, seed, yes=yes, no_undo=no_undo, force=force)
+            await _restore_all(
+                settings_of(context), path, chosen, seed, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force
+            )
 
 
 async def _restore_all(
@@ -128,6 +136,7 @@ async def _restore_all(
     source: Source,
     seed: tuple[str, Path | None, str | None, str | None] | None,
     *,
+    dry_run: bool,
     yes: bool,
     no_undo: bool,
     force: bool,
@@ -136,16 +145,26 @@ async def _restore_all(
         name, data_dir, initial_cluster, cluster_token = seed
         if data_dir is None or initial_cluster is None or cluster_token is None:
             raise ConfigError("--name also needs --data-dir, --initial-cluster and --cluster-token")
-        _seed(path, name, data_dir, initial_cluster, cluster_token)
+        if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
+            _seed(path, name, data_dir, initial_cluster, cluster_token)
         return
     endpoints = [] if _nothing_runs(settings) else await _serving(settings)
     if endpoints:
-        await _restore_live(settings, path, source, endpoints, yes=yes, no_undo=no_undo, force=force)
+        await _restore_live(settings, path, source, endpoints, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force)
         return
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder) or settings.endpoints:
         fail(_by_hand(source.words(), settings), EXIT_USAGE)
-    await restore_local(LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force)
+    await restore_local(LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run)
+
+
+def _local_cluster_for(settings: CliSettings, path: Path) -> LocalCluster | None:
+    """Return the local cluster if the path has the data that an earlier restore replaced, or is a snapshot for its
+    stopped etcd."""
+    if (local := settings.local_at(settings.endpoints)) is None:
+        return None
+    is_for_etcd = local.spec.store and os.path.isfile(path) and is_bolt_file(path) and _nothing_runs(settings)
+    return local if is_for_etcd or (path.name.startswith("before-restore-") and os.path.isdir(path)) else None
 
 
 def _nothing_runs(settings: CliSettings) -> bool:
@@ -191,8 +210,9 @@ def _by_hand(said: str, settings: CliSettings) -> str:
 
 
 async def _restore_live(
-    settings: CliSettings, path: Path, source: Source, endpoints: list[str], *, yes: bool, no_undo: bool, force: bool
-) -> None:
+    settings: CliSettings, path: Path, source: Source, endpoints: list[str], *, dry_run: bool, yes: bool, no_undo: bool,
+    force: bool,
+) -> None:  # fmt: skip
     # These imports are slow, and other restores do not need them.
     from controlplane.cli.snapshot.way_back import state_saved
     from controlplane.recovery.restore import plan_of
@@ -200,13 +220,13 @@ async def _restore_live(
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
     await _wait_for_volumes(settings)
-    if not yes:
-        click.confirm(
-            f"Replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
-            f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}?",
-            abort=True,
-            err=True,
-        )
+    action = (
+        f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
+        f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}"
+    )
+    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+        err.print(f"to see the changes: qd diff {source.words()}")
+        return
     began = time.monotonic()
     async with nullcontext() if no_undo else state_saved(settings, source.key_file, force=force):
         restored = await _with_progress(settings, plan, endpoints, force=force)

@@ -13,6 +13,9 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import Client, err, fail, settings_of
+from controlplane.cli.options import (
+    confirm,
+)
 from controlplane.client import ApiError, UnavailableError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import moment_text
@@ -67,7 +70,9 @@ async def begin_record(client: Client, namespace: str, request: str, *, no_undo:
 
 def confirm_replacements(plan: ObjectPlan) -> None:
     if any(step.action == "replace" for step in plan.steps):
-        click.confirm("Delete the objects that are marked `replace`, and create them again?", abort=True, err=True)
+        confirm("Delete the objects that are marked `replace`, and create them again?", in_scripts=True)
+    elif any(step.action == "reset" for step in plan.steps):
+        confirm("Overwrite the objects that are marked `reset`?")
 
 
 def fail_for(problems: list[str]) -> None:

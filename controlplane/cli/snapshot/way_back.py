@@ -36,7 +36,9 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
         await save_as_file(settings, path, BackupKeys([one.public_key() for one in keys_of(key_file).identities]))
     except (OSError, QuarterdeckError) as error:
         if isinstance(error, ApiError) and error.code is Code.FAILED_PRECONDITION:  # the store is an external etcd
-            fail(f"{error.message}; restore it there too, with etcdctl snapshot restore (qd local restore)")
+            fail(
+                f"{error.message}; restore it there too, with etcdctl snapshot restore (a local cluster: stop it first)"
+            )
         fail(f"nothing was changed, because the present state cannot be saved: {error}. To go on, add --no-undo")
     try:
         yield

@@ -20,13 +20,18 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.common import EXIT_INTERRUPTED, EXIT_USAGE, fail
 from controlplane.cli.examples import ExampleFile
+from controlplane.cli.options import (
+    Seconds,
+    output_option,
+    print_report,
+    text_as_progress,
+)
 from controlplane.testing.operators.faults import FaultPoint, OperatorFault
 from controlplane.testing.operators.options import BUDGET_S, PATIENCE_S, QUIET_S, sweep_options
 from controlplane.testing.operators.report import Replay, finding_text, replay_command, summary_text
-from controlplane.testing.operators.report_files import html_report, junit_report
+from controlplane.testing.operators.report_files import html_report, json_report, junit_report
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import roles_yaml
-from controlplane.testing.operators.scenario import seconds_of
 from controlplane.testing.operators.sweep import OperatorSweep
 
 __all__ = ["operator"]
@@ -43,7 +48,8 @@ _REPLAYED: Final = ("apply", "scenarios", "samples", "ignore", "checks", "patien
 
 def _duration(flag: str, name: str, default_s: float, text: str) -> Callable[[_Command], _Command]:
     default = f"{default_s:g}s" if default_s % 60 else f"{default_s / 60:g}m"
-    return click.option(flag, name, type=seconds_of, default=default, show_default=True, metavar="TIME", help=text)
+    kind = Seconds(most="1d", ignores_case=True)
+    return click.option(flag, name, type=kind, default=default, show_default=True, help=text)
 
 
 @click.group()
@@ -74,6 +80,7 @@ def operator() -> None:
 @click.option("--junit", type=_OUTPUT, help="Also write the report as JUnit XML.")
 @click.option("--role", type=_OUTPUT, help="Also write the permissions that the operator used.")
 @click.argument("command", nargs=-1, required=True, metavar="-- COMMAND...")
+@output_option
 @click.pass_context
 def test(
     context: click.Context,
@@ -82,6 +89,7 @@ def test(
     html: Path | None,
     junit: Path | None,
     role: Path | None,
+    output: str,
     **given: Any,
 ) -> None:
     """Find bugs of an unchanged operator, in any language, by injecting faults.
@@ -108,9 +116,10 @@ def test(
         for file in filter(None, (html, junit, role)):  # fail before the trials, not after them
             file.parent.mkdir(parents=True, exist_ok=True)
         sweep = OperatorSweep(sweep_options(command, tell=partial(click.echo, err=True), **given), show)
-        was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
+        with text_as_progress(output):
+            was_interrupted = asyncio.run(_run(sweep, given["budget_s"]))
         if sweep.result.scenarios or not was_interrupted:
-            click.echo(summary_text(sweep.result, replay))
+            print_report(output, json_report(sweep.result, replay), summary_text(sweep.result, replay))
         _write(sweep.result, replay, html, junit, role)
     except QuarterdeckError as error:
         fail(str(error), EXIT_USAGE)

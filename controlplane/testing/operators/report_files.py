@@ -23,7 +23,7 @@ from controlplane.testing.operators.report import (
 from controlplane.testing.operators.results import OperatorFinding, SweepResult, TrialStatus
 from controlplane.testing.operators.role import roles_yaml
 
-__all__ = ["html_report", "junit_report"]
+__all__ = ["html_report", "json_report", "junit_report"]
 
 _ROWS_MAX: Final = 2_000
 _COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
@@ -112,6 +112,22 @@ def _row(tag: str, *cells: str, **attributes: str) -> Element:
 
 def _log(finding: OperatorFinding) -> str:
     return printable(_COLOURS.sub("", finding.record.log), keep="\n\t")
+
+
+def json_report(result: SweepResult, replay: Replay) -> dict[str, object]:
+    """Return the report for ``-o json``. The verdicts are those of ``qd chaos``."""
+    return {
+        "verdict": ("PASS", "FAIL", "INCONCLUSIVE")[result.exit_code],
+        "summary": verdict_line(result),
+        "findings": [
+            {"number": number, "scenario": one.scenario.name, "message": one.sentence, "harm": one.harm.name.lower(),
+             "faults": list(one.faults), "replay": replay(one.point)}
+            for number, one in result.by_harm()
+        ],
+        "trials": {str(point): status for point, status in result.trials.items()},
+        "warnings": result.warnings,
+        "seconds": result.seconds,
+    }  # fmt: skip
 
 
 def junit_report(result: SweepResult, replay: Replay) -> str:

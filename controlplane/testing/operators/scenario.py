@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.options import parse_seconds
 from controlplane.kube.encoding.config_file import Section, nearest, read_settings
 from controlplane.kube.errors import ApiError
 from controlplane.kube.selector_text import parse_label_selector
@@ -27,8 +29,6 @@ __all__ = [
 _STEPS_MAX: Final = 100
 _ACTIONS: Final = ("apply", "patch", "delete", "wait", "pods", "advance")
 _POD_ACTIONS: Final = ("succeed", "fail", "run", "crash", "ready", "unready")
-_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-_DURATION_PART: Final = re.compile(r"(\d{1,9}(?:\.\d{1,9})?) ?(ms|s|m|h) ?")
 _DURATION_S_MAX: Final = 86_400
 _REFERENCE: Final = re.compile(r"[A-Za-z][\w.-]*/[^/\s]+")
 
@@ -105,12 +105,10 @@ class Scenario:
 
 def seconds_of(text: str) -> float:
     """Parse a duration such as ``90s``, ``1m30s`` or ``0.5``. Raises ValueError."""
-    text = text.strip().lower()
-    spelled = f"{text}s" if text[-1:].isdigit() and not re.search("[a-z]", text) else text
-    seconds = sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION_PART.findall(spelled))
-    if not spelled or _DURATION_PART.sub("", spelled) or seconds > _DURATION_S_MAX:
-        raise ValueError(f"{text[:40]!r} is not a duration of at most a day, such as 30s or 10m")
-    return seconds
+    with suppress(ValueError):
+        if (seconds := parse_seconds(text.lower())) <= _DURATION_S_MAX:
+            return seconds
+    raise ValueError(f"{text[:40]!r} is not a duration of at most a day, such as 30s or 10m")
 
 
 def apply_step(manifests: list[Manifest]) -> ScenarioStep:

@@ -74,7 +74,7 @@ def test_an_address_in_use_is_removed_only_by_force(store: AddressKeyStore) -> N
         [API, "m2", "the", "API"],
         [SECOND, "m2", "Service", "default/web"],
     ]
-    assert "qd api-address --remove" in qd("address", "remove", API).output
+    assert "qd address api --remove" in qd("address", "remove", API).output
     assert "is used by Service default/web" in qd("address", "remove", SECOND).output
     assert store.added() == (SECOND,)
     assert (qd("address", "remove", SECOND, "--force").exit_code, store.added()) == (0, ())

@@ -1,4 +1,4 @@
-"""`qd api-address` keeps an IPv4 address only if a machine serves it."""
+"""`qd address api` keeps an IPv4 address only if a machine serves it."""
 
 from __future__ import annotations
 

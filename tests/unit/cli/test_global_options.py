@@ -11,7 +11,7 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +38,7 @@ from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume
 from controlplane.transport.channel import ChannelCache
 from tests.unit.cli.commands import qd
 from tests.unit.cli.rig import Rig
+from tests.unit.cli.walk import COMMANDS
 
 OPTIONS = ("endpoints", "folder", "cert", "namespace")
 ENDPOINT, DECOY_PORT, GIVEN_PORT = "127.0.0.1:1", 23_600, 23_800
@@ -96,19 +97,6 @@ spec:
 """
 
 
-def commands(command: click.Command = cli, name: str = "") -> Iterator[tuple[str, click.Command]]:
-    """Yield every command that can run, also hidden ones and those of lazy groups."""
-    if not isinstance(command, click.Group) or command.invoke_without_command:
-        yield name, command
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for word in sorted({*command.list_commands(context), *command.commands}):
-            inner = command.get_command(context, word)
-            assert inner is not None
-            yield from commands(inner, f"{name} {word}".strip())
-
-
-COMMANDS = dict(commands())
 LINES = [(name, arguments) for name in COMMANDS for arguments in ARGUMENTS.get(name, ("",))]
 
 

@@ -66,7 +66,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
 def test_without_an_address_kubelets_get_one_replica_and_the_user_a_hint(cluster: Cluster) -> None:
     done = qd("token", "create", "--kubelet")
     assert done.stdout.startswith("kubeadm join 192.0.2.1:7410 --token abcdef.")
-    assert "qd api-address" in done.stderr
+    assert "qd address api" in done.stderr
     assert "--pod-network" in done.stderr
     assert cluster.roles == []
 

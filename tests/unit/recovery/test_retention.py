@@ -102,6 +102,6 @@ def test_a_rule_that_says_nothing_is_refused(text: str) -> None:
 def test_rules_and_ages_as_text() -> None:
     assert KeepRules.parse("last=8, hourly=24,daily=7") == KeepRules(8, 24, 7)
     assert (parse_age_s("1h30m"), parse_age_s("30d"), parse_age_s("2w")) == (5_400, 2_592_000, 1_209_600)
-    for text in ("", "5", "3 days", "1h-2m"):
+    for text in ("", "-5", "3 days", "1h-2m"):
         with pytest.raises(ConfigError, match="want a duration"):
             parse_age_s(text)
