@@ -64,7 +64,7 @@ def parse_seconds(value: str | float, unit_s: float = 1) -> float:
         seconds = -1 if total_ns is None else total_ns / 10**9
     if not 0 <= seconds <= _YEARS_MAX * 365 * 86_400:
         raise ValueError(
-            f"{text[:40]!r} is not a duration between 0 and {_YEARS_MAX} years; write 90, 500ms, 30s, 5m, 1h30m or 7d"
+            f"{text[:40]!r} is not a duration between 0 and {_YEARS_MAX} years; write 90, 500ms, 1m30s, 2h or 7d"
         )
     return seconds
 

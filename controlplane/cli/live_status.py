@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -16,9 +17,6 @@ from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.text import printable
 from controlplane.cli.common import CliSettings
 from controlplane.cli.live_view import live_view
-from controlplane.cli.options import (
-    print_json,
-)
 from controlplane.cli.tables import table
 from controlplane.console.machine import state_of
 
@@ -42,7 +40,7 @@ async def follow(settings: CliSettings, *, as_json: bool = False) -> None:
         while as_json:
             await clock.sleep(_PERIOD_PIPED_S)
             now = live.sections()
-            print_json({"at_ms": clock.wall_ms(), **now["serving"], "replicas": now["replicas"]}, is_stream=True)
+            click.echo(json.dumps({"at_ms": clock.wall_ms(), **now["serving"], "replicas": now["replicas"]}))
         if not terminal.is_terminal:
             while True:
                 await clock.sleep(_PERIOD_PIPED_S)

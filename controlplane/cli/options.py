@@ -10,6 +10,7 @@ import copy
 import json
 import math
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -56,9 +57,8 @@ output_option = click.option(
 )
 
 
-def print_json(value: object, *, is_stream: bool = False) -> None:
-    """Print a JSON document. In a stream, each document is one line."""
-    click.echo(json.dumps(value, indent=None if is_stream else 2))
+def print_json(value: object) -> None:
+    click.echo(json.dumps(value, indent=2))
 
 
 def print_report(output: str, value: object, text: str) -> None:
@@ -147,8 +147,8 @@ class Seconds(click.ParamType[float]):
     def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Return the number of units. Fails with a usage error that shows the allowed formats."""
         text = str(value).lower() if self.ignores_case else str(value)
-        if self.may_be_unset and text.startswith("-") and text[1:].isdecimal():
-            return -1
+        if self.may_be_unset and re.fullmatch(r"-[0-9]{1,18}", text):
+            return int(text)
         try:
             seconds = parse_seconds(text, self.unit_s)
         except ValueError as error:

@@ -127,6 +127,8 @@ async def delete(
     """
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
+    if grace_period_s < -1:
+        raise ConfigError("--grace-period must be a duration, or -1 for the pod's own setting")
     grace = 0 if force else None if grace_period_s < 0 else grace_period_s
     options: dict[str, Any] = {"gracePeriodSeconds": grace, "propagationPolicy": cascade.capitalize()}
     options |= {"dryRun": ["All"]} if dry_run else {}

@@ -197,7 +197,7 @@ def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
         code=2,
     )
     refused(qd, "'thing'", file, "--object", "thing/lost", code=2)
-    refused(qd, "--dry-run needs --namespace or --object", file, "--dry-run", code=2)
+    assert "would replace the state" in qd.ok("snapshot", "restore", file, "--dry-run").stdout
 
 
 @pytest.mark.needs("kubectl", "kubernetes-client")

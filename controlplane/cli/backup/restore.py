@@ -71,8 +71,8 @@ class _Restore:
 )
 @click.option("--as", "new_name", metavar="NAME", help="Restore into the namespace or claim with this name.")
 @encryption_option
-@click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
 @destructive_options
+@click.option("--no-undo", is_flag=True, help="Do not save the present objects first.")
 @click.pass_context
 @coroutine
 async def restore(

@@ -32,7 +32,7 @@ def test_the_manager_gets_the_settings_of_its_replica() -> None:
     assert parsed(*settings.flags()) == settings
 
 
-@pytest.mark.parametrize("flag", ["sync-period=0s", "sync-period=15", "tolerance=nan", "downscale-stabilization=-1s"])
+@pytest.mark.parametrize("flag", ["sync-period=0s", "sync-period=soon", "tolerance=nan", "downscale-stabilization=-1s"])
 def test_an_invalid_value_is_refused_with_the_name_of_its_flag(flag: str) -> None:
     with pytest.raises(ConfigError, match=f"{FLAG}-{flag.partition('=')[0]}"):
         parsed(f"{FLAG}-{flag}")

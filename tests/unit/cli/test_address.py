@@ -76,6 +76,7 @@ def test_an_address_in_use_is_removed_only_by_force(store: AddressKeyStore) -> N
     ]
     assert "qd address api --remove" in qd("address", "remove", API).output
     assert "is used by Service default/web" in qd("address", "remove", SECOND).output
+    assert "would remove" in qd("address", "remove", SECOND, "--force", "--dry-run").output
     assert store.added() == (SECOND,)
     assert (qd("address", "remove", SECOND, "--force").exit_code, store.added()) == (0, ())
 

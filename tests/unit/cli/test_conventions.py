@@ -17,6 +17,7 @@ from controlplane.cli.main import _COMMANDS, _SECTIONS
 from controlplane.cli.options import Seconds
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.pki import Pki
+from controlplane.machine.settings import MachineSettings
 from tests.unit.cli.commands import qd
 from tests.unit.cli.rig import Rig
 from tests.unit.cli.walk import COMMANDS
@@ -95,7 +96,7 @@ def test_an_invalid_duration_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "line",
     ["local down --destroy", "local remove-node node-1", "certs init --force", "certs revoke admin",
-     "snapshot restore s.qdsnap"],
+     "snapshot restore s.qdsnap", "uninstall --data-dir .quarterdeck/m1", "certs --pki .quarterdeck/m1/pki rotate"],
 )  # fmt: skip
 def test_a_dry_run_and_a_declined_question_change_no_file(
     cluster: LocalCluster, snapshot_file: Path, monkeypatch: pytest.MonkeyPatch, line: str
@@ -104,6 +105,8 @@ def test_a_dry_run_and_a_declined_question_change_no_file(
         return {path: path.read_bytes() for path in cluster.root.rglob("*") if path.is_file()}
 
     Pki.create(cluster.root / "pki")
+    Pki.create(cluster.root / "m1" / "pki")
+    MachineSettings("m1", "127.0.0.1", 23_900).save(cluster.root / "m1")
     monkeypatch.setattr(options, "has_terminal", lambda: True)
     before, dry, declined = files(), qd(*line.split(), "--dry-run", "--yes"), qd(*line.split(), stdin="n\n")
     assert (dry.exit_code, dry.stdout[:6]) == (0, "would ")

@@ -9,10 +9,11 @@ import pytest
 
 from controlplane.base.errors import ConfigError, StorageError
 from controlplane.cli.backup.common import given_secret
-from controlplane.cli.backup.enable import _changes, _take_place
+from controlplane.cli.backup.enable import _take_place
 from controlplane.kube.backups import BackupSettings
 from controlplane.recovery.encryption import identity_text, new_identity, read_identities
 from controlplane.recovery.place import BackupPlace
+from tests.unit.cli.commands import qd
 
 SECRET = new_identity()
 
@@ -32,10 +33,10 @@ def test_a_mistyped_secret_is_refused_and_not_quoted(tmp_path: Path) -> None:
     assert SECRET[20:40] not in str(refusal.value)
 
 
-@pytest.mark.parametrize("options", [("0s", None, None), (None, "daily", None), (None, None, "last=0")])
-def test_invalid_intervals_and_rules_are_refused(options: tuple[str | None, str | None, str | None]) -> None:
-    with pytest.raises(ConfigError):
-        _changes(*options)
+@pytest.mark.parametrize("option", ["--every=0s", "--trial-every=daily", "--keep=last=0"])
+def test_invalid_intervals_and_rules_are_refused(option: str) -> None:
+    done = qd("backup", "enable", "place", option)
+    assert (done.exit_code, "no cluster" in done.stderr) == (2, False)
 
 
 def test_a_place_that_the_cluster_has_forgotten_needs_its_secret(tmp_path: Path) -> None:

@@ -68,7 +68,7 @@ def test_a_soft_threshold_costs_a_pod_once_it_has_been_met_for_its_grace_period(
     [
         ("memory.available<1Gi", "", "grace period must be specified for the soft eviction threshold memory.available"),
         ("memory.available<1Gi", "memory.available=", "--eviction-soft-grace-period 'memory.available='"),
-        ("memory.available<1Gi", "memory.available=90", "want SIGNAL=DURATION"),
+        ("memory.available<1Gi", "memory.available=-9", "want SIGNAL=DURATION"),
         ("memory.available<1Gi", "memory=1m", "--eviction-soft-grace-period 'memory=1m'"),
         ("memory.available", "memory.available=1m", "--eviction-soft 'memory.available'"),
     ],
