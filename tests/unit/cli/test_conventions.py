@@ -8,10 +8,12 @@ import os
 import re
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import click
 import pytest
 
+from chaos.judge.findings import Verdict
 from controlplane.cli import options
 from controlplane.cli.main import _COMMANDS, _SECTIONS
 from controlplane.cli.options import Seconds
@@ -138,3 +140,15 @@ def test_a_question_needs_a_terminal_for_both_input_and_messages(monkeypatch: py
 def test_json_is_one_document_without_secrets(rig: Rig, line: str) -> None:
     rig.ok("apply", "-f", "-", stdin=SECRET)
     assert not re.search("hunter2|aHVudGVy", str(json.loads(rig.ok(*line.split(), "-o", "json"))))
+
+
+def test_a_soak_prints_its_progress_beside_the_json_and_keeps_its_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def soak(*_: object, hours: float, **__: object) -> Verdict:
+        click.echo(f"{hours} h left")
+        return Verdict.INCONCLUSIVE
+
+    monkeypatch.setattr("chaos.cli._started", AsyncMock())
+    monkeypatch.setattr("chaos.cli.soak", soak)
+    done = qd("chaos", "soak", "--hours", "90m", "--seed", "7", "-o", "json")
+    assert (done.exit_code, done.stderr) == (4, "1.5 h left\n")
+    assert json.loads(done.stdout) == {"verdict": "INCONCLUSIVE", "seed": 7}

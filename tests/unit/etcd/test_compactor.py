@@ -102,7 +102,7 @@ def test_retention_has_the_syntax_of_etcds_flags(mode: str, text: str, wanted: R
 
 
 @pytest.mark.parametrize(
-    ("mode", "text"), [("periodic", ""), ("periodic", "soon"), ("periodic", "5 minutes"), ("revision", "5m"), ("never", "1")]
+    ("mode", "text"), [("periodic", ""), ("periodic", "soon"), ("periodic", "5 y"), ("revision", "5m"), ("never", "1")]
 )
 def test_an_invalid_retention_is_refused_with_the_expected_form(mode: str, text: str) -> None:
     with pytest.raises(ConfigError, match="want"):
