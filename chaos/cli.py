@@ -58,8 +58,8 @@ from controlplane.cli.candidates import SuggestedText
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.options import (
+    GroupWithAliases,
     Seconds,
-    hidden_alias,
     offer_namespaces,
     output_option,
     print_json,
@@ -85,7 +85,7 @@ _SET: Final = "set"
 _SEED_MAX: Final = 2**31 - 1
 
 
-@click.group()
+@click.group(cls=GroupWithAliases, aliases=("all", "dry-run", "verify"))
 def chaos() -> None:
     """Inject faults into the local cluster under load, and check the recorded history."""
 
@@ -230,7 +230,7 @@ async def demo(
     context.exit(EXIT_CODES[found.verdict])
 
 
-@chaos.command("all", hidden=True)
+@chaos.command("all")
 @_if_started
 @_rate
 @_slack
@@ -503,7 +503,7 @@ async def describe(context: click.Context, /, name: str, output: str, **applicat
     print_report(output, {**head, **steps, "budgets": dict(experiment.settings.budgets), "text": text}, text)
 
 
-@chaos.command("dry-run", hidden=True)
+@chaos.command("dry-run")
 @click.argument("names", nargs=-1, required=True, metavar="NAME|FILE...", type=_EXPERIMENT)
 @_target
 @_agents
@@ -651,7 +651,7 @@ async def soak_command(
 
 chaos.add_command(agent)
 chaos.add_command(app)
-chaos.add_command(hidden_alias(verify))
+chaos.add_command(verify)
 
 
 def _chosen(seed: int | None) -> int:

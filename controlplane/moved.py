@@ -29,6 +29,7 @@ MOVED: Final = {
     "base.loop_share": ("base.cooperative",),
     "cli.diagnosis": ("diagnosis.cluster", "diagnosis.replicas"),
     "client.api_service": ("kube.api_service",),
+    "client.backoff": ("base.backoff",),
     "client.charge": ("client.fence",),
     "client.codec": ("kube.encoding.documents", "kube.encoding.config_file", "api.codec"),
     "client.ingresses": ("kube.ingresses",),

@@ -71,6 +71,7 @@ gc.set_threshold(20_000)
 
 #: Clusters run the sources under test, even if `make native` has left a compiled copy here.
 os.environ["QD_NATIVE"] = "off"
+os.environ.pop("KUBECONFIG", None)  # or a test that expects no cluster would reach the developer's
 #: Agents contact only registries that a test has set up.
 os.environ["QD_REGISTRIES"] = str(Path(__file__).with_name("registries.yaml"))
 

@@ -44,6 +44,8 @@ async def remove_unless_needed(cluster: TestCluster, name: str, keeps: Callable[
                 await run_in_thread(local.start, name)
             return f"keeping {name}, because {user} needs it; to remove it anyway: qd local remove-node {name}"
     except (StatusError, OSError) as error:
+        if is_stopped:
+            await run_in_thread(local.start, name)
         raise FaultError(f"{name} stays, because it may have volumes: {error}; try again: qd chaos heal") from error
     if exists:
         await run_in_thread(local.remove_node, name)
@@ -56,7 +58,8 @@ async def _set_cordon(cluster: TestCluster, name: str, *, wanted: bool) -> bool:
     """Set or remove our own cordon. Return whether the node was changed."""
     with suppress(NotFoundError):  # the agent has not registered its Node, or the node group has deleted it
         node = await cluster.patiently(partial(cluster.client.get, Node, name))
-        if not node.spec.unschedulable if wanted else _CORDONED in node.metadata.annotations:
+        must_change = not node.spec.unschedulable if wanted else _CORDONED in node.metadata.annotations
+        if must_change:
             marks = {_CORDONED: "true" if wanted else None}
             patch = {"metadata": {"annotations": marks}, "spec": {"unschedulable": wanted or None}}
             await cluster.patiently(partial(cluster.client.patch, Node, name, patch))

@@ -99,7 +99,7 @@ async def restore(cluster: TestCluster, snapshot: Path) -> Restored:
         FaultError: the snapshot does not exist.
     """
     if not snapshot.is_file():
-        raise FaultError(f"the snapshot {snapshot} is missing; restore another one with: qd local restore FILE")
+        raise FaultError(f"the snapshot {snapshot} is missing; restore another one with: qd snapshot restore FILE")
 
     def kill_and_restore() -> Restored:
         # Replicas run here only if the loss was interrupted halfway.

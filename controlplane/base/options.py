@@ -96,8 +96,11 @@ def parse_retention(mode: str, text: str) -> Retention:
     if mode != "periodic":
         raise ConfigError(f"auto-compaction mode {mode!r}: want periodic or revision")
     try:
-        return Retention(seconds=parse_seconds(text, unit_s=3_600) or None)
+        seconds = parse_seconds(text, unit_s=3_600)
     except ValueError:
         raise ConfigError(
             f"auto-compaction retention {text!r}: want a duration such as 5m or 1h30m, or a number of hours"
         ) from None
+    if 0 < seconds < 1:
+        raise ConfigError(f"auto-compaction retention {text!r}: want at least 1s, or 0 to keep all history")
+    return Retention(seconds=seconds or None)

@@ -44,10 +44,11 @@ _HANDSHAKES_MAX: Final = 1_024
 #: While this number of an origin's recent handshakes wait for their clients, its other connections wait too. So a
 #: program that opens thousands of connections gets its answers only as fast as it can process them.
 _UNFINISHED_MAX: Final = 8
-#: If administrators have finished this many handshakes within this time, the port favours handshakes, and allows the
-#: last number of unfinished ones. Otherwise the first connections of a large client would take the processor, and its
-#: last ones would wait for seconds. Other callers cannot cause this.
-_BURST_HANDSHAKES, _BURST_S, _BURST_UNFINISHED_MAX = 16, 0.75, 64
+#: The port favours handshakes while administrators finish this many within this time. Otherwise the first connections
+#: of a large client would take the processor, and its last ones would wait for seconds.
+_BURST_HANDSHAKES, _BURST_S = 16, 0.75
+#: Replaces ``_UNFINISHED_MAX`` during such a burst.
+_BURST_UNFINISHED_MAX: Final = 64
 #: A handshake counts as recent for this time.
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.

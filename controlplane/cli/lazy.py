@@ -13,19 +13,17 @@ from typing import Any
 import click
 
 from controlplane.base.system import exit_unless_linux, is_linux
-from controlplane.cli.options import (
-    hidden_alias,
-)
+from controlplane.cli.options import GroupWithAliases
 
 __all__ = ["LazyGroup"]
 
 
-class LazyGroup(click.Group):
+class LazyGroup(GroupWithAliases):
     """A group of commands.
 
     Args:
         table: maps each command's name to its module, its attribute there, and one line of help. Without that line,
-            the name is a hidden alias.
+            the name is an alias.
         hints: maps names of missing commands to advice on what to use instead.
         linux_only: the commands that other systems refuse, and never import.
         sections: maps each heading of the help to the names of its commands. Other commands come last.
@@ -40,7 +38,7 @@ class LazyGroup(click.Group):
         sections: Mapping[str, Collection[str]] | None = None,
         **kwargs: Any,
     ) -> None:
-        super().__init__(*args, **kwargs)
+        super().__init__(*args, aliases=[name for name, (_, _, summary) in table.items() if not summary], **kwargs)
         self._table = table
         self._hints = hints or {}
         self._linux_only = linux_only
@@ -62,7 +60,7 @@ class LazyGroup(click.Group):
         if cmd_name in self._linux_only and not is_linux():
             return click.Command(cmd_name, help=summary)  # for shell completion; resolve_command refuses to run it
         command: click.Command = getattr(importlib.import_module(module), attribute)
-        return command if summary else hidden_alias(command)
+        return command
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -83,7 +81,7 @@ class LazyGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help lines of the table, so that showing the help imports no command."""
-        shown = [name for name, (_, _, summary) in self._table.items() if summary]
+        shown = [name for name in self._table if name not in self.aliases]
         others = [name for name in shown if all(name not in names for names in self._sections.values())]
         width = max(map(len, self._table))
         for heading, names in {**self._sections, "Other commands" if self._sections else "Commands": others}.items():

@@ -17,6 +17,7 @@ from controlplane.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import (
+    GroupWithAliases,
     Seconds,
     destructive_options,
     may_proceed,
@@ -43,7 +44,7 @@ _SHARED_WAIT_S = 5.0
 _SHARED_START_S = 30.0
 
 
-@click.group()
+@click.group(cls=GroupWithAliases, aliases=("restore",))
 def local() -> None:
     """Run a whole cluster on this machine, with one process for each replica and agent."""
 
@@ -297,7 +298,7 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
         raise ProcessError(f"{name} does not run")
 
 
-@local.command(hidden=True)
+@local.command()
 @click.argument("path", type=click.Path(exists=True, path_type=Path))
 @click.option("--timeout", "timeout_s", type=Seconds(), default=60.0, show_default=True, help="How long to wait.")
 @destructive_options

@@ -6,14 +6,13 @@ A command that reports has ``output_option``. A command that destroys has ``dest
 
 from __future__ import annotations
 
-import copy
 import json
 import math
 import os
 import re
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -24,8 +23,9 @@ from controlplane.base.options import parse_seconds
 from controlplane.base.text import printable
 
 __all__ = [
-    "Seconds", "all_namespaces_option", "confirm", "destructive_options", "has_terminal", "hidden_alias", "may_proceed",
-    "namespace_option", "offer_namespaces", "output_option", "print_json", "print_report", "text_as_progress",
+    "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "destructive_options", "has_terminal",
+    "may_proceed", "namespace_option", "offer_namespaces", "output_option", "print_json", "print_report",
+    "text_as_progress",
 ]  # fmt: skip
 
 
@@ -117,11 +117,16 @@ def may_proceed(action: str, *, dry_run: bool, yes: bool, in_scripts: bool = Fal
     return not dry_run
 
 
-def hidden_alias(command: click.Command) -> click.Command:
-    """Return a copy of a command that the help, the manual and completion leave out."""
-    alias = copy.copy(command)
-    alias.hidden = True
-    return alias
+class GroupWithAliases(click.Group):
+    """A group with earlier names of commands. They work like all others, but the help and the manual leave them out."""
+
+    def __init__(self, *args: Any, aliases: Collection[str] = (), **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.aliases = aliases
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        shown = {name: command for name, command in self.commands.items() if name not in self.aliases}
+        click.Group(commands=shown).format_commands(ctx, formatter)
 
 
 @dataclass(eq=False)
@@ -134,6 +139,7 @@ class Seconds(click.ParamType[float]):
         is_whole: round up to an integer.
         may_be_unset: accept a negative integer, with which kubectl asks for the default.
         ignores_case: accept ``5M``. Where a user may mean months, that would be dangerous.
+        needs_unit: refuse a plain number, because a user may mean days, and seconds would delete too much.
     """
 
     name = "duration"
@@ -143,6 +149,7 @@ class Seconds(click.ParamType[float]):
     is_whole: bool = False
     may_be_unset: bool = False
     ignores_case: bool = False
+    needs_unit: bool = False
 
     def convert(self, value: str | float, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Return the number of units. Fails with a usage error that shows the allowed formats."""
@@ -153,6 +160,8 @@ class Seconds(click.ParamType[float]):
             seconds = parse_seconds(text, self.unit_s)
         except ValueError as error:
             self.fail(str(error), param, ctx)
+        if self.needs_unit and isinstance(value, str) and not text.strip()[-1].isalpha():
+            self.fail(f"{text}: add a unit, as in 30d or 12h", param, ctx)
         if not parse_seconds(self.least) <= seconds <= parse_seconds(self.most or seconds):
             self.fail(f"{text}: must be between {self.least} and {self.most or '1000 years'}", param, ctx)
         return math.ceil(seconds / self.unit_s) if self.is_whole else seconds / self.unit_s

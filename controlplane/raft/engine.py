@@ -334,7 +334,7 @@ class Engine(LibraryRaft):
     def transfer_target(self, without: Collection[int] = ()) -> int | None:
         """Choose the voter that should lead next: of the voters that answered recently, the one with the longest
         log."""
-        now, fresh_s = self._clock.monotonic(), 3 * self._config.heartbeat_ms / 1000
+        now, fresh_s = self._clock.monotonic(), (self._config.idle_heartbeat_ms + 2 * self._config.heartbeat_ms) / 1000
         standing = [
             (now - (self.answered_at(node) or 0.0) < fresh_s, self.match_index_of(node), node.member_id)
             for node in self.reachable_voters()

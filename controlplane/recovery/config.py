@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
@@ -17,10 +18,10 @@ from controlplane.base.options import parse_seconds
 
 def parse_age_s(text: str) -> int:
     """Convert a duration such as ``30d`` or ``1h30m`` to seconds, rounded up. Raises ConfigError."""
-    try:
-        return math.ceil(parse_seconds(text))
-    except ValueError:
-        raise ConfigError(f"age {text!r}: want a duration such as 30d, 12h or 1h30m") from None
+    if text[-1:].isalpha():  # a plain number may mean days
+        with suppress(ValueError):
+            return math.ceil(parse_seconds(text))
+    raise ConfigError(f"age {text!r}: want a duration such as 30d, 12h or 1h30m")
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.stored.selectors import required_value
 from controlplane.base.errors import Code
+from controlplane.base.options import parse_duration_s
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -50,11 +51,9 @@ PATCH_TYPES: Final = {
 }
 _EMPTY_NAMESPACE: Final = re.compile(r"^(/api/v1/|/apis/[^/]+/[^/]+/)namespaces//")
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
-_UNIT_S: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1, "m": 60, "h": 3600}
-_DURATION_PART: Final = re.compile(rf"([0-9]{{1,18}}(?:\.[0-9]{{0,18}})?|\.[0-9]{{1,18}})({'|'.join(_UNIT_S)})")
-_DURATION: Final = re.compile(rf"[+-]?(?:0|(?:{_DURATION_PART.pattern}){{1,10}})")
-#: Maximum length of a request id that a client chooses.
+#: Maximum length of a request id that a client chooses, and of its timeout.
 _ID_MAX: Final = 64
+_DURATION_MAX: Final = 400
 _VERBS_OF_ONE: Final = {"GET": "get", "HEAD": "get", "POST": "create", "PUT": "update"}
 _VERBS_OF_MANY: Final = {"GET": "list", "POST": "create", "DELETE": "deletecollection"}
 
@@ -188,9 +187,13 @@ def timeout_s(request: web.Request) -> float | None:
 
 @lru_cache(maxsize=64)  # clients repeat a few values; a text that is refused is not kept
 def _duration_s(text: str) -> float | None:
-    if not _DURATION.fullmatch(text):
-        raise bad_request(f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s")
-    seconds = sum(float(amount) * _UNIT_S[unit] for amount, unit in _DURATION_PART.findall(text))
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
+    try:
+        seconds = parse_duration_s(unsigned if len(text) <= _DURATION_MAX else "")
+    except ValueError as error:
+        raise bad_request(
+            f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s"
+        ) from error
     return seconds if seconds and not text.startswith("-") else None
 
 

@@ -276,7 +276,8 @@ class Appointer:
         try:
             for key, revision in fence_revisions(fence).items():
                 # Only a difference is confirmed with the other replicas, because that wakes them up.
-                if await revision_of(key, serializable=True) != revision != await revision_of(key, serializable=False):
+                differs_here = await revision_of(key, serializable=True) != revision
+                if differs_here and await revision_of(key, serializable=False) != revision:
                     log.warning("event=fence_changed key=%s", key.decode())
                     return True
         except StatusError as error:

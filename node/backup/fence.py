@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.clock import Clock, next_tick
+from controlplane.base.clock import Clock
 from controlplane.kube.backups import FENCE_S
 from node.backup import pause
 from node.layout import read_json, write_json
@@ -80,7 +80,7 @@ class VolumeFence:
                 await self.look()
             except OSError as error:
                 log.error("event=fence_failed reason=%s", error)
-            await next_tick(self._clock, _LOOK_S)
+            await self._clock.sleep(_LOOK_S)
 
     async def look(self) -> None:
         """Pause or resume the pods, as necessary. Raises OSError."""

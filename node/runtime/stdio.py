@@ -26,7 +26,10 @@ _HELPER_SOURCE = _TERMINAL_HELPER.read_bytes()
 
 def _helper_command() -> list[str]:
     """Return the command of this release's helper, even if another release has been installed over its file."""
-    is_ours = _TERMINAL_HELPER.read_bytes() == _HELPER_SOURCE
+    try:
+        is_ours = _TERMINAL_HELPER.read_bytes() == _HELPER_SOURCE
+    except FileNotFoundError:  # pip is replacing the package
+        is_ours = False
     return [sys.executable, "-IS", *([str(_TERMINAL_HELPER)] if is_ours else ["-c", _HELPER_SOURCE.decode()])]
 
 

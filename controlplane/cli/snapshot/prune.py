@@ -30,7 +30,9 @@ from controlplane.recovery.retention import prune
 @click.option(
     "--keep-daily", default=0, metavar="N", help="Keep the newest snapshot of each of the last N days with a snapshot."
 )
-@click.option("--older-than", type=Seconds(is_whole=True), help="Keep all snapshots younger than this: 30d, 12h.")
+@click.option(
+    "--older-than", type=Seconds(is_whole=True, needs_unit=True), help="Keep all snapshots younger than this: 30d, 12h."
+)
 @CLUSTER_OPTION
 @destructive_options
 @click.pass_context

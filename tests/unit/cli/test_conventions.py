@@ -12,10 +12,11 @@ from unittest.mock import AsyncMock
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from chaos.judge.findings import Verdict
 from controlplane.cli import options
-from controlplane.cli.main import _COMMANDS, _SECTIONS
+from controlplane.cli.main import _COMMANDS, _SECTIONS, cli
 from controlplane.cli.options import Seconds
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.pki import Pki
@@ -57,7 +58,6 @@ SECRET = "{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {passw
 def test_every_command_follows_the_conventions() -> None:
     assert set(COMMANDS) == REPORTS | DESTROYS | NEITHER
     assert not NEITHER & (REPORTS | DESTROYS)
-    assert {name for name, command in COMMANDS.items() if command.hidden} == ALIASES
     for name, command in COMMANDS.items():
         own = {flag: one for one in command.params if isinstance(one, click.Option) for flag in one.opts}
         assert ("-o" in own and "json" in own["--output"].type.choices) == (name in REPORTS), name
@@ -152,3 +152,15 @@ def test_a_soak_prints_its_progress_beside_the_json_and_keeps_its_exit_code(monk
     done = qd("chaos", "soak", "--hours", "90m", "--seed", "7", "-o", "json")
     assert (done.exit_code, done.stderr) == (4, "1.5 h left\n")
     assert json.loads(done.stdout) == {"verdict": "INCONCLUSIVE", "seed": 7}
+
+
+@pytest.mark.parametrize("name", sorted(ALIASES))
+def test_an_alias_works_and_is_not_in_the_help(name: str) -> None:
+    *group, alias = name.split()
+    assert CliRunner().invoke(cli, [*group, alias, "--help"]).exit_code == 0
+    assert not re.search(rf"^  {alias}  ", CliRunner().invoke(cli, [*group, "--help"]).output, re.MULTILINE)
+
+
+def test_an_age_for_deleting_needs_a_unit() -> None:
+    result = CliRunner().invoke(cli, ["snapshot", "prune", ".", "--older-than", "30"])
+    assert (result.exit_code, "30: add a unit" in result.output) == (2, True)
