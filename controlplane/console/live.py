@@ -220,7 +220,7 @@ class LiveSections:
             return "The cluster denies access."
         is_silent = serving["serves"] is False or (self._replicas.view and not self._replicas.view["leader"])
         if access["as_of_ms"] is not None or (never_current and is_silent):
-            if self._history.serves(now_s):
+            if serving["serves"]:
                 return "The cluster accepts writes, but this page cannot confirm that its objects are current."
             return "The cluster does not answer. Pods may still serve, but this page cannot tell."
         if self._are_controllers_down():

@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING
 
-from controlplane.api.stored.storage import closed_value, is_closed
+from controlplane.api.stored.storage import ClosedError, closed_value, is_closed
 from controlplane.base.clock import SystemClock
 from controlplane.base.cooperative import CooperativeLoop
-from controlplane.base.errors import Code, QuarterdeckError, StatusError
+from controlplane.base.errors import Code, StatusError
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.store.kv import KVStore, PatientCaller
@@ -21,11 +21,7 @@ from controlplane.store.kv import KVStore, PatientCaller
 if TYPE_CHECKING:  # a manager does not need cryptography, which takes 7 MB
     from controlplane.api.stored.encryption_at_rest import Encryption
 
-__all__ = ["ClosedError", "EncryptedStore", "open_values"]
-
-
-class ClosedError(QuarterdeckError):
-    """No key can decrypt the value. The message says why."""
+__all__ = ["EncryptedStore", "open_values"]
 
 
 def open_values(encryption: Encryption, kvs: Iterable[KeyValue]) -> bool:

@@ -26,8 +26,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.padding import PKCS7
 
 from controlplane.api.kinds import BUILT_IN
-from controlplane.api.stored.encrypted_store import ClosedError
-from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, prefix_of
+from controlplane.api.stored.storage import ENCRYPTED, REGISTRY, ClosedError, prefix_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.kube.encoding.config_file import Section, read_config

@@ -24,7 +24,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from controlplane.api.registry import Kind
 from controlplane.base.encoding import LENGTH_BITS, read_varint, varint
-from controlplane.base.errors import Code
+from controlplane.base.errors import Code, QuarterdeckError
 from controlplane.base.text import printable
 from controlplane.kube.encoding.unstructured import from_stored, to_stored
 from controlplane.kube.encoding.utf8 import is_utf8, parse_utf8
@@ -36,6 +36,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 __all__ = [
     "ENCRYPTED",
     "REGISTRY",
+    "ClosedError",
     "closed_value",
     "decode",
     "drop_mistyped_fields",
@@ -279,6 +280,10 @@ def _parsed_leniently(kind: Kind, key: bytes, raw: bytes) -> Any:
     if not isinstance(obj.metadata.uid, str):
         raise _unreadable(kind, key, "its text is not UTF-8")
     return obj
+
+
+class ClosedError(QuarterdeckError):
+    """No key can decrypt the value. The message says why."""
 
 
 def closed_value(why: str) -> bytes:
