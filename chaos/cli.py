@@ -304,7 +304,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @chaos.command()
 @click.argument("names", nargs=-1, metavar="NAME|FILE...", type=_EXPERIMENT)
 @click.option("--all", "every", is_flag=True, help="Run every experiment that this cluster supports.")
-@click.option("--standard", is_flag=True, help="Run the standard set of experiments, as `make chaos` does.")
+@click.option("--standard", is_flag=True, help="Run the standard set of experiments.")
 @click.option("--dry-run", "is_dry", is_flag=True, help="Only show the victims, and how each fault would be undone.")
 @click.option("--machines", is_flag=True, help="Run every experiment that creates its own machines. Needs root.")
 @click.option(

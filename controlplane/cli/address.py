@@ -13,12 +13,7 @@ from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, holder_of, is_taken_up, users_of_addresses
 from controlplane.cli.api_address import api_address
 from controlplane.cli.common import coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    destructive_options,
-    may_proceed,
-    output_option,
-    print_report,
-)
+from controlplane.cli.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.kube.movable_addresses import ADDRESSES_MAX

@@ -11,12 +11,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, users_of_addresses
 from controlplane.cli.common import coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    destructive_options,
-    may_proceed,
-    output_option,
-    print_report,
-)
+from controlplane.cli.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.client import EtcdClient, GrpcClient
 from controlplane.machine.api_address import is_movable, load_address, store_address
 from controlplane.machine.movable.stored import add_address, load_addresses, remove_address

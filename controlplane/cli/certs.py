@@ -13,18 +13,13 @@ import click
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StatusError
-from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate
+from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
 from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
 from controlplane.cli.certs_roles import bind_role
 from controlplane.cli.certs_rotate import AuthorityRotation, RotationOptions
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.global_options import given_namespace
-from controlplane.cli.options import (
-    Seconds,
-    destructive_options,
-    may_proceed,
-    output_option,
-)
+from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.client.members_client import MembersClient
@@ -193,6 +188,8 @@ async def user(
         raise click.UsageError("--namespace needs --role, and neither may be empty")
     if role and (name == ADMIN.name or {identity.ADMINS, identity.USERS}.intersection(groups)):
         raise click.UsageError(f"--role cannot limit the user {ADMIN.name}, {identity.ADMINS} or {identity.USERS}")
+    if role or kubeconfig is not None:
+        _refuse_other_cluster(context)
     servers = {}
     if kubeconfig is not None:
         if kubeconfig.exists():  # the file may contain the user's other clusters
@@ -222,6 +219,23 @@ async def user(
             raise ConfigError(f"cannot write {kubeconfig}: {error.strerror or error}") from error
         err.print(f"kubectl --kubeconfig {kubeconfig} auth whoami")
     _print([issued])
+
+
+def _refuse_other_cluster(context: click.Context) -> None:
+    """Raise ConfigError if ``KUBECONFIG`` chooses a cluster that shares no authority with the certificates."""
+    if (named := settings_of(context).kubeconfig()) is None:
+        return
+    pki = _authority(context)
+    try:
+        ours = split_certificates(pki.ca.read_bytes())
+        theirs = split_certificates(named.tls.ca.read_bytes()) if named.tls else []
+    except OSError as error:
+        raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from error
+    if set(ours).isdisjoint(theirs):
+        raise ConfigError(
+            f"context {named.context} of KUBECONFIG does not use the authority in {pki.folder}: choose the cluster "
+            "with --endpoints or --folder"
+        )
 
 
 async def _servers(settings: CliSettings) -> dict[str, dict[str, str]]:

@@ -17,6 +17,7 @@ from rich.console import Console
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.text import printable
+from controlplane.cli.options import USED_CONTEXT
 from controlplane.cli.reach import PATIENCE_S, obstacle
 from controlplane.client import ApiClient, ApiError, GrpcClient, UnavailableError
 from controlplane.client.endpoints import parse_endpoints
@@ -166,7 +167,9 @@ class CliSettings:
         folder = find_folder()
         if folder is not None:
             return LocalCluster.open(folder).spec.endpoints
-        if (named := self._kubeconfig()) is not None:
+        if (named := self.kubeconfig()) is not None:
+            if (context := click.get_current_context(silent=True)) is not None:
+                context.meta[USED_CONTEXT] = named.context
             return list(named.endpoints)
         raise ConfigError(
             f"no cluster: there is no {FOLDER} in this folder or its parents. Start a cluster with "
@@ -176,18 +179,18 @@ class CliSettings:
     def has_cluster(self) -> bool:
         """Whether the options, the current folder, this machine or ``KUBECONFIG`` name a cluster that qd can use."""
         with suppress(ConfigError):
-            if self._kubeconfig() is not None:
+            if self.kubeconfig() is not None:
                 return True
         return bool(self.endpoints or self.folder or self.tls or find_folder() or self._machine())
 
     def default_namespace(self) -> str:
         """Return the given namespace, or that of the kubeconfig if it chooses the cluster, or ``default``."""
         with suppress(ConfigError):  # the command reports the error when it connects
-            if not self.namespace and (named := self._kubeconfig()) is not None:
+            if not self.namespace and (named := self.kubeconfig()) is not None:
                 return named.namespace or "default"
         return self.namespace or "default"
 
-    def _kubeconfig(self) -> KubeconfigCluster | None:
+    def kubeconfig(self) -> KubeconfigCluster | None:
         """Return the cluster of ``KUBECONFIG``, unless anything else names a cluster. Raises ConfigError."""
         files = os.environ.get("KUBECONFIG", "").strip(os.pathsep)
         if not files or self.endpoints or self.folder or find_folder() or self._machine():
@@ -278,7 +281,7 @@ class CliSettings:
         belong."""
         if self.tls is not None:
             return self.tls
-        if (named := self._kubeconfig()) is not None:
+        if (named := self.kubeconfig()) is not None:
             return named.tls
         if (machine := self._machine()) is not None and set(self.endpoints) <= set(machine[0]):
             return machine[1]

@@ -12,11 +12,7 @@ from controlplane.base.text import printable
 from controlplane.cli.common import coroutine, err, settings_of
 from controlplane.cli.kinds import KindType, discover, kind_of, targets
 from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery
-from controlplane.cli.options import (
-    namespace_option,
-    output_option,
-    print_json,
-)
+from controlplane.cli.options import namespace_option, output_option, print_json
 
 if TYPE_CHECKING:
     from controlplane.client.http_client import HttpClient

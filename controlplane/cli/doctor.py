@@ -14,10 +14,7 @@ from controlplane.base.options import split_address
 from controlplane.base.text import printable
 from controlplane.cli.bundle import write_bundle
 from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, find_folder, settings_of
-from controlplane.cli.options import (
-    output_option,
-    print_report,
-)
+from controlplane.cli.options import output_option, print_report
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.doctor.checkup import check_up, role_of_machine
 from controlplane.local.cluster import LocalCluster

@@ -5,10 +5,7 @@ from __future__ import annotations
 import click
 
 from controlplane.base.failpoints import FAILPOINTS, VARIABLE
-from controlplane.cli.options import (
-    output_option,
-    print_json,
-)
+from controlplane.cli.options import output_option, print_json
 
 __all__ = ["failpoints"]
 

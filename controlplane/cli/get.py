@@ -12,12 +12,7 @@ from controlplane.base.errors import Code, ConfigError
 from controlplane.cli.common import Client, coroutine, err, settings_of
 from controlplane.cli.kinds import BUILT_IN, KindType, discover, kind_of, targets
 from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery, listing_order
-from controlplane.cli.options import (
-    all_namespaces_option,
-    namespace_option,
-    output_option,
-    print_report,
-)
+from controlplane.cli.options import all_namespaces_option, namespace_option, output_option, print_report
 from controlplane.cli.tables import table
 from controlplane.client import ExpiredError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo

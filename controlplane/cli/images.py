@@ -16,12 +16,7 @@ from rich.filesize import decimal
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import coroutine, fail, find_folder, settings_of
-from controlplane.cli.options import (
-    destructive_options,
-    may_proceed,
-    output_option,
-    print_report,
-)
+from controlplane.cli.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.cli.tables import table
 from controlplane.machine.settings import default_folder
 

@@ -39,6 +39,7 @@ class KubeconfigCluster:
     endpoints: tuple[str, ...]
     tls: TlsFiles | None
     namespace: str
+    context: str
 
 
 class _NamedEntry(NamedTuple):
@@ -109,7 +110,7 @@ def read_kubeconfig(files: str, tls: TlsFiles | None = None) -> KubeconfigCluste
     endpoints = _replicas(context, cluster, entries, is_ours=is_ours)
     if not (is_ours or any(_is_quarterdeck(endpoint, tls) for endpoint in endpoints)):
         raise cluster.fields.invalid(f"this is not a Quarterdeck cluster, or it does not answer. {_ADVICE}")
-    return KubeconfigCluster(endpoints, tls, context.fields.text("namespace"))
+    return KubeconfigCluster(endpoints, tls, context.fields.text("namespace"), current)
 
 
 def _merged(files: str) -> tuple[str, dict[tuple[str, str], _NamedEntry]]:

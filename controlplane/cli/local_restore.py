@@ -15,14 +15,15 @@ from pathlib import Path
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
-from controlplane.cli.options import (
-    may_proceed,
-)
+from controlplane.cli.options import may_proceed
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.processes import ProcessError
 from controlplane.local.replaced import next_folder, save_kept_state
 from controlplane.local.restore import restore_replicas
+from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.bolt_file import is_bolt_file
+from controlplane.recovery.object_store import check_cluster
 
 __all__ = ["restore_local"]
 
@@ -37,10 +38,13 @@ async def restore_local(
     cluster.refuse_if_moved("a restore")
     if cluster.spec.store and not (await asyncio.to_thread(path.is_dir) or is_bolt_file(path)):
         raise ConfigError(f"etcd cannot read {said}: restore it into a cluster with the built-in store, and move that")
-    if dry_run and not cluster.spec.store and not await asyncio.to_thread(path.is_dir):
-        from controlplane.recovery.restore import plan_of  # a slow import
-
-        await asyncio.to_thread(plan_of, path)  # refuses a damaged file
+    if not force and await asyncio.to_thread(path.is_dir):
+        # Each restore changes the cluster id, so only the location shows to which cluster the data belongs.
+        if not (await asyncio.to_thread(path.resolve)).parent.samefile(cluster.root):
+            raise ConfigError(f"{said} is not in {cluster.root}; to restore another cluster's data, add --force")
+        force = True
+    if dry_run:
+        await asyncio.to_thread(_check, cluster, path, force=force)
     action = f"replace the data of {len(cluster.spec.replicas)} replicas with {said}"
     if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
         return
@@ -55,19 +59,48 @@ async def restore_local(
             err.print(f"the replaced data is kept. To go back: {undo}")
 
 
+def _check(cluster: LocalCluster, path: Path, *, force: bool) -> None:
+    """Run the checks of a restore that change nothing."""
+    # These imports are slow.
+    from controlplane.local.etcd_restore import snapshot_revision
+    from controlplane.recovery.lost_quorum import refuse_interrupted
+    from controlplane.recovery.restore import plan_of
+
+    if path.is_dir():
+        for log in path.glob("*/wal"):
+            refuse_interrupted(log.parent)
+        with tempfile.TemporaryDirectory(dir=cluster.root) as scratch:
+            _save_kept(cluster, path, Path(scratch, "kept.snapshot"))
+    elif running := [name for name in _control_plane(cluster) if cluster.processes.pid(name)]:
+        raise ProcessError(f"still running: {', '.join(running)}; stop or kill them first")
+    elif cluster.spec.store:
+        snapshot_revision(path)
+    else:
+        own_id = cluster_id_of(cluster.spec.token, [one.name for one in cluster.spec.replicas])
+        check_cluster(plan_of(path).info.header.cluster_id, own_id, force=force)
+
+
+def _control_plane(cluster: LocalCluster) -> list[str]:
+    return [one.name for one in cluster.spec.replicas] + [one.name for one in cluster.spec.store]
+
+
 def _snapshot_at(cluster: LocalCluster, path: Path, scratch: Path) -> Path:
     """Return a snapshot file. For a folder, create it, and stop the control plane that the earlier restore started."""
     if not path.is_dir():
         return path
+    _save_kept(cluster, path, scratch)
+    for name in _control_plane(cluster):
+        cluster.stop(name)
+    return scratch
+
+
+def _save_kept(cluster: LocalCluster, path: Path, scratch: Path) -> None:
     if cluster.spec.store:
         from controlplane.local.etcd_restore import save_kept_store
 
         save_kept_store(path, scratch)
     else:
         save_kept_state(path, scratch, err.print)
-    for name in (*(one.name for one in cluster.spec.replicas), *(one.name for one in cluster.spec.store)):
-        cluster.stop(name)
-    return scratch
 
 
 async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s: float) -> None:

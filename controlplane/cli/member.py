@@ -15,13 +15,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    Seconds,
-    destructive_options,
-    may_proceed,
-    output_option,
-    text_as_progress,
-)
+from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option, text_as_progress
 from controlplane.cli.tables import table
 from controlplane.client.interface import ApiError
 from controlplane.client.members_client import MembersClient

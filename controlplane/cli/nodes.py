@@ -11,11 +11,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.move import check_movable, move_living, volumes_on
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
 from controlplane.cli.eviction import NodeEviction, is_daemon, is_replaced, pods_of_node
-from controlplane.cli.options import (
-    Seconds,
-    confirm,
-    destructive_options,
-)
+from controlplane.cli.options import Seconds, confirm, context_note, destructive_options
 from controlplane.kube.backups import claim_of
 from controlplane.kube.objects import queue_key
 from controlplane.kube.volumes import claims_of
@@ -138,7 +134,7 @@ async def drain(
             )
         if dry_run:
             for pod in pods:
-                click.echo(f"would evict pod {queue_key(pod)} (dry run)")
+                click.echo(f"would evict pod {queue_key(pod)} (dry run){context_note()}")
             return
         if left := await NodeEviction(client, name, SystemClock(), err.print, grace, force).run(timeout_s):
             fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(queue_key, left))}")

@@ -23,10 +23,13 @@ from controlplane.base.options import parse_seconds
 from controlplane.base.text import printable
 
 __all__ = [
-    "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "destructive_options", "has_terminal",
-    "may_proceed", "namespace_option", "offer_namespaces", "output_option", "print_json", "print_report",
-    "text_as_progress",
+    "USED_CONTEXT", "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "context_note",
+    "destructive_options", "has_terminal", "may_proceed", "namespace_option", "offer_namespaces", "output_option",
+    "print_json", "print_report", "text_as_progress", "wants_questions",
 ]  # fmt: skip
+
+#: Key in ``click.Context.meta``: the name of the kubeconfig's context, once the command has used its endpoints.
+USED_CONTEXT = "quarterdeck.used_context"
 
 
 def _namespace() -> str:
@@ -88,20 +91,32 @@ def has_terminal() -> bool:
         return True
 
 
+def wants_questions() -> bool:
+    """Whether to ask the questions that a command without a terminal skips."""
+    return os.environ.get("QD_YES") != "1" and has_terminal()
+
+
+def context_note() -> str:
+    """Return a suffix that names the context if the command's endpoints came from ``KUBECONFIG``."""
+    context = click.get_current_context(silent=True)
+    name = context.meta.get(USED_CONTEXT) if context is not None else None
+    return printable(f" (context {name} of KUBECONFIG)") if name else ""
+
+
 def confirm(question: str, *, yes: bool = False, in_scripts: bool = False) -> None:
     """Ask on a terminal, unless ``yes``. End the command with exit code 1 if the user declines.
 
     Args:
         in_scripts: also ask without a terminal, so that a script needs ``--yes`` or an answer on standard input.
     """
-    if yes or not (in_scripts or has_terminal()):
+    if yes or not (in_scripts or wants_questions()):
         return
     with ExitStack() as stack:
         # With asyncio's handler, Ctrl-C would not end the question. Only the main thread can replace it.
         with suppress(ValueError):
             stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
         try:
-            click.confirm(printable(question), abort=True, err=True)
+            click.confirm(printable(question) + context_note(), abort=True, err=True)
         except click.Abort:
             if not has_terminal():
                 click.echo("\nwithout a terminal, confirm with --yes", err=True)
@@ -111,7 +126,7 @@ def confirm(question: str, *, yes: bool = False, in_scripts: bool = False) -> No
 def may_proceed(action: str, *, dry_run: bool, yes: bool, in_scripts: bool = False) -> bool:
     """Print an action such as "remove member r2" and return False in a dry run. Otherwise :func:`confirm` it."""
     if dry_run:
-        click.echo(printable(f"would {action} (dry run)"))
+        click.echo(printable(f"would {action} (dry run){context_note()}"))
     else:
         confirm(f"{action[0].upper()}{action[1:]}?", yes=yes, in_scripts=in_scripts)
     return not dry_run

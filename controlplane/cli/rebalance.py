@@ -23,6 +23,7 @@ from controlplane.cli.get import list_all
 from controlplane.cli.options import (
     Seconds,
     confirm,
+    context_note,
     destructive_options,
     offer_namespaces,
     output_option,
@@ -57,6 +58,9 @@ _POLL_S: Final = 0.1
 #: How long the rebalancer may take to begin, and to remove the new pods after a cancellation.
 _BEGIN_S: Final = 30.0
 _CANCEL_S: Final = 15.0
+
+#: The completed moves of each Deployment, for ``-o json``.
+_MovesMade = dict[str, list[dict[str, str]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,18 +131,24 @@ async def rebalance(
         if auto:
             await _set_automatic(client, auto, mode, output)
             return
+        made: _MovesMade = {}
         with text_as_progress(output):
             if dry_run:
-                _show(await _plan(client, scope), suffix=" (dry run)")
+                _show(await _plan(client, scope), suffix=f" (dry run){context_note()}")
             else:
-                await _spread(client, scope, mode, timeout_s)
+                made = await _spread(client, scope, mode, timeout_s)
         if output == "json":
-            print_json([_as_json(plan) for plan in await _plan(client, scope)])
+            print_json([_as_json(plan, made) for plan in await _plan(client, scope)])
 
 
-def _as_json(plan: _Plan) -> dict[str, object]:
+def _as_json(plan: _Plan, made: _MovesMade) -> dict[str, object]:
     moves = [{"pod": one.pod.metadata.name, "from": one.pod.spec.nodeName, "to": one.node} for one in plan.moves]
-    return {"deployment": plan.label, "possible_moves": moves, "obstacle": plan.obstacle}
+    return {
+        "deployment": plan.label,
+        "moves": made.get(plan.label, []),
+        "possible_moves": moves,
+        "obstacle": plan.obstacle,
+    }
 
 
 def _deployment_name(word: str) -> str:
@@ -202,11 +212,11 @@ def _show(plans: Sequence[_Plan], suffix: str = "") -> None:
         click.echo("the pods of all chosen Deployments are spread evenly" if plans else "no Deployments found")
 
 
-async def _spread(client: Client, scope: _Scope, mode: str, timeout_s: float) -> None:
+async def _spread(client: Client, scope: _Scope, mode: str, timeout_s: float) -> _MovesMade:
     plans = await _plan(client, scope)
     if not (moving := [plan for plan in plans if plan.moves]):
         _show(plans)
-        return
+        return {}
     run = _Run(client, scope.namespace, moving)
     failures = await run.until_done(mode, timeout_s)
     click.echo(f"{run.moved} {'pod' if run.moved == 1 else 'pods'} moved")
@@ -215,6 +225,7 @@ async def _spread(client: Client, scope: _Scope, mode: str, timeout_s: float) ->
         _show(left)
     if failures:
         fail("\n".join(f"{label}: a move failed, and the old pod stays: {why}" for label, why in failures.items()))
+    return run.made
 
 
 class _Run:
@@ -234,6 +245,7 @@ class _Run:
         self._has_begun = False
         self._interrupted = asyncio.Event()
         self.moved = 0
+        self.made: _MovesMade = {}
 
     async def until_done(self, mode: str, timeout_s: float) -> dict[str, str]:
         """Request the moves and wait. Return the failures by Deployment. Raises CommandError after a cancellation."""
@@ -321,4 +333,6 @@ class _Run:
         elif REPLACES not in meta.annotations and pod_is_ready(pod):
             old_name = self._new.pop(meta.uid).metadata.annotations[REPLACES]
             self.moved += 1
+            move = {"pod": old_name, "new_pod": meta.name, "to": pod.spec.nodeName}
+            self.made.setdefault(plan.label, []).append(move)
             click.echo(f"{plan.label}: {meta.name} on {pod.spec.nodeName} has replaced {old_name}")

@@ -9,13 +9,9 @@ import click
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.cli.common import coroutine, err
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-    has_terminal,
-)
+from controlplane.cli.options import confirm, destructive_options, has_terminal
 from controlplane.external.config import REVISION_FILE
-from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan
+from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan, refuse_interrupted
 from controlplane.recovery.lost_quorum import recover as carry_out
 
 __all__ = ["recover"]
@@ -47,6 +43,8 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
             raise ConfigError(
                 f"{data_dir} belongs to a replica on etcd, which needs no majority: start it, or repair etcd"
             )
+        if dry_run:
+            refuse_interrupted(data_dir)
         try:
             survivors.append(inspect(data_dir))
         except CorruptStateError as error:
@@ -66,7 +64,7 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
     if dry_run or not (yes or has_terminal()):
         click.echo("\nNothing was changed. To recover the cluster, run this again with --yes")
         raise click.exceptions.Exit(0 if dry_run else 1)
-    confirm(f"Make {decided.chosen.name} the only member?", yes=yes)
+    confirm(f"Make {decided.chosen.name} the only member?", yes=yes, in_scripts=True)
     backup = carry_out(decided, clock=SystemClock())
     click.echo(f"\nDone. The original data of {decided.chosen.data_dir} is in {backup}")
     click.echo(

@@ -14,13 +14,7 @@ from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.cli.common import Client, coroutine, fail, settings_of
 from controlplane.cli.kinds import KindType, kind_of, label_of, targets
-from controlplane.cli.options import (
-    Seconds,
-    namespace_option,
-    output_option,
-    print_json,
-    print_report,
-)
+from controlplane.cli.options import Seconds, namespace_option, output_option, print_json, print_report
 from controlplane.cli.tables import table
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment, ReplicaSet
 

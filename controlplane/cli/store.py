@@ -12,10 +12,7 @@ import click
 import grpc
 
 from controlplane.cli.common import EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-)
+from controlplane.cli.options import confirm, destructive_options
 from controlplane.cli.store_options import access_of, etcd_options
 from controlplane.client import OperatorClient
 from controlplane.client.interface import ApiError

@@ -15,12 +15,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
-from controlplane.cli.options import (
-    Seconds,
-    destructive_options,
-    may_proceed,
-    output_option,
-)
+from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient

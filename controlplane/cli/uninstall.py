@@ -15,11 +15,7 @@ from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.cli.certs_revoke import revoke_removed
 from controlplane.cli.common import coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-    may_proceed,
-)
+from controlplane.cli.options import confirm, destructive_options, may_proceed
 from controlplane.client import GrpcClient, NotFoundError
 from controlplane.client.members_client import MembersClient
 from controlplane.machine.etcd_access import etcd_of
@@ -53,7 +49,7 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
     if folder.stat().st_uid != os.geteuid() and os.geteuid() != 0:
         raise ConfigError(f"{folder} belongs to another user: run this as root")
     is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
-    is_copy = await _is_copy(folder, machine)
+    is_copy = not dry_run and await _is_copy(folder, machine)  # the check marks a copy on its disk
     if dry_run or not yes:
         err.print(_losses(folder, machine))
     action = f"remove machine {machine.name} and delete its data"

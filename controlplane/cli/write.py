@@ -19,9 +19,10 @@ from controlplane.cli.options import (
     Seconds,
     all_namespaces_option,
     confirm,
+    context_note,
     destructive_options,
-    has_terminal,
     namespace_option,
+    wants_questions,
 )
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import unwrap_any
@@ -142,7 +143,7 @@ async def delete(
         else:
             wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
-        if chosen and not (yes or dry_run) and has_terminal():
+        if chosen and not (yes or dry_run) and wants_questions():
             for one in chosen:
                 err.print(label_of(one.info, one.name) + (f" in {one.namespace}" if one.info.namespaced else ""))
             confirm("Delete this object?" if len(chosen) == 1 else f"Delete these {len(chosen)} objects?")
@@ -154,7 +155,9 @@ async def delete(
                 if not selector and not everything:  # otherwise the object was removed meanwhile
                     missing.append(api_error_text(error))
                 continue
-            click.echo(f'{title_of(one.info)} "{one.name}" deleted{" (server dry run)" if dry_run else ""}')
+            click.echo(
+                f'{title_of(one.info)} "{one.name}" deleted{" (server dry run)" + context_note() if dry_run else ""}'
+            )
         if wait and not dry_run:
             await _wait_gone(http, gone, timeout_s)
     if nodes := [one.name for one, _ in gone if one in agents]:

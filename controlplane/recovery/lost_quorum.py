@@ -390,6 +390,14 @@ def finish_moves(data_dir: Path) -> None:
         raise StorageError(f"cannot finish the recovery of {data_dir}: {error}", errno=error.errno or 0) from error
 
 
+def refuse_interrupted(data_dir: Path) -> None:
+    """Raise ConfigError if :func:`inspect` would move files, which a dry run must not do."""
+    if (quarantine.reason(data_dir) or "").startswith(_REASON):
+        raise ConfigError(
+            f"a recovery of {data_dir} was interrupted: run this without --dry-run, which first puts the old files back"
+        )
+
+
 def undo_moves(data_dir: Path, names: tuple[str, ...]) -> bool:
     """Undo the moves of an interrupted recovery. Return whether there were any. If the undo itself is interrupted, the
     next call continues it.

@@ -13,11 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import POLL_S, current_status
 from controlplane.cli.backup.volume_undo import list_replaced
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    destructive_options,
-    may_proceed,
-    offer_namespaces,
-)
+from controlplane.cli.options import destructive_options, may_proceed, offer_namespaces
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import claim_of

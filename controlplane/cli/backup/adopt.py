@@ -12,10 +12,7 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.common import current_status
 from controlplane.cli.common import coroutine, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-)
+from controlplane.cli.options import confirm, context_note, destructive_options
 from controlplane.client import AlreadyExistsError
 from controlplane.client.backup_objects import backup_object, read_settings, write_settings
 from controlplane.kube.backups import SUSPENDED, moment_text
@@ -48,7 +45,7 @@ async def adopt(context: click.Context, cluster: str, yes: bool, dry_run: bool) 
                 raise ConfigError(f"the place has no other cluster {cluster!r}; it has {', '.join(others) or 'none'}")
             backups = (await files.read(cluster)).backups.values()
             if dry_run:
-                click.echo(f"would adopt {len(backups)} backups of cluster {cluster} (dry run)")
+                click.echo(f"would adopt {len(backups)} backups of cluster {cluster} (dry run){context_note()}")
                 return
             if backups and not yes:
                 last = moment_text(max(one.time_ms for one in backups))

@@ -19,9 +19,7 @@ from controlplane.base.restic import INSTALL_HINT, Restic, repository_in
 from controlplane.cli.backup.common import current_status, given_secret, warn_about_token
 from controlplane.cli.backup.requests import save_objects
 from controlplane.cli.common import Client, CliSettings, coroutine, err, fail, find_folder, settings_of
-from controlplane.cli.options import (
-    Seconds,
-)
+from controlplane.cli.options import Seconds
 from controlplane.client import ApiError, OperatorClient
 from controlplane.client.backup_objects import definitions, read_settings, write_settings
 from controlplane.kube.backups import NAMESPACE, BackupSettings, span_text

@@ -12,10 +12,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.backup.orders import follow_orders
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-)
+from controlplane.cli.options import confirm, destructive_options
 from controlplane.cli.tables import table
 from controlplane.client import NotFoundError
 from controlplane.client.backup_objects import give_order, list_backups, list_groups, list_local_volumes

@@ -13,12 +13,7 @@ import click
 from controlplane.base.text import printable
 from controlplane.cli.backup.common import POLL_S, ProgressLines, current_status
 from controlplane.cli.common import Client, coroutine, err, fail, settings_of
-from controlplane.cli.options import (
-    Seconds,
-    output_option,
-    print_json,
-    print_report,
-)
+from controlplane.cli.options import Seconds, output_option, print_json, print_report
 from controlplane.client import ConflictError
 from controlplane.client.backup_objects import list_backups
 from controlplane.kube.backups import (

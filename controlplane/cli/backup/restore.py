@@ -21,11 +21,7 @@ from controlplane.cli.backup.common import current_status
 from controlplane.cli.backup.namespaces import choose_backups, find_deletions, open_history, read_namespace
 from controlplane.cli.backup.orders import follow_orders, wait_until_detached
 from controlplane.cli.common import Client, coroutine, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-    offer_namespaces,
-)
+from controlplane.cli.options import destructive_options, offer_namespaces
 from controlplane.cli.snapshot.source import encryption_option, parse_time_ms
 from controlplane.cli.snapshot.undoable import begin_record, confirm_replacements, fail_for, undoable
 from controlplane.client.backup_objects import CLAIMS, list_backups, list_local_volumes
@@ -126,9 +122,7 @@ async def restore(
         elif not dry_run:
             plan.record = replace(plan.record, has_volumes=any(one.volume is not None for one in plan.claims))
             if not yes:
-                confirm_replacements(plan.objects)
-                if plan.record.has_volumes:
-                    confirm("Restart the pods of these claims with the earlier files?", in_scripts=True)
+                confirm_replacements(plan.objects, has_volumes=plan.record.has_volumes)
             await _carry_out(client, plan, is_alone=bool(claim), no_undo=no_undo)
         fail_for(plan.objects.problems)
 

@@ -13,11 +13,7 @@ import click
 from controlplane.base.errors import ConfigError
 from controlplane.cli.backup.volume_undo import VolumeUndo, list_replaced, plan_volume_undo, undo_volumes
 from controlplane.cli.common import Client, coroutine, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-    destructive_options,
-    offer_namespaces,
-)
+from controlplane.cli.options import confirm, destructive_options, offer_namespaces
 from controlplane.cli.snapshot.undoable import begin_record, fail_for, undoable
 from controlplane.client.backup_objects import list_local_volumes
 from controlplane.kube.backups import claim_of, moment_text, order_of

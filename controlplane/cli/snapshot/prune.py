@@ -7,12 +7,7 @@ import time
 import click
 
 from controlplane.cli.common import coroutine, err, settings_of
-from controlplane.cli.options import (
-    Seconds,
-    confirm,
-    destructive_options,
-    has_terminal,
-)
+from controlplane.cli.options import Seconds, confirm, destructive_options, wants_questions
 from controlplane.cli.snapshot.place import CLUSTER_OPTION, local_place, open_repository
 from controlplane.recovery.config import KeepRules
 from controlplane.recovery.retention import prune
@@ -57,7 +52,7 @@ async def prune_(
     keep.validate()
     repository = open_repository(place or local_place(settings_of(context)), cluster)
     now_ms = time.time_ns() // 1_000_000
-    if not (yes or dry_run) and has_terminal():
+    if not (yes or dry_run) and wants_questions():
         plan = prune(repository, keep, now_ms, dry_run=True)
         if (count := len(plan.snapshots) + len(plan.unpublished)) or plan.segments:
             confirm(f"Remove {count} snapshots and {len(plan.segments)} log segments, and keep {len(plan.kept)}?")

@@ -29,11 +29,7 @@ from controlplane.cli.common import (
 )
 from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
-from controlplane.cli.options import (
-    destructive_options,
-    may_proceed,
-    offer_namespaces,
-)
+from controlplane.cli.options import context_note, destructive_options, may_proceed, offer_namespaces
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient
 from controlplane.config import parse_initial_cluster
@@ -114,7 +110,7 @@ async def restore(
         raise ConfigError("--name writes the whole state for a member: leave out --namespace and --object, or --name")
     is_whole = not (namespace or objects or name or to_time) and to_revision is None
     if is_whole and (local := _local_cluster_for(settings_of(context), Path(source))):
-        await restore_local(local, Path(source), said=source, yes=yes, dry_run=dry_run)
+        await restore_local(local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run)
         return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
     async with snapshot_file(chosen) as path:
@@ -145,6 +141,8 @@ async def _restore_all(
         name, data_dir, initial_cluster, cluster_token = seed
         if data_dir is None or initial_cluster is None or cluster_token is None:
             raise ConfigError("--name also needs --data-dir, --initial-cluster and --cluster-token")
+        if dry_run:
+            _check_seed(path, name, data_dir, initial_cluster, cluster_token)
         if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
             _seed(path, name, data_dir, initial_cluster, cluster_token)
         return
@@ -293,6 +291,17 @@ async def _with_progress(
 # -- create one member's directory for a new cluster -----------------------------------------------------------------
 
 
+def _check_seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str) -> None:
+    """Run the checks of :func:`_seed` that write nothing."""
+    from controlplane.recovery.restore import prepare_new_cluster
+
+    seed = prepare_new_cluster(path, members=parse_initial_cluster(initial_cluster), cluster_token=cluster_token)
+    if name not in (names := [member.name for member in seed.members]):
+        raise ConfigError(f"{name!r} is not in the initial cluster ({', '.join(names)})")
+    if any(data_dir.glob("wal/*")) or any(data_dir.glob("snapshots/*")):
+        raise ConfigError(f"{data_dir} already holds data; restore into an empty directory")
+
+
 def _seed(path: Path, name: str, data_dir: Path, initial_cluster: str, cluster_token: str) -> None:
     from controlplane.recovery.restore import restore_member
 
@@ -336,7 +345,8 @@ async def _restore_part(
     from controlplane.recovery.resources import contents_of
 
     def show(step: ObjectStep) -> None:
-        click.echo(_DONE[step.action].format(step.which) + (" (dry run)" if dry_run and step.action != "keep" else ""))
+        suffix = f" (dry run){context_note()}" if dry_run and step.action != "keep" else ""
+        click.echo(_DONE[step.action].format(step.which) + suffix)
         for field, before, after in step.fields:
             click.echo(f"    {field}: {before!r} -> {after!r}")
 

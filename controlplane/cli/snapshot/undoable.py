@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -13,9 +14,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import Client, err, fail, settings_of
-from controlplane.cli.options import (
-    confirm,
-)
+from controlplane.cli.options import confirm, context_note
 from controlplane.client import ApiError, UnavailableError
 from controlplane.client.backup_objects import VOLUMES
 from controlplane.kube.backups import moment_text
@@ -68,11 +67,17 @@ async def begin_record(client: Client, namespace: str, request: str, *, no_undo:
     return UndoRecord(SystemRand().token(4).hex(), namespace, now_ms, request)
 
 
-def confirm_replacements(plan: ObjectPlan) -> None:
-    if any(step.action == "replace" for step in plan.steps):
-        confirm("Delete the objects that are marked `replace`, and create them again?", in_scripts=True)
-    elif any(step.action == "reset" for step in plan.steps):
-        confirm("Overwrite the objects that are marked `reset`?")
+def confirm_replacements(plan: ObjectPlan, *, has_volumes: bool = False) -> None:
+    """Ask once about the objects and files that a restore overwrites."""
+    actions, questions = {step.action for step in plan.steps}, []
+    if "replace" in actions:
+        questions.append("Delete the objects that are marked `replace`, and create them again?")
+    elif "reset" in actions:
+        questions.append("Overwrite the objects that are marked `reset`?")
+    if has_volumes:
+        questions.append("Restart the pods of these claims with the earlier files?")
+    if questions:
+        confirm(" ".join(questions), in_scripts=has_volumes or "replace" in actions)
 
 
 def fail_for(problems: list[str]) -> None:
@@ -89,7 +94,10 @@ def print_undo(command: str) -> None:
     if (tls := settings.tls) is not None:
         paths |= {"--ca": tls.ca, "--cert": tls.cert, "--key": tls.key}
     words += [word for option, path in paths.items() if path is not None for word in (option, str(path.absolute()))]
-    click.echo(f"to undo this: {shlex.join(words)} {command}", err=True)
+    if settings.kubeconfig() is not None:
+        files = map(os.path.abspath, filter(None, os.environ["KUBECONFIG"].split(os.pathsep)))
+        words = ["env", f"KUBECONFIG={os.pathsep.join(files)}", *words]
+    click.echo(f"to undo this{context_note()}: {shlex.join(words)} {command}", err=True)
 
 
 def _print_step(step: ObjectStep) -> None:

@@ -29,6 +29,7 @@ def rig() -> Rig:
 def _elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Isolate the test from a cluster in the current folder or the environment."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("QD_YES", raising=False)
     for name in ("QD_ENDPOINTS", "QD_FOLDER", "QD_NAMESPACE", "QD_CACERT", "QD_CERT", "QD_KEY", "KUBECONFIG"):
         monkeypatch.delenv(name, raising=False)
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
+import click
 import pytest
 import yaml
 
 from controlplane.cli.common import CliSettings
+from controlplane.cli.options import may_proceed
+from controlplane.cli.snapshot.undoable import print_undo
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.kubeconfig import kubeconfig_of
 from controlplane.local.pki import Pki
@@ -77,3 +81,27 @@ def test_an_unusable_kubeconfig_is_refused_without_its_values(
     assert not settings_with(config).has_cluster()
     done = qd("get", "pods")
     assert (done.exit_code, message in done.stderr, "hunter" in done.output) == (2, True, False), done.output
+
+
+def test_certs_binds_a_role_only_in_the_cluster_of_its_authority(config: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings_with(config)
+    Pki.create(Path("other"))
+    monkeypatch.setattr("controlplane.cli.certs.bind_role", bind := AsyncMock())
+    for pki, code in (("other", 2), ("kube", 0)):
+        assert qd("certs", "--pki", pki, "issue", "user", "ann", "--role", "view").exit_code == code
+    bind.assert_awaited_once()
+
+
+def test_questions_dry_runs_and_undo_name_the_context_in_use(
+    config: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(click, "confirm", lambda question, **_: click.echo(question))
+    with click.Context(click.Command("qd"), obj=settings_with(config)) as context:
+        may_proceed("delete a local file", dry_run=True, yes=False)
+        context.obj.resolve_endpoints()
+        for dry_run in (True, False):
+            may_proceed("remove r1", dry_run=dry_run, yes=False, in_scripts=True)
+        print_undo("backup undo")
+    out, err = capsys.readouterr()
+    assert ["context quarterdeck" in line for line in (out + err).splitlines()] == [False, True, True, True]
+    assert f"{Path.cwd()}/kube/config qd backup undo" in err
