@@ -444,10 +444,9 @@ class _Reporter:
     async def wait(self) -> bool:
         """Wait until the next report is due. Returns True if this process did not run for much longer than that."""
         started_s = self._clock.monotonic()
+        due_s = started_s + min(self._interval_s, until_tick_s(self._clock, self._interval_s))
         await self._clock.sleep(self._gap_s)
-        await wait_event(
-            self._due, self._clock, min(self._interval_s - self._gap_s, until_tick_s(self._clock, self._interval_s))
-        )
+        await wait_event(self._due, self._clock, due_s - self._clock.monotonic())
         self._due.clear()
         now_s = self._clock.monotonic()
         stalled = self._stalled or now_s - started_s > self._interval_s + _LATE_S

@@ -98,7 +98,8 @@ def test_an_invalid_duration_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "line",
     ["local down --destroy", "local remove-node node-1", "certs init --force", "certs revoke admin",
-     "snapshot restore s.qdsnap", "uninstall --data-dir .quarterdeck/m1", "certs --pki .quarterdeck/m1/pki rotate"],
+     "snapshot restore s.qdsnap --force", "uninstall --data-dir .quarterdeck/m1",
+     "certs --pki .quarterdeck/m1/pki rotate"],
 )  # fmt: skip
 def test_a_dry_run_and_a_declined_question_change_no_file(
     cluster: LocalCluster, snapshot_file: Path, monkeypatch: pytest.MonkeyPatch, line: str
