@@ -408,7 +408,7 @@ BUILDS = {
         _inside(renewals_are_not_confirmed),
         "pause",
         says="lease",
-        first_seed=154,
+        first_seed=467,
         options={"lease_clients": 8, "clients": 1, "think_s": 0.3, "intensity_s": 1.0, "faults_s": 9.0},
     ),
     "lets a new leader expire every lease": Build(
