@@ -1,7 +1,7 @@
 """Reads many watches with little processor time.
 
-The event loop's TLS transport needs about as long to receive an event as a server needs to send it. One process would
-then limit the measurement. Here OpenSSL reads the sockets itself, and one callback serves all that are ready.
+Receiving an event costs nearly as much as sending it, and one process receives all events. So this client avoids the
+event loop's TLS transport: OpenSSL reads the sockets itself, and one callback serves all that are ready.
 """
 
 from __future__ import annotations
