@@ -17,7 +17,6 @@ from rich.console import Console
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.text import printable
-from controlplane.cli.options import USED_CONTEXT
 from controlplane.cli.reach import PATIENCE_S, obstacle
 from controlplane.client import ApiClient, ApiError, GrpcClient, UnavailableError
 from controlplane.client.endpoints import parse_endpoints
@@ -50,6 +49,8 @@ EXIT_REFUSED = 1
 EXIT_USAGE = 2
 EXIT_UNREACHABLE = 3
 EXIT_INTERRUPTED = 130
+#: Key in ``click.Context.meta``: the name of the kubeconfig's context, once the command has used its endpoints.
+USED_CONTEXT = "quarterdeck.used_context"
 
 
 class _Messages(Console):

@@ -23,13 +23,10 @@ from controlplane.base.options import parse_seconds
 from controlplane.base.text import printable
 
 __all__ = [
-    "USED_CONTEXT", "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "context_note",
+    "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "context_note",
     "destructive_options", "has_terminal", "may_proceed", "namespace_option", "offer_namespaces", "output_option",
     "print_json", "print_report", "text_as_progress", "wants_questions",
 ]  # fmt: skip
-
-#: Key in ``click.Context.meta``: the name of the kubeconfig's context, once the command has used its endpoints.
-USED_CONTEXT = "quarterdeck.used_context"
 
 
 def _namespace() -> str:
@@ -98,6 +95,8 @@ def wants_questions() -> bool:
 
 def context_note() -> str:
     """Return a suffix that names the context if the command's endpoints came from ``KUBECONFIG``."""
+    from controlplane.cli.common import USED_CONTEXT  # a slow import: grpc
+
     context = click.get_current_context(silent=True)
     name = context.meta.get(USED_CONTEXT) if context is not None else None
     return printable(f" (context {name} of KUBECONFIG)") if name else ""
