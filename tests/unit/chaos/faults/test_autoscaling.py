@@ -164,15 +164,17 @@ async def test_undoing_keeps_an_added_node_that_the_user_needs(tmp_path: Path, u
     assert said == [f"keeping node-3, because {named} needs it; to remove it anyway: qd local remove-node node-3"]
 
 
-async def test_undoing_keeps_a_node_that_gets_a_pod_just_before_its_cordon(tmp_path: Path) -> None:
+async def test_undoing_keeps_a_node_that_gets_a_pod_just_before_its_cordon(tmp_path: Path, monkeypatch) -> None:
     class LateScheduler(InstantApi):
         async def patch(self, kind: Any, name: str, patch: Any, **_: Any) -> Any:
             self.put(pod_on(name))
             return await super().patch(kind, name, patch)
 
     api = LateScheduler()
-    on = replace(rig(tmp_path)[0], client=api)
+    on, started = replace(rig(tmp_path)[0], client=api), []
+    monkeypatch.setattr(type(on.local), "start", lambda _, name: started.append(name))
     await FAULT.undo(on, grown(on, api))
+    assert started == ["node-3"]
     assert "node-3" in planned_nodes(tmp_path)
     assert [node.spec.unschedulable for node in api.all(Node)] == [False]
 
