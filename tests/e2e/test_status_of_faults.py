@@ -6,6 +6,8 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,7 +19,7 @@ from tests.unit.diagnosis.symptoms import CAUSE_OF
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(600)]
 
-PORT_BASE = "15250"
+PORT_BASE, ETCD_PORT_BASE = "15250", "16250"
 #: Arguments other than the defaults.
 ARGUMENTS: dict[str, dict[str, Any]] = {
     "partition": {"target": "follower", "others": "replicas"},
@@ -36,6 +38,7 @@ AFTER = {
 }  # fmt: skip
 #: These faults need another kind of cluster.
 IMPOSSIBLE = {"autoscaled-app", "restore-namespace", *(n for n, f in REGISTRY.items() if isinstance(f, OnMachines))}
+ON_ETCD = [name for name in REGISTRY if name.startswith("store-")]
 #: Runs actions, and ends without undoing them.
 INJECT = """
 import json, sys
@@ -47,16 +50,22 @@ for name, arguments in json.loads(sys.argv[1]):
 UNRELATED = {"replica_slow", "link_slow"}
 
 
-@pytest.fixture(scope="module")
-def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
-    made = Qd(tmp_path_factory.mktemp("status"))
+@contextmanager
+def running(folder: Path, *options: str) -> Iterator[Qd]:
+    made = Qd(folder)
     try:
         web = str(REPOSITORY / "examples" / "web.yaml")
-        made.ok("local", "up", "--hosts", "netns", "--port-base", PORT_BASE, "--apply", web, "--timeout", "150")
+        made.ok("local", "up", *options, "--apply", web, "--timeout", "150")
         yield made
     finally:
         made.run("chaos", "heal")
         made.run("local", "down", "--destroy")
+
+
+@pytest.fixture(scope="module")
+def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
+    with running(tmp_path_factory.mktemp("status"), "--hosts", "netns", "--port-base", PORT_BASE) as made:
+        yield made
 
 
 def causes(qd: Qd) -> set[str]:
@@ -72,10 +81,22 @@ def causes(qd: Qd) -> set[str]:
     [
         pytest.param(name, marks=[pytest.mark.needs("kubeadm", "kubernetes-node")] * name.startswith("kubelet-"))
         for name in REGISTRY
-        if name not in IMPOSSIBLE
+        if name not in {*IMPOSSIBLE, *ON_ETCD}
     ],
 )
 def test_a_fault_that_is_left_behind_is_a_problem(qd: Qd, fault: str) -> None:
+    leave_behind_and_heal(qd, fault)
+
+
+@pytest.mark.needs("etcd", "etcd-server")
+def test_a_fault_that_is_left_behind_on_etcd_is_a_problem(tmp_path: Path) -> None:
+    assert ON_ETCD
+    with running(tmp_path, "--store", "etcd", "--port-base", ETCD_PORT_BASE) as qd:
+        for fault in ON_ETCD:
+            leave_behind_and_heal(qd, fault)
+
+
+def leave_behind_and_heal(qd: Qd, fault: str) -> None:
     steps = [("snapshot_save", {})] * (fault == "lose-control-plane")
     steps += [(name.replace("-", "_"), ARGUMENTS.get(name, {})) for name in (*AFTER.get(fault, ()), fault)]
     try:
