@@ -50,7 +50,7 @@ def test_the_first_file_chooses_the_context_and_paths_are_relative_to_their_file
     assert CliSettings(namespace="other").default_namespace() == "other"
 
 
-def test_a_cluster_with_another_authority_is_no_replica(config: Any) -> None:
+def test_qd_ignores_a_context_with_another_authority(config: Any) -> None:
     config["clusters"][2]["cluster"]["certificate-authority-data"] = "b3RoZXI="
     assert settings_with(config).resolve_endpoints() == ["127.0.0.1:2"]
 

@@ -493,7 +493,7 @@ def _heartbeat_interval_ms(trio: Trio, leader: int) -> int:
     return interval_ms
 
 
-def test_heartbeats_are_rare_only_while_nobody_writes_and_all_followers_answer() -> None:
+def test_an_idle_leader_sends_fewer_heartbeats_while_all_followers_answer() -> None:
     trio = Trio()
     leader = trio.elect()
     trio.pass_time(1)
