@@ -21,6 +21,10 @@ def test_random_one_way_links_among_five_machines():
     assert {seed: broken for seed in range(30) if (broken := play_five(seed))} == {}
 
 
+def test_a_holder_that_has_become_less_fit_does_not_delay_bids_to_another_holder():
+    assert play_five(203354265) == []
+
+
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("defect", ["deaf", "mute"])
 def test_a_machine_that_only_sends_or_only_receives_draws_no_clients(count, defect):

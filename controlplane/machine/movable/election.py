@@ -292,7 +292,9 @@ class AddressElection:
         if not deciding or (deciding in _UNSTEADY and now_s - self._gained_s.get(deciding, -_NEVER) < _STEADY_S):
             self._bidding, self._accepted_holder = None, (holder.sender, now_s)
             return []
-        if holder.sender != self._accepted_holder[0] and now_s - self._accepted_holder[1] < _HEARS_S:
+        if holder.sender == self._accepted_holder[0]:
+            self._accepted_holder = b"", -_NEVER
+        elif now_s - self._accepted_holder[1] < _HEARS_S:
             return []
         if self._bidding is None or now_s - self._asked_s > _HEARS_S:
             self._bidding = holder.sender, now_s
