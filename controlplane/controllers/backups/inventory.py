@@ -98,6 +98,11 @@ class VolumeInventory:
         pods = {pod.metadata.uid: pod for claim in claims for pod in self._pods.by_index(_BY_CLAIM, claim)}
         return [pod for pod in pods.values() if not pod_is_finished(pod)]
 
+    def has_all_volumes(self, pod: Pod) -> bool:
+        """Whether the caches show each claim of the pod bound to a volume."""
+        claims = map(self._stored.claims.get, claim_keys(pod))
+        return all(claim is not None and claim.spec.volumeName in self._stored.volumes for claim in claims)
+
     def has_opted_out(self, volume: PersistentVolume) -> bool:
         claim = self.claim(volume)
         return claim is not None and is_excluded(claim)

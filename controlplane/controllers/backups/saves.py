@@ -39,7 +39,7 @@ _SLOW_S: Final = 60.0
 #: The limit for one node, with its slow jobs.
 _JOBS_OF_NODE_MAX: Final = 4
 _RETRY_S: Final = 120.0
-_NEW_POD_S: Final = 5.0
+_GROUP_WAIT_S: Final = 5.0
 #: After a pause that was too long, the next one waits for this time, which doubles with each further failure.
 _PAUSE_AGAIN_S: Final = 3_600
 _PAUSE_AGAIN_S_MAX: Final = 86_400
@@ -86,7 +86,7 @@ class VolumeSaves:
         self._running: list[_Save] = []
         #: By volume: why its last backup has failed, and when it is repeated.
         self._failed: dict[str, tuple[str, float]] = {}
-        self._alone_until_s: dict[str, float] = {}
+        self._waits_until_s: dict[str, float] = {}
         self._slow_s = min(_SLOW_S, term.settings.every_s)
         #: The request is answered when the place has this many changes of the catalog.
         self._awaited_changes = 0
@@ -144,7 +144,7 @@ class VolumeSaves:
 
     def start(self, groups: Sequence[VolumeGroup], *, scheduled: bool) -> None:
         """Start the requested backups, and with ``scheduled`` also those that are due. The oldest goes first."""
-        term = self._term
+        term, now_s = self._term, self._term.env.clock.monotonic()
         busy = {one.metadata.name for save in self._running for one in save.volumes}
         due = []
         for group in self._certain(groups):
@@ -157,17 +157,23 @@ class VolumeSaves:
                 message = term.catalog.save_job(term.env.rand.token(8).hex(), group, list(map(handle_of, group)))
                 message.save.takes_turns = True
                 self._running.append(_Save(term.agents.start(node, message), group, self.request))
-        self.is_active = bool(self._running or self._alone_until_s)
+        is_waiting = any(until_s > now_s for until_s in self._waits_until_s.values())
+        self.is_active = bool(self._running) or is_waiting
 
     def _certain(self, groups: Sequence[VolumeGroup]) -> list[VolumeGroup]:
-        """Briefly leave out volumes that have neither a backup nor a pod. Their pod may just be being replaced, and
-        nothing else tells their group."""
-        term, now_s = self._term, self._term.env.clock.monotonic()
-        alone = (one[0] for one in groups if not (term.catalog.current(one[0]) or term.inventory.pods(*one)))
-        self._alone_until_s = {
-            one.metadata.name: self._alone_until_s.get(one.metadata.name, now_s + _NEW_POD_S) for one in alone
-        }
-        return [group for group in groups if now_s >= self._alone_until_s.get(group[0].metadata.name, now_s)]
+        """Briefly leave out the groups that may lack a volume."""
+        now_s = self._term.env.clock.monotonic()
+        names = (group[0].metadata.name for group in groups if self._may_lack_a_volume(group))
+        self._waits_until_s = {name: self._waits_until_s.get(name, now_s + _GROUP_WAIT_S) for name in names}
+        return [group for group in groups if now_s >= self._waits_until_s.get(group[0].metadata.name, now_s)]
+
+    def _may_lack_a_volume(self, group: VolumeGroup) -> bool:
+        """The caches can show a pod before its last volume. And while a pod is being replaced, only a backup tells
+        which volumes belong together."""
+        inventory = self._term.inventory
+        if pods := inventory.pods(*group):
+            return not all(map(inventory.has_all_volumes, pods))
+        return self._term.catalog.current(group[0]) is None
 
     def _saved_ms(self, group: VolumeGroup) -> int:
         """The time of the last snapshot with the directories of all these volumes, or 0."""

@@ -13,8 +13,9 @@ from tests.sim.volumes.world import World
 _BACKUPS = "controlplane.controllers.backups"
 
 
-@pytest.mark.parametrize("seed", [1, 954, 1250, 1461, 3621, 5729, 6225, 6499])  # all but the first have found a fault
+@pytest.mark.parametrize("seed", [1, 954, 1250, 1461, 3621, 5729, 6225, 6499, 203354094])
 def test_the_invariants_hold(seed):
+    """All seeds but the first have found a fault."""
     world = World(seed)
     world.run()
     assert world.writes > 50
