@@ -35,10 +35,12 @@ pytestmark = [
 
 #: Ends the guest at once, without a sync. Unlike a cut from outside, it hits the moment that a script has chosen.
 _CUT_POWER = "echo b >/proc/sysrq-trigger"
-#: Suspends restic when it has begun to write data.
+#: Suspends restic when it has begun to write the first backup, which can end before `qd backup enable` does.
 _FREEZE_BACKUP = """
+mkdir /media/backups; qd backup enable /media/backups >/media/secret 2>/dev/console &
+until [ -s /media/secret ]; do sleep 0.2; done
 until find /media/backups -path '*/volumes/data/*' -size +100k | grep -q .; do sleep 0.05; done
-kill -STOP $(pidof restic)"""
+kill -STOP $(pidof restic) && sync /media/secret"""
 #: Suspends a renewal when the replica's new key is on the disk, and its new certificate is not.
 _FREEZE_RENEWAL = f"""
 cd {DATA}/pki/members; touch /run/began; qd certs renew & renewal=$!
@@ -164,7 +166,6 @@ def test_a_power_cut_during_writes_a_backup_and_a_renewal_loses_nothing_acknowle
     """One cut hits all three, because a boot takes minutes."""
     guest, restic = site.guest, "restic -r /media/backups/volumes -p /media/secret --no-lock"
     site.in_pod(GUEST, "echo kept | dd of=/data/synced conv=fsync && head -c 4000000 /dev/urandom >/data/large")
-    guest.run("mkdir /media/backups && qd backup enable /media/backups >/media/secret && sync /media/secret")
     guest.run(_FREEZE_BACKUP)
     with _writing(site) as acknowledged:
         guest.end_with(f"{_FREEZE_RENEWAL}; echo lost >/srv/unsynced; {_CUT_POWER}")
