@@ -58,3 +58,5 @@ VOLUME_FENCE_S: Final = 30.0
 # -- the Leases of kubelets (``controllers.nodes``) --------------------------------------------------------------------
 
 KUBELET_LEASE_S: Final = 50.0
+#: A kubelet renews its Lease at this interval, and a manager those of the agents.
+LEASE_RENEWAL_S: Final = 10.0

@@ -15,6 +15,7 @@ from typing import Final
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.failure_timings import LEASE_RENEWAL_S
 from controlplane.kube.backups import NAMESPACE, moment_text
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import BackupStorage
@@ -23,8 +24,9 @@ from controlplane.recovery.snapshot_file import contents
 
 __all__ = ["BackupPeriod", "backup_periods", "lineage_of", "other_writer", "unambiguous_cluster"]
 
-#: A cluster counts as stopped after this time without a backup. An idle cluster archives its log every few seconds.
-_SILENCE_S: Final = 10
+#: A cluster counts as stopped after this time without a backup. An idle cluster only renews the Leases of its nodes,
+#: and needs a moment to archive that.
+_SILENCE_S: Final = round(LEASE_RENEWAL_S) + 5
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from typing import Final
 from controlplane.api.nodes.node_leases import LEASES_PER_WRITE, NodeLeases
 from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.clock import until_tick_s
+from controlplane.base.failure_timings import LEASE_RENEWAL_S
 from controlplane.client.interface import ApiError, FencedError
 from controlplane.controllers.base import Controller, Environment
 from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, is_heard
@@ -23,8 +24,6 @@ __all__ = ["LeaseRenewal"]
 log = logging.getLogger("quarterdeck.nodelifecycle")
 
 _READ_S: Final = 5.0
-#: A kubelet renews its Lease at the same interval.
-_RENEW_S: Final = 10.0
 
 
 class LeaseRenewal(Controller):
@@ -63,7 +62,7 @@ class LeaseRenewal(Controller):
         nodes = [n for n in self._nodes.list() if is_heard(self._table.contact(n.metadata.name), now_s, self._config)]
         # Timers are not exact, so half an interval early counts as on time.
         if nodes and now_s >= self._due_s - _READ_S / 2:
-            self._due_s = now_s + until_tick_s(self.env.clock, _RENEW_S)
+            self._due_s = now_s + until_tick_s(self.env.clock, LEASE_RENEWAL_S)
         else:
             nodes = [node for node in nodes if self._leases.of(node.metadata.name) is None]
         for start in range(0, len(nodes), LEASES_PER_WRITE):

@@ -98,6 +98,20 @@ async def test_a_recently_used_place_is_watched_for_other_writers(place, own_id,
     assert await other_writer(place.storage, own_id, clock) == wanted
 
 
+@pytest.mark.parametrize("silent_s", [0, 10])
+async def test_an_idle_cluster_that_only_renews_its_leases_counts_as_a_writer(place, silent_s):
+    """Regression: the rehearsal of a restore took over the place between two renewals."""
+
+    async def sleep(seconds):
+        nonlocal silent_s
+        silent_s += seconds
+        if silent_s == 12:
+            place.add_backup(place.snapshot, 12_000)
+
+    clock = Mock(wall_ms=lambda: place.first.last_ms + 1000 * silent_s, sleep=sleep)
+    assert await other_writer(place.storage, 1, clock) == ClusterName(SECOND)
+
+
 def test_the_snapshots_name_the_owner_of_a_place_without_a_marked_lineage(place):
     forgotten = BackupSettings(place=place.url)
     with pytest.raises(ConfigError, match="backups of another cluster"):
