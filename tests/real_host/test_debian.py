@@ -35,6 +35,8 @@ pytestmark = [
 
 #: Ends the guest at once, without a sync. Unlike a cut from outside, it hits the moment that a script has chosen.
 _CUT_POWER = "echo b >/proc/sysrq-trigger"
+#: This fills several of restic's packs, so that restic still runs when the first one is in the place.
+_LARGE_BYTES = 60_000_000
 #: Suspends restic when it has begun to write the first backup, which can end before `qd backup enable` does.
 _FREEZE_BACKUP = """
 mkdir /media/backups; qd backup enable /media/backups >/media/secret 2>/dev/console &
@@ -165,7 +167,7 @@ def _writing(site: Site) -> Iterator[set[str]]:
 def test_a_power_cut_during_writes_a_backup_and_a_renewal_loses_nothing_acknowledged(site: Site) -> None:
     """One cut hits all three, because a boot takes minutes."""
     guest, restic = site.guest, "restic -r /media/backups/volumes -p /media/secret --no-lock"
-    site.in_pod(GUEST, "echo kept | dd of=/data/synced conv=fsync && head -c 4000000 /dev/urandom >/data/large")
+    site.in_pod(GUEST, f"echo kept | dd of=/data/synced conv=fsync && head -c {_LARGE_BYTES} /dev/urandom >/data/large")
     guest.run(_FREEZE_BACKUP)
     with _writing(site) as acknowledged:
         guest.end_with(f"{_FREEZE_RENEWAL}; echo lost >/srv/unsynced; {_CUT_POWER}")
