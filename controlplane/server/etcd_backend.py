@@ -131,6 +131,8 @@ class ExternalBackend:
         self._taking_part = asyncio.create_task(self._take_part(), name="store")
         for task in (self._reading, self._taking_part):
             task.add_done_callback(self._ended)
+        if self.freeze.confirm is not None:
+            return  # reads need the decision of an interrupted move, which the replica fetches after this start
         while not (self.group.replicas.revision or self._mirror.failure or self.failed.done()):
             await self._clock.sleep(_LOOK_S / 10)
 

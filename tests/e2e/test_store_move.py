@@ -19,10 +19,12 @@ from controlplane.base.rand import SystemRand
 from controlplane.client import GrpcClient, OperatorClient
 from controlplane.client.interface import AlreadyExistsError, ApiError, UnavailableError
 from controlplane.client.shared import SharedInformers
+from controlplane.external.keys import MOVE_KEY
 from controlplane.local import etcdctl, pods
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
-from tests.e2e.support import PATIENCE_S, QD, WEB, Qd
+from controlplane.server.moving.saved import load_store
+from tests.e2e.support import PATIENCE_S, QD, WEB, Qd, wait_until
 from tests.integration.guarded_etcd import guarded_etcd
 
 pytestmark = [
@@ -153,6 +155,18 @@ async def test_a_killed_move_leaves_the_cluster_on_exactly_one_store(site):
         site.qd.ok(*site.next_move())
 
     await under_load(site, work)
+
+
+@pytest.mark.long
+def test_a_replica_returns_after_its_death_has_ended_a_move_away_from_etcd(site):
+    """Regression: its start waited for a read, and the read waited for a task that began only after the start."""
+    site.qd.ok(*site.next_move())
+    with subprocess.Popen([QD, *site.next_move()], env=site.qd.environment, stderr=subprocess.DEVNULL) as command:
+        wait_until(lambda: load_store(site.cluster.replica_dir("r3")).HasField("move"), PATIENCE_S)
+        site.cluster.kill("r3")
+        wait_until(lambda: not site.etcd.etcdctl("get", MOVE_KEY.decode()), PATIENCE_S)
+        site.cluster.start("r3")
+    assert site.settled_on_etcd() == (command.returncode != 0)
 
 
 @pytest.mark.long
