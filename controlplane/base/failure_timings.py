@@ -58,5 +58,5 @@ VOLUME_FENCE_S: Final = 30.0
 # -- the Leases of kubelets (``controllers.nodes``) --------------------------------------------------------------------
 
 KUBELET_LEASE_S: Final = 50.0
-#: A kubelet renews its Lease at this interval, and a manager those of the agents.
+#: The time between two renewals of a node's Lease, by its kubelet or by the manager.
 LEASE_RENEWAL_S: Final = 10.0

@@ -147,7 +147,7 @@ class VolumeSaves:
         term, now_s = self._term, self._term.env.clock.monotonic()
         busy = {one.metadata.name for save in self._running for one in save.volumes}
         due = []
-        for group in self._certain(groups):
+        for group in self._complete_groups(groups, now_s):
             names, saved_ms = [one.metadata.name for one in group], self._saved_ms(group)
             is_requested = not self.requested.isdisjoint(names)
             if busy.isdisjoint(names) and (is_requested or (scheduled and self._is_due(group, saved_ms))):
@@ -160,9 +160,8 @@ class VolumeSaves:
         is_waiting = any(until_s > now_s for until_s in self._waits_until_s.values())
         self.is_active = bool(self._running) or is_waiting
 
-    def _certain(self, groups: Sequence[VolumeGroup]) -> list[VolumeGroup]:
+    def _complete_groups(self, groups: Sequence[VolumeGroup], now_s: float) -> list[VolumeGroup]:
         """Briefly leave out the groups that may lack a volume."""
-        now_s = self._term.env.clock.monotonic()
         names = (group[0].metadata.name for group in groups if self._may_lack_a_volume(group))
         self._waits_until_s = {name: self._waits_until_s.get(name, now_s + _GROUP_WAIT_S) for name in names}
         return [group for group in groups if now_s >= self._waits_until_s.get(group[0].metadata.name, now_s)]
