@@ -233,7 +233,8 @@ test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7
 	@current=$$($(BIN)/python -c 'from tools.bench.go_programs import current_etcd; print(current_etcd(None, str))') && \
 	for path in "$$PATH" "$${current%/*}:$$PATH"; do \
 	  PATH=$$path $(PYTEST) -o faulthandler_timeout=0 tests/integration/test_etcd_mirror.py \
-	    tests/integration/test_etcd_bad_days.py tests/e2e/test_store_move.py tests/e2e/test_store_etcd.py || exit; \
+	    tests/integration/test_etcd_bad_days.py tests/e2e/test_store_move.py tests/e2e/test_store_etcd.py \
+	    tests/e2e/test_local_undo.py tests/integration/test_backup.py || exit; \
 	done
 
 # Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.

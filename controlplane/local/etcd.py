@@ -6,7 +6,9 @@ etcd may not be installed. The command lines of this project's own programs are 
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -15,10 +17,20 @@ from controlplane.local import hints
 from controlplane.local.spec import ClusterSpec, StoreMemberSpec
 from controlplane.transport.tls import TlsFiles
 
-__all__ = ["client_url", "environment", "initial_cluster", "member_argv", "peer_url", "program", "tls_flags"]
+__all__ = [
+    "client_url",
+    "environment",
+    "initial_cluster",
+    "member_argv",
+    "peer_url",
+    "program",
+    "snapshot_program",
+    "tls_flags",
+]
 
 _PACKAGES: Final = {"etcd": "etcd-server", "etcdctl": "etcd-client"}
 _SNAPSHOT_ENTRIES: Final = 10_000
+_NEEDS_ETCDUTL_SINCE: Final = (3, 6)
 
 
 def program(name: str) -> str:
@@ -32,6 +44,29 @@ def program(name: str) -> str:
         raise ConfigError(
             f"{hints.options(store='etcd')} needs the program {name!r}, which is not on PATH. On Debian: "
             f"apt-get install {_PACKAGES[name]} (and stop the service it starts: systemctl disable --now etcd)"
+        )
+    return found
+
+
+def snapshot_program() -> str:
+    """Return the path of the program that reads and restores snapshot files for the installed etcd.
+
+    Since 3.6, only etcdutl has these commands. The etcdctl of 3.4 is no substitute: it leaves the former members in the
+    database, and a newer etcd then never serves.
+
+    Raises:
+        ConfigError: the program is not installed.
+    """
+    command = [program("etcd"), "--version"]
+    output = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False).stdout
+    version = re.search(r"(\d+)\.(\d+)", output)
+    if version is not None and (int(version[1]), int(version[2])) < _NEEDS_ETCDUTL_SINCE:
+        return program("etcdctl")
+    found = shutil.which("etcdutl")
+    if found is None:
+        raise ConfigError(
+            f"snapshots of {command[0]} need the program 'etcdutl', which is not on PATH. "
+            "Install it from the same release of etcd"
         )
     return found
 

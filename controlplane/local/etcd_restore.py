@@ -63,7 +63,7 @@ def save_store(cluster: LocalCluster, path: Path) -> None:
 
 def snapshot_revision(path: Path) -> int:
     """Verify a snapshot file, and return its revision. Raises ProcessError."""
-    return int(json.loads(etcdctl.run("--write-out", "json", "snapshot", "status", str(path)))["revision"])
+    return int(json.loads(etcdctl.run_on_snapshot("status", path, "--write-out=json"))["revision"])
 
 
 def save_kept_store(kept: Path, target: Path) -> None:
@@ -95,8 +95,8 @@ def restore_store(cluster: LocalCluster, path: Path) -> Restored:
         restored = _move_on(path, moved_on, Path(work) / "alone", tls)
         keep_data(cluster)
         for member in cluster.spec.store:
-            etcdctl.run(
-                "snapshot", "restore", str(moved_on),
+            etcdctl.run_on_snapshot(
+                "restore", moved_on,
                 "--name", member.name,
                 "--data-dir", str(cluster.store_dir(member.name)),
                 "--initial-cluster", initial_cluster(cluster.spec),
@@ -115,8 +115,8 @@ def _move_on(path: Path, to: Path, data_dir: Path, tls: TlsFiles | None) -> Rest
     port, peer = free_port(), f"127.0.0.1:{free_port()}"
     client = f"localhost:{port}"  # every certificate has this name
     scheme = "http" if tls is None else "https"
-    etcdctl.run(
-        "snapshot", "restore", str(path), "--name", "alone", "--data-dir", str(data_dir),
+    etcdctl.run_on_snapshot(
+        "restore", path, "--name", "alone", "--data-dir", str(data_dir),
         "--initial-cluster", f"alone={scheme}://{peer}", "--initial-advertise-peer-urls", f"{scheme}://{peer}",
     )  # fmt: skip
     with _alone(data_dir, f"{scheme}://127.0.0.1:{port}", f"{scheme}://{peer}", tls):

@@ -1,16 +1,17 @@
-"""Runs etcdctl for a local cluster, with the right flags and environment."""
+"""Runs etcdctl and etcdutl for a local cluster, with the right flags and environment."""
 
 from __future__ import annotations
 
 import shlex
 import subprocess
+from pathlib import Path
 
 from controlplane.local import etcd
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
 from controlplane.transport.tls import TlsFiles
 
-__all__ = ["environment", "flags", "line", "run"]
+__all__ = ["environment", "flags", "line", "run", "run_on_snapshot"]
 
 
 def environment(cluster: LocalCluster) -> dict[str, str]:
@@ -45,10 +46,20 @@ def run(*arguments: str) -> str:
         ConfigError: etcdctl is not installed.
         ProcessError: the command failed. The message contains its error output.
     """
+    return _run(etcd.program("etcdctl"), *arguments)
+
+
+def run_on_snapshot(command: str, file: Path, *arguments: str) -> str:
+    """Run ``snapshot status`` or ``snapshot restore`` with the program that suits the installed etcd. Raises the same
+    errors as :func:`run`."""
+    return _run(etcd.snapshot_program(), "snapshot", command, str(file), *arguments)
+
+
+def _run(program: str, *arguments: str) -> str:
     done = subprocess.run(
-        [etcd.program("etcdctl"), *arguments],
+        [program, *arguments],
         env={**etcd.environment(), "ETCDCTL_API": "3"}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     if done.returncode:
-        raise ProcessError(f"etcdctl {' '.join(arguments[:4])}: {(done.stderr or done.stdout).strip()}")
+        raise ProcessError(f"{Path(program).name} {' '.join(arguments[:4])}: {(done.stderr or done.stdout).strip()}")
     return done.stdout

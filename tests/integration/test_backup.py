@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
+from controlplane.local.etcdctl import run_on_snapshot
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.transport.channel import new_channel
@@ -154,14 +155,14 @@ async def test_an_etcd_starts_from_our_snapshot_with_every_key_revision_and_leas
         assert "Snapshot saved" in saved
         cut = server.store.revision
         after = await stubs.everything()
-    status = json.loads(await etcdctl("snapshot", "status", str(file), "--write-out=json"))
+    status = json.loads(run_on_snapshot("status", file, "--write-out=json"))
     assert status["revision"] == cut
     assert status["totalSize"] == file.stat().st_size - 32
-    assert status["totalKey"] > len(after)
+    assert status["totalKey"] >= len(after)  # etcdctl counts every revision, etcdutl only the keys
     assert hashed != 0
     peer = "http://127.0.0.1:1"
-    await etcdctl(
-        "snapshot", "restore", str(file), f"--data-dir={restored}", "--name=solo",
+    run_on_snapshot(
+        "restore", file, f"--data-dir={restored}", "--name=solo",
         f"--initial-cluster=solo={peer}", f"--initial-advertise-peer-urls={peer}",
     )  # fmt: skip
     async with real_etcd(restored) as endpoint, new_channel(endpoint) as channel:

@@ -22,7 +22,7 @@ __all__ = ["current_etcd", "current_kwok", "put_on_path", "version_of"]
 
 _FOLDER: Final = Path(sys.prefix) / "bench"
 _ETCD_RELEASE: Final = "3.7"
-_ETCD_MODULE: Final = "go.etcd.io/etcd/server/v3@v3.7.4"
+_ETCD_MODULE, _ETCD_VERSION = "go.etcd.io/etcd/server/v3", "v3.7.4"
 _ETCD_MAIN: Final = """\
 package main
 
@@ -34,6 +34,7 @@ import (
 
 func main() { etcdmain.Main(os.Args) }
 """
+_ETCDUTL_MODULE: Final = "go.etcd.io/etcd/etcdutl/v3"
 _KWOK_MODULE, _KWOK_VERSION = "sigs.k8s.io/kwok", "v0.8.0"
 #: The folders in KWOK's module whose stages make up the file that its releases contain.
 _KWOK_STAGES: Final = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
@@ -52,8 +53,8 @@ def current_etcd(asked: str | None, say: _Say) -> str:
         return str(Path(found).absolute())
     if asked:
         raise ConfigError(f"--etcd: {asked} is not a program")
-    program = _FOLDER / f"etcd-{_ETCD_MODULE.rpartition('@')[2]}" / "etcd"
-    if not program.is_file():
+    program = _FOLDER / f"etcd-{_ETCD_VERSION}" / "etcd"
+    if not program.with_name("etcdutl").is_file():
         _build(program, _build_etcd, say, f"a release {_ETCD_RELEASE} of github.com/etcd-io/etcd with --etcd PATH")
     return str(program)
 
@@ -96,14 +97,17 @@ def _build(program: Path, build: Callable[[Path], None], say: _Say, otherwise: s
             raise ConfigError(
                 f"`{' '.join(error.cmd)}` has failed: {error.stderr[-500:].strip()}\nWithout Go, name {otherwise}"
             ) from error
+        if program.parent.exists():  # an earlier build that lacks a program
+            program.parent.replace(Path(temporary) / "earlier")
         folder.replace(program.parent)
 
 
 def _build_etcd(folder: Path) -> None:
     (folder / "main.go").write_text(_ETCD_MAIN)
     _go(folder, "mod", "init", "etcd")
-    _go(folder, "get", _ETCD_MODULE)
+    _go(folder, "get", f"{_ETCD_MODULE}@{_ETCD_VERSION}", f"{_ETCDUTL_MODULE}@{_ETCD_VERSION}")
     _go(folder, "build", "-mod=mod", "-buildvcs=false", "-o", "etcd", ".")
+    _go(folder, "build", "-mod=mod", "-buildvcs=false", "-o", "etcdutl", _ETCDUTL_MODULE)
 
 
 def _build_kwok(folder: Path) -> None:

@@ -24,6 +24,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.client import OperatorClient
 from controlplane.local import etcd, hints, ports
 from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.local.etcdctl import run_on_snapshot
 from controlplane.local.hosts import Hosts
 from controlplane.local.restore import restore_replicas
 from controlplane.local.spec import ARCHIVE, ClusterSpec, plan
@@ -138,15 +139,15 @@ class BenchCluster(ClusterUnderTest):
             await asyncio.to_thread(restore_replicas, self.cluster, file)
             return
         spec = self.cluster.spec
-        commands = [
+        options = [
             [
-                "snapshot", "restore", str(file), "--name", m.name, "--data-dir", str(self.cluster.store_dir(m.name)),
+                "--name", m.name, "--data-dir", str(self.cluster.store_dir(m.name)),
                 "--initial-cluster", etcd.initial_cluster(spec), "--initial-cluster-token", "restored",
                 "--initial-advertise-peer-urls", f"http://{m.peer}",
             ]
             for m in spec.store
         ]  # fmt: skip
-        await asyncio.gather(*(etcdctl(*command, endpoints=[]) for command in commands))
+        await asyncio.gather(*(asyncio.to_thread(run_on_snapshot, "restore", file, *one) for one in options))
 
     # -- resource use --------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.errors import ConfigError
 from controlplane.local import etcdctl
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
@@ -49,3 +50,22 @@ def test_it_is_run_without_settings_of_its_own_and_a_failure_has_its_words(
     assert etcdctl.run("good") == "api=3 user=.\n"
     with pytest.raises(ProcessError, match="etcdctl bad thing: no"):
         etcdctl.run("bad", "thing")
+
+
+@pytest.mark.parametrize(
+    ("version", "program"), [("3.4.23", "etcdctl"), ("3.5.21", "etcdctl"), ("3.6.0", "etcdutl"), ("3.10.1", "etcdutl")]
+)
+def test_the_version_of_etcd_chooses_the_program_for_snapshots(tmp_path, monkeypatch, version, program):
+    script(tmp_path / "etcd", f"echo etcd Version: {version}; echo Go Version: go1.19.8")
+    for name in ("etcdctl", "etcdutl"):
+        script(tmp_path / name, f'echo {name} "$@"')
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert etcdctl.run_on_snapshot("status", Path("file")) == f"{program} snapshot status file\n"
+
+
+def test_an_old_etcdctl_restores_nothing_for_a_new_etcd(tmp_path, monkeypatch):
+    script(tmp_path / "etcd", "echo etcd Version: 3.7.4")
+    script(tmp_path / "etcdctl", "true")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(ConfigError, match="'etcdutl', which is not on PATH"):
+        etcdctl.run_on_snapshot("restore", Path("file"))
