@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -19,6 +18,7 @@ from click.testing import CliRunner
 
 from controlplane.base.errors import ConfigError
 from controlplane.testing.operators.cli import operator
+from tests.ports import free_port
 from tests.unit.testing.operators.support import PAGE, small_operator
 
 pytestmark = pytest.mark.slow
@@ -197,7 +197,5 @@ def test_a_users_check_is_a_finding(quarterdeck_operator, tmp_path, definition) 
 @pytest.mark.long
 @pytest.mark.timeout(700)
 def test_a_correct_operator_with_a_fixed_port_passes_every_trial(quarterdeck_operator) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
-    result = quarterdeck_operator.sweep(small_operator("listen", port), apply=PAGE, **FAST)
+    result = quarterdeck_operator.sweep(small_operator("listen", str(free_port())), apply=PAGE, **FAST)
     assert set(result.trials.values()) == {"passed"}
