@@ -1,4 +1,4 @@
-"""Export of the state as etcd's own bbolt database file, for ``etcdctl snapshot restore``, and the hashes (HashKV,
+"""Export of the state as etcd's own bbolt database file, for ``etcdutl snapshot restore``, and the hashes (HashKV,
 Hash) over the database's buckets.
 
 The schema is that of etcd 3.4's backend, which later releases read and upgrade. The export has the state at the time

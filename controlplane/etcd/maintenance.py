@@ -119,7 +119,7 @@ class MaintenanceService(rpc_pb2_grpc.MaintenanceServicer):
     async def Snapshot(  # noqa: N802
         self, request: rpc_pb2.SnapshotRequest, context: Context
     ) -> AsyncIterator[rpc_pb2.SnapshotResponse]:
-        """Send the state at one revision as an etcd database file, while writes go on. ``etcdctl snapshot restore`` can
+        """Send the state at one revision as an etcd database file, while writes go on. ``etcdutl snapshot restore`` can
         start an etcd from it. The file has users without passwords, and authentication is disabled (see
         ``etcd.database``)."""
         await self._authorizer.require_root(context)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.local.etcdctl import run_on_snapshot
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.stock_parts import (
     CONTROLLER_FLAGS,
@@ -107,7 +108,7 @@ def test_kubernetes_takes_over_our_store_and_then_moves_it_to_etcd(tmp_path: Pat
         tls = (f"--cacert={pki}/ca.crt", f"--cert={pki}/admin.crt", f"--key={pki}/admin.key")
         etcdctl(f"--endpoints=https://{endpoint}", *tls, "snapshot", "save", tmp_path / "state.db")
         qd.ok("local", "down")
-        etcdctl("snapshot", "restore", tmp_path / "state.db", "--data-dir", tmp_path / "etcd")
+        run_on_snapshot("restore", tmp_path / "state.db", f"--data-dir={tmp_path}/etcd")
         with etcd(tmp_path) as url, kube_apiserver(qd, f"--etcd-servers={url}") as stock:
             assert uids(stock) == objects
 

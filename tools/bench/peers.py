@@ -230,7 +230,7 @@ async def etcdctl(*arguments: str, endpoints: list[str], check: bool = True) -> 
         RuntimeError: it failed, and ``check`` is true.
     """
     process = await asyncio.create_subprocess_exec(
-        etcd.program("etcdctl"), *(["--endpoints", ",".join(endpoints)] if endpoints else []), *arguments,
+        etcd.program("etcdctl"), "--endpoints", ",".join(endpoints), *arguments,
         env={**etcd.environment(), "ETCDCTL_API": "3"}, stdin=subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip

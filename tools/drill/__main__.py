@@ -21,7 +21,8 @@ import click
 from rich.console import Console
 
 from chaos.tracebacks import LogReader, summary, unexpected_errors
-from controlplane.base.errors import QuarterdeckError
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.local.etcd import snapshot_program
 from tools.bench.peers import OURS, PEER
 from tools.drill.beside import BOTH, beside_etcd, drill_of
 from tools.drill.data_drills import DATA_DRILLS, DataDrills, missing_programs
@@ -147,7 +148,13 @@ async def _with_data(rows: list[DrillRow], logs: LogReader, names: Sequence[str]
 def _missing_etcd() -> str:
     """Return the reason why there is no etcd to compare with, or an empty string if there is one."""
     missing = [name for name in ("etcd", "etcdctl") if shutil.which(name) is None]
-    return f"{' and '.join(missing)} not on PATH (Debian: etcd-server, etcd-client)" if missing else ""
+    if missing:
+        return f"{' and '.join(missing)} not on PATH (Debian: etcd-server, etcd-client)"
+    try:
+        snapshot_program()
+    except ConfigError as error:
+        return str(error)
+    return ""
 
 
 async def _beside(rows: list[DrillRow], logs: LogReader, keys: int, port_base: int, missing: str) -> None:

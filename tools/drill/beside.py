@@ -2,7 +2,7 @@
 this machine.
 
 Both clusters have three members without TLS, with default settings and fsync on. Our cluster is restored by one ``qd
-snapshot restore``. etcd is restored as its manual describes: by one ``etcdctl snapshot restore`` for each member, which
+snapshot restore``. etcd is restored as its manual describes: by one ``snapshot restore`` for each member, which
 run at the same time, and by starting the three members.
 """
 

@@ -37,7 +37,8 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
     except (OSError, QuarterdeckError) as error:
         if isinstance(error, ApiError) and error.code is Code.FAILED_PRECONDITION:  # the store is an external etcd
             fail(
-                f"{error.message}; restore it there too, with etcdctl snapshot restore (a local cluster: stop it first)"
+                f"{error.message}; restore it there too, with `etcdutl snapshot restore`, or etcdctl in etcd 3.4 "
+                "(a local cluster: stop it first)"
             )
         fail(f"nothing was changed, because the present state cannot be saved: {error}. To go on, add --no-undo")
     try:
