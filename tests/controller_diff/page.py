@@ -17,8 +17,7 @@ of preemption. It ignores Events, scores, delays, and the wording of errors.
 Quarterdeck runs in virtual time, with its real store, API, controllers and scheduler. Both sides have races, so they
 agree if any of up to four plays of Kubernetes equals any of ten of ours. A history ends at a *lasting* difference.
 
-In the last run of 2,000 new histories, 89 % agreed in every step, and 11 % met a known difference. Four others have
-been fixed or added below since, so new seeds may still show a difference. Release 0.6.0 differed in 109 of 360.
+About one history in ten meets a known difference, and new seeds may still show an unknown one.
 [`expected.yaml`](../../tests/controller_diff/expected.yaml) has the differences that we keep:"""
 
 

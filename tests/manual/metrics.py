@@ -69,9 +69,6 @@ at most every 10 s, and less often if there are many. A scrape waits 0.5 s for t
 The series of a volume disappear when its server has not answered for 30 s. If the disk of the agent's state does not
 answer within 4 s, `/metrics` lacks all volumes. A pod has series for at most 8 network interfaces.
 
-On a busy machine with two cores, 100 pods and 100 claims, a scrape took 30 to 200 ms in the median, and 0.7 s at most.
-The slowest answer of the agent's `/livez` took 14 ms without scrapes, and 73 ms with up to 61 scrapes every 2 s.
-
 A figure that cannot be measured is absent:
 
 {table(("figures", "exist for"), _FIGURES)}
