@@ -41,6 +41,8 @@ def take_census(folder):
         for attribute, value in list(attributes.items()):
             if isinstance(value, _CONTAINERS) and not attribute.startswith("__") and not getattr(value, "maxlen", 0):
                 counts[f"{name}.{attribute}"] += _size(value)
+    # A schema never changes, and is read when its field first occurs. It counts once as an object, not by its keywords.
+    counts.pop("controlplane.kube.encoding.schema.Schema.node", None)
     for metric in REGISTRY.collect():  # the buckets of a histogram count once
         counts[f"series of {metric.name}"] = len(
             {frozenset((one.labels | {"le": ""}).items()) for one in metric.samples}
