@@ -7,7 +7,8 @@ orders="00000000000000000000000000000001 00000000000000000000000000000002 000000
 
 if [ "${QD_FAULT:-none}" = none ]; then
   for order in $orders; do
-    curl -fsS -m 30 -o /dev/null -b "order=$order; cart=mug=2" -d email=me@example.com -d card=4111111111111111 $shop/
+    page=$(curl -sS -m 30 -b "order=$order; cart=mug=2" -d email=me@example.com -d card=4111111111111111 $shop/)
+    echo "$page" | grep -q "Order $order" || { echo "an order was refused: $page"; exit 1; }
   done
 fi
 

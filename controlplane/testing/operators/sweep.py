@@ -348,7 +348,7 @@ class OperatorSweep:
             first = await attempt(rank=rank, on_start=started.set, on_idle=on_idle)
             if first.error:
                 status = TrialStatus.FAILED
-                self._note(f"The trial {point} could not run: {first.error}")
+                self._note(f"The trial {point} could not run: {_error_with_output(first)}")
             elif not first.injected:
                 status = TrialStatus.NOT_REACHED
             elif not first.discrepancies:
@@ -460,4 +460,8 @@ def _usable(record: TrialRecord, prefix: str) -> TrialRecord:
     """Return the record of a run without faults. Raises ConfigError if that could not run."""
     if not record.error:
         return record
-    raise ConfigError(prefix + record.error + ("" if record.step_refused else explain_output(record.log)))
+    raise ConfigError(prefix + _error_with_output(record))
+
+
+def _error_with_output(record: TrialRecord) -> str:
+    return record.error + ("" if record.step_refused else explain_output(record.log))
