@@ -7,5 +7,6 @@ stop signal until the pod gets no more new connections.
 ``reserves`` finds the pod that uses up the machine, from the measurements of ``consumption``.
 
 ``pod_scope`` has the state that the containers of a pod share. ``api_variables`` and ``service_links`` provide
-environment variables, ``usage`` measures containers, and ``ignored_fields`` finds fields that have no effect here.
+environment variables, through ``variable_cache``. ``usage`` measures containers, and ``ignored_fields`` finds fields
+that have no effect here.
 """

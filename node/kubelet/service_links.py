@@ -6,52 +6,34 @@ A container gets the variables of the Services that exist when it starts, unless
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from controlplane.base.clock import Clock
-from controlplane.client.interface import ApiClient, ApiError
+from controlplane.client.interface import ApiClient
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from node.kubelet.variable_cache import VariableCache
 
 __all__ = ["ServiceLinks", "links_to"]
 
-#: The time for which an answer is cached, because many containers may start at the same time.
-_KNOWN_S: Final = 1.0
-#: The time limit of a request. Without a control plane, a container starts with the last known variables after this
-#: time.
-_ASK_S: Final = 1.0
-#: The maximum number of cached namespaces.
-_NAMESPACES_MAX: Final = 256
+_FRESH_S: Final = 1.0
 
 
 class ServiceLinks:
     """Reads the variables of each namespace, and caches them."""
 
-    def __init__(self, client: ApiClient, clock: Clock) -> None:
+    def __init__(self, client: ApiClient, clock: Clock, has_session: Callable[[], bool] = lambda: False) -> None:
         self._client = client
-        self._clock = clock
-        #: The variables by namespace, with the time until which they are valid.
-        self._known: dict[str, tuple[Mapping[str, str], float]] = {}
+        self._cache = VariableCache(self._read, clock, has_session, fresh_s=_FRESH_S)
 
     async def get(self, pod: Pod) -> Mapping[str, str]:
-        """Return the variables for the Services in the pod's namespace."""
+        """Return the variables for the Services in the pod's namespace. Raises NotNowError."""
         if pod.spec.HasField("enableServiceLinks") and not pod.spec.enableServiceLinks:
             return {}
-        namespace = pod.metadata.namespace
-        variables, until_s = self._known.get(namespace, ({}, float("-inf")))
-        if self._clock.monotonic() < until_s:
-            return variables
-        try:
-            async with asyncio.timeout(_ASK_S):
-                found = await self._client.list(Service, namespace=namespace, serializable=True)
-            variables = links_to(found.items)
-        except (ApiError, TimeoutError):
-            pass
-        if len(self._known) >= _NAMESPACES_MAX:
-            self._known.clear()
-        self._known[namespace] = (variables, self._clock.monotonic() + _KNOWN_S)
-        return variables
+        return await self._cache.get(pod.metadata.namespace)
+
+    async def _read(self, namespace: str) -> Mapping[str, str]:
+        return links_to((await self._client.list(Service, namespace=namespace, serializable=True)).items)
 
 
 def links_to(services: Iterable[Service]) -> dict[str, str]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from node.kubelet.api_variables import ApiVariables
+from node.storage.pod_sources import NotNowError
 from tests.fakes.api import FakeApi
 from tests.unit.node.proxy.table_support import service
 
@@ -34,3 +37,26 @@ async def test_a_users_own_service_named_kubernetes_is_not_the_api() -> None:
     api = FakeApi(ManualClock())
     await api.create(service("kubernetes"))
     assert await ApiVariables(api, api.clock).get() == {}
+
+
+async def test_a_container_waits_for_the_first_answer_while_the_agent_has_a_session():
+    api = FakeApi(ManualClock())
+    variables = ApiVariables(api, api.clock, lambda: True)
+    assert await variables.get() == {}  # a cluster may have no such Service
+    await api.create(kubernetes())
+    api.fail_next("get", UnavailableError(Code.UNAVAILABLE, "too busy"))
+    with pytest.raises(NotNowError, match="too busy"):
+        await variables.get()
+    assert (await variables.get()).items() >= TOLD
+    api.clock.advance(11)
+    api.fail_next("get", UnavailableError(Code.UNAVAILABLE, "too busy"))
+    assert (await variables.get()).items() >= TOLD
+
+
+async def test_a_failed_request_without_a_session_affects_no_later_container():
+    api = FakeApi(ManualClock())
+    await api.create(kubernetes())
+    variables = ApiVariables(api, api.clock)
+    api.fail_next("get", UnavailableError(Code.UNAVAILABLE, "no replica"))
+    assert await variables.get() == {}
+    assert (await variables.get()).items() >= TOLD

@@ -1,0 +1,64 @@
+"""Caches environment variables that come from the API, and decides what a container gets if the API does not answer.
+
+A container keeps its variables for life. So it waits for the first answer while the agent has a session. Without a
+session it does not wait, because static pods and restarts must not depend on the control plane.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+from controlplane.base.clock import Clock
+from controlplane.base.errors import Code
+from controlplane.client.interface import ApiError
+from node.storage.pod_sources import NotNowError
+
+__all__ = ["VariableCache"]
+
+#: The time limits of a request if a container can start without its answer, and if it cannot.
+_ASK_S, _FIRST_ASK_S = 1.0, 10.0
+_KEYS_MAX: Final = 256
+#: Waiting does not help after these errors.
+_REFUSALS: Final = (Code.NOT_FOUND, Code.PERMISSION_DENIED)
+
+
+class VariableCache:
+    """Uses an answer of ``read`` for ``fresh_s``, because many containers may start at once, and for longer while there
+    is no new one."""
+
+    def __init__(
+        self,
+        read: Callable[[str], Awaitable[Mapping[str, str]]],
+        clock: Clock,
+        has_session: Callable[[], bool],
+        *,
+        fresh_s: float,
+    ) -> None:
+        self._read = read
+        self._clock = clock
+        self._has_session = has_session
+        self._fresh_s = fresh_s
+        #: The variables by key, with the time until which they are fresh.
+        self._known: dict[str, tuple[Mapping[str, str], float]] = {}
+
+    async def get(self, key: str) -> Mapping[str, str]:
+        """Return the variables. Raises NotNowError if the container must wait for them."""
+        if (known := self._known.get(key)) is not None and self._clock.monotonic() < known[1]:
+            return known[0]
+        must_wait = known is None and self._has_session()
+        try:
+            async with asyncio.timeout(_FIRST_ASK_S if must_wait else _ASK_S):
+                variables = await self._read(key)
+        except (ApiError, TimeoutError) as error:
+            if (known := self._known.get(key, known)) is not None:
+                variables = known[0]
+            elif not must_wait or (isinstance(error, ApiError) and error.code in _REFUSALS):
+                return {}
+            else:
+                raise NotNowError(f"cannot read the Services now: {str(error) or 'no answer in time'}") from error
+        if len(self._known) >= _KEYS_MAX:
+            self._known.clear()
+        self._known[key] = variables, self._clock.monotonic() + self._fresh_s
+        return variables
