@@ -20,8 +20,8 @@ __all__ = ["VariableCache"]
 #: The time limits of a request if a container can start without its answer, and if it cannot.
 _ASK_S, _FIRST_ASK_S = 1.0, 10.0
 _KEYS_MAX: Final = 256
-#: Waiting does not help after these errors.
-_REFUSALS: Final = (Code.NOT_FOUND, Code.PERMISSION_DENIED)
+#: Waiting helps only after these errors.
+_TRANSIENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 
 
 class VariableCache:
@@ -54,7 +54,7 @@ class VariableCache:
         except (ApiError, TimeoutError) as error:
             if (known := self._known.get(key, known)) is not None:
                 variables = known[0]
-            elif not must_wait or (isinstance(error, ApiError) and error.code in _REFUSALS):
+            elif not must_wait or (isinstance(error, ApiError) and error.code not in _TRANSIENT):
                 return {}
             else:
                 raise NotNowError(f"cannot read the Services now: {str(error) or 'no answer in time'}") from error
