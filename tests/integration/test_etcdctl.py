@@ -247,7 +247,8 @@ async def test_every_command_that_etcdctl_has_is_run_somewhere(ctl: Etcdctl) -> 
             assert any(list(entry[: len(words)]) == words for entry in SCRIPT), command
         elif where.endswith(".py"):
             quoted = '"' + '", "'.join(words) + '"'
-            assert quoted in (Path(__file__).parent / where).read_text(), command
+            source = (Path(__file__).parent / where).read_text()
+            assert quoted in re.sub(r"run_on_snapshot\(\s*", '"snapshot", ', source), command
         else:
             quoted = '"' + '", "'.join(words[:1]) + '"'
             assert quoted in inspect.getsource(globals()[where]), command
