@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Service
+from node.kubelet import variable_cache
 from node.kubelet.api_variables import ApiVariables
 from node.storage.pod_sources import NotNowError
 from tests.fakes.api import FakeApi
@@ -60,3 +63,15 @@ async def test_a_failed_request_without_a_session_affects_no_later_container():
     api.fail_next("get", UnavailableError(Code.UNAVAILABLE, "no replica"))
     assert await variables.get() == {}
     assert (await variables.get()).items() >= TOLD
+
+
+async def test_a_silent_api_holds_back_a_container_only_until_the_session_ends(monkeypatch):
+    api, has_session = FakeApi(ManualClock()), True
+    monkeypatch.setattr(api, "get", lambda *_, **__: asyncio.Event().wait())
+    for limit in ("_ASK_S", "_FIRST_ASK_S"):
+        monkeypatch.setattr(variable_cache, limit, 0.01)
+    variables = ApiVariables(api, api.clock, lambda: has_session)
+    with pytest.raises(NotNowError, match="no answer in time"):
+        await variables.get()
+    has_session = False
+    assert await variables.get() == {}
