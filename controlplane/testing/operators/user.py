@@ -105,8 +105,14 @@ class ScenarioUser:
         await self._ensure_namespace(self.namespace)
 
     async def wait_served(self, definitions: Sequence[Manifest]) -> None:
-        for definition in definitions:
-            await self._kind(definition["metadata"]["name"])
+        """Wait until every replica serves these kinds, because any of them may answer the operator's discovery."""
+        names = {(await self._kind(one["metadata"]["name"])).qualified for one in definitions}
+        for _ in range(_TRIES):
+            replicas = self._site.replicas.running.values()
+            if all(names <= {kind.qualified for kind in one.app.api.served_kinds} for one in replicas):
+                return
+            await asyncio.sleep(_RETRY_S)
+        raise ConfigError(f"a replica does not serve {', '.join(sorted(names))} in time; try again with fewer --jobs")
 
     async def perform(self, step: ScenarioStep) -> None:
         """Perform the action of a step. Raises StepRefusedError."""

@@ -222,6 +222,22 @@ def test_a_sample_may_have_fields_without_a_value(quarterdeck) -> None:
     assert "Page" in quarterdeck._do(install)
 
 
+@pytest.mark.quarterdeck(replicas=3)
+def test_an_operator_starts_only_when_a_lagging_replica_also_serves_its_kinds(quarterdeck) -> None:
+    async def install(site) -> set:
+        user = ScenarioUser(site, "default")
+        lagging = next(one.app for one in site.replicas.running.values() if one is not site.replicas.one())
+        try:
+            await lagging.kinds._serving.acquire()
+            asyncio.get_running_loop().call_later(1, lagging.kinds._serving.release)
+            await user.install(read_manifests(PAGE)[:1])
+            return {one.kind for one in lagging.api.served_kinds}
+        finally:
+            await user.close()
+
+    assert "Page" in quarterdeck._do(install)
+
+
 def test_another_applications_deployment_is_used_only_if_the_user_names_it() -> None:
     database = objects(INSTALLATION.replace("controller-manager", "db").replace("name: manager", "name: db"))
     plan = plan_installation(["true"], database)
