@@ -1,7 +1,7 @@
 """Caches environment variables that come from the API, and decides what a container gets if the API does not answer.
 
 A container keeps its variables for life. So it waits for the first answer while the agent has a session. Without a
-session it does not wait, because static pods and restarts must not depend on the control plane.
+session it starts after one short try, because static pods and restarts must work while the control plane is down.
 """
 
 from __future__ import annotations
@@ -17,16 +17,18 @@ from node.storage.pod_sources import NotNowError
 
 __all__ = ["VariableCache"]
 
-#: The time limits of a request if a container can start without its answer, and if it cannot.
-_ASK_S, _FIRST_ASK_S = 1.0, 10.0
+#: The time limit of a request if the container can start without the answer.
+_ASK_S: Final = 1.0
+#: The time limit of a request if the container must wait for the answer.
+_FIRST_ASK_S: Final = 10.0
 _KEYS_MAX: Final = 256
 #: Waiting helps only after these errors.
 _TRANSIENT: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 
 
 class VariableCache:
-    """Uses an answer of ``read`` for ``fresh_s``, because many containers may start at once, and for longer while there
-    is no new one."""
+    """A cache of the answers of ``read``. An answer is fresh for ``fresh_s``, because many containers may start at
+    once. A stale answer is used if the API gives no new one."""
 
     def __init__(
         self,
@@ -40,7 +42,7 @@ class VariableCache:
         self._clock = clock
         self._has_session = has_session
         self._fresh_s = fresh_s
-        #: The variables by key, with the time until which they are fresh.
+        #: The variables by key, with the time until which they are fresh. The oldest entry comes first.
         self._known: dict[str, tuple[Mapping[str, str], float]] = {}
 
     async def get(self, key: str) -> Mapping[str, str]:
@@ -58,7 +60,8 @@ class VariableCache:
                 return {}
             else:
                 raise NotNowError(f"cannot read the Services now: {str(error) or 'no answer in time'}") from error
+        self._known.pop(key, None)
         if len(self._known) >= _KEYS_MAX:
-            self._known.clear()
+            del self._known[next(iter(self._known))]
         self._known[key] = variables, self._clock.monotonic() + self._fresh_s
         return variables

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -75,3 +76,13 @@ async def test_a_silent_api_holds_back_a_container_only_until_the_session_ends(m
         await variables.get()
     has_session = False
     assert await variables.get() == {}
+
+
+async def test_a_full_cache_forgets_only_its_oldest_answer(monkeypatch):
+    monkeypatch.setattr(variable_cache, "_KEYS_MAX", 2)
+    read = AsyncMock(return_value={"A": "1"})
+    cache = variable_cache.VariableCache(read, ManualClock(), lambda: False, fresh_s=0)
+    for key in "abac":
+        await cache.get(key)
+    read.side_effect = TimeoutError
+    assert [key for key in "abcabc" if await cache.get(key)] == list("acac")
