@@ -36,11 +36,6 @@
   when: ['^> .*claimRef: \{namespace: \$H, name: a\}', '^< PersistentVolumeClaim a .*Pending', '^< Pod user', '^- PersistentVolume .*claim=a .*Released', '^\+ PersistentVolume .*claim=a .*Available']
   lasting: true
 
-- name: pods of a deleted Job
-  why: A Job that is being deleted still counts its terminating pods, so they keep their finalizer until they end.
-  fields: Pod.finalizers|Job.(failed|FailureTarget|failedIndexes)
-  when: ['^. Job .*foregroundDeletion']
-
 - name: changed schedule
   why: >-
     A CronJob with a new schedule does not make up for a start that would have been due before the change. Histories

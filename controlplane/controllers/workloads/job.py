@@ -146,6 +146,8 @@ class JobController(Controller):
         self._sizes[key] = len(pods)
         stored = JobStatus()
         stored.CopyFrom(job.status)
+        if job.metadata.HasField("deletionTimestamp"):
+            await self._free_all(pods)  # so that they do not count: the deletion stops them, which is no failure
         ended = to_count(job, pods)
         if len(ended) == COUNTED_PER_STEP:
             seen = False  # more pods may have finished; they are not missing and are counted in the next reconcile
