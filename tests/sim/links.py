@@ -68,6 +68,11 @@ class Network:
         self._frames = deque()
         self.run(5.0)
 
+    def add_node(self):
+        """Let all machines probe one more node, which does not stand for the address."""
+        for number, machine in enumerate(self.machines):
+            machine.pulse.follow([IPv4Address(other) for other in range(len(self.machines) + 1) if other != number])
+
     def passes(self, sender, receiver):
         return self.chance.random() >= self.loss.get((sender, receiver), 0.0)
 

@@ -25,6 +25,19 @@ def test_a_holder_that_has_become_less_fit_does_not_delay_bids_to_another_holder
     assert play_five(203354265) == []
 
 
+@pytest.mark.parametrize("after_s", [0.01, 0.2, 0.5, 1.0, 4.0])
+def test_a_new_node_neither_moves_the_address_nor_delays_its_move(after_s):
+    for seed in range(5):
+        network = Network(3, seed)
+        (holder,) = network.holders()
+        network.add_node()
+        network.run(after_s)
+        assert network.holders() == [holder]
+        network.loss = {((holder + 1) % 3, holder): 1.0}
+        network.run(GOAL_S)
+        assert network.run(3.0) == 3
+
+
 @pytest.mark.parametrize("count", [2, 3, 5])
 @pytest.mark.parametrize("defect", ["deaf", "mute"])
 def test_a_machine_that_only_sends_or_only_receives_draws_no_clients(count, defect):

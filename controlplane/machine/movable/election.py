@@ -186,6 +186,8 @@ class AddressElection:
         self._bid: Message | None = None
         self._release_s = self._resume_s = _NEVER
         self._unreached: int | None = None
+        #: The last known value of that number. It is unknown for a moment whenever a node joins.
+        self._last_unreached: int | None = None
         #: When this machine last gained and lost each property.
         self._gained_s: dict[str, float] = {}
         self._lost_s: dict[str, float] = {}
@@ -221,8 +223,10 @@ class AddressElection:
         for name, value in _properties(after, before).items():
             if value != earlier[name]:
                 (self._gained_s if value > earlier[name] else self._lost_s)[name] = now_s
-        if before.unreached is None:
-            self._gained_s["reach"] = now_s
+        if unreached is not None:
+            if self._last_unreached is None or unreached < self._last_unreached:
+                self._gained_s["reach"] = now_s
+            self._last_unreached = unreached
         if after.hears and fitness & Fitness.CONNECTED:
             # a machine that has been cut off takes the address too, and this one may not hear of it
             self._loud_until_s = now_s + 2 * _LOUD_S
