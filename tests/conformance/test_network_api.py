@@ -170,16 +170,16 @@ def three(at):
 
 def test_slices_of_pods(at):
     """[sig-network] EndpointSlice should create Endpoints and EndpointSlices for Pods matching a Service"""
-    for name, wanted in (found := three(at)).items():
-        made = at.api.wait(
-            lambda name=name, wanted=wanted: (s := slices(at, name)) and addresses(s) == wanted and s,
-            60,
-            f"slices of {name}",
-        )
+
+    def ready_slices(name):
+        made = slices(at, name)  # a pod is listed as soon as it has an address
+        is_ready = all(e["conditions"]["ready"] for s in made for e in s.get("endpoints") or ())
+        return is_ready and addresses(made) == found[name] and made
+
+    for name in (found := three(at)):
+        made = at.api.wait(lambda name=name: ready_slices(name), 60, f"ready slices of {name}")
         assert {s["metadata"]["labels"][MANAGER] for s in made} == {"endpointslice-controller.k8s.io"}
-        assert {(e["targetRef"]["kind"], e["conditions"]["ready"]) for s in made for e in s.get("endpoints") or ()} <= {
-            ("Pod", True)
-        }
+        assert {e["targetRef"]["kind"] for s in made for e in s.get("endpoints") or ()} <= {"Pod"}
     before = names(slices(at, "named"))
     for name in before:
         at.delete("endpointslices", name)
