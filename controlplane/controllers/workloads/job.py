@@ -36,7 +36,7 @@ from controlplane.controllers.workloads.replicaset_decide import is_active
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import compile_selector
-from controlplane.kube.objects import pod_is_ready, queue_key, split_key
+from controlplane.kube.objects import pod_is_finished, pod_is_ready, queue_key, split_key
 from controlplane.pb.k8s.batch_v1_pb2 import Job, JobStatus
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -146,8 +146,8 @@ class JobController(Controller):
         self._sizes[key] = len(pods)
         stored = JobStatus()
         stored.CopyFrom(job.status)
-        if job.metadata.HasField("deletionTimestamp"):
-            await self._free_all(pods)  # so that they do not count: the deletion stops them, which is no failure
+        if job.metadata.HasField("deletionTimestamp"):  # the pods that the deletion stops must not count as failed
+            await self._free_all([pod for pod in pods if not pod_is_finished(pod)])
         ended = to_count(job, pods)
         if len(ended) == COUNTED_PER_STEP:
             seen = False  # more pods may have finished; they are not missing and are counted in the next reconcile
@@ -236,9 +236,11 @@ class JobController(Controller):
 
     async def _free_all(self, pods: Sequence[Pod]) -> None:
         """Remove the finalizer from all pods. If some updates fail, raise the first error after all were tried."""
-        outcomes = await asyncio.gather(
-            *(self._free(pod) for pod in pods if FINALIZER in pod.metadata.finalizers), return_exceptions=True
-        )
+        held = [pod for pod in pods if FINALIZER in pod.metadata.finalizers]
+        outcomes: list[BaseException | None] = []
+        for start in range(0, len(held), COUNTED_PER_STEP):
+            batch = held[start : start + COUNTED_PER_STEP]
+            outcomes += await asyncio.gather(*map(self._free, batch), return_exceptions=True)
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome

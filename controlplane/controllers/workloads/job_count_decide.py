@@ -7,7 +7,7 @@ prepares the first step, and ``settle`` does the last one. Successes of an Index
 indexes.
 
 A pod that is deleted while it runs counts as failed. A pod that the Job itself deletes because it needs fewer pods
-loses its finalizer first, and does not count.
+loses its finalizer first, and does not count. The same holds for the unfinished pods of a Job that is being deleted.
 
 With ``backoffLimitPerIndex``, an annotation of each pod stores how often its index had failed before. The number is
 stored nowhere else. So the last failed pod of an index (:func:`last_failures`) is kept and not counted until its

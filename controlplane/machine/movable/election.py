@@ -186,7 +186,7 @@ class AddressElection:
         self._bid: Message | None = None
         self._release_s = self._resume_s = _NEVER
         self._unreached: int | None = None
-        #: The last known value of that number. It is unknown for a moment whenever a node joins.
+        #: The last known number of unreached nodes. The number is unknown while a node joins or the agent restarts.
         self._last_unreached: int | None = None
         #: When this machine last gained and lost each property.
         self._gained_s: dict[str, float] = {}
