@@ -21,6 +21,7 @@ from tests.controller_diff.histories import FAMILIES
 from tests.controller_diff.steps import create, patch, volume
 
 ANSWERS = recorded.load_all()
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}, "storageClassName": "$H"}
 
 
 @pytest.mark.slow
@@ -34,9 +35,31 @@ def test_a_history_ends_as_on_kubernetes(name):
 @pytest.mark.slow
 def test_a_bound_claim_takes_its_volume_back_when_a_user_clears_the_reference():
     """Regression: the volume stayed Available, so that another claim could get its data."""
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}, "storageClassName": "$H"}
-    history = [volume(1, ["ReadWriteOnce"]), create("PersistentVolumeClaim", "a", spec)]
+    history = [volume(1, ["ReadWriteOnce"]), create("PersistentVolumeClaim", "a", CLAIM)]
     _, bound, cleared = simulated.play([*history, patch("PersistentVolume", "$H-v1", spec={"claimRef": None})])
+    assert cleared == bound
+
+
+@pytest.mark.slow
+def test_a_claim_is_lost_when_its_volume_goes_after_a_user_has_cleared_the_reference():
+    history = [volume(1, ["ReadWriteOnce"]), create("PersistentVolumeClaim", "a", CLAIM)]
+    history.append({"delete": "PersistentVolume", "name": "$H-v1", "policy": "Background"})
+    (claim,) = simulated.play([*history, patch("PersistentVolume", "$H-v1", spec={"claimRef": None})])[-1]
+    assert "phase=Lost" in claim
+    assert "capacity" not in claim
+
+
+@pytest.mark.slow
+def test_a_deleted_claim_takes_its_volume_back_while_a_pod_uses_it():
+    data = {"name": "data", "persistentVolumeClaim": {"claimName": "a"}}
+    history = [
+        {"node": 1, "labels": {}},
+        volume(1, ["ReadWriteOnce"]),
+        create("PersistentVolumeClaim", "a", CLAIM),
+        create("Pod", "user", {"containers": [{"name": "main", "image": "ready"}], "volumes": [data]}),
+        {"delete": "PersistentVolumeClaim", "name": "a", "policy": "Background"},
+    ]
+    *_, bound, cleared = simulated.play([*history, patch("PersistentVolume", "$H-v1", spec={"claimRef": None})])
     assert cleared == bound
 
 

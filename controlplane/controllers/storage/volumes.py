@@ -129,7 +129,11 @@ class VolumeController(Controller):
             self.enqueue(f"{_VOLUMES}|{now.metadata.name}")
             if now.spec.HasField("claimRef"):
                 self.enqueue(f"{_CLAIMS}|{now.spec.claimRef.namespace}/{now.spec.claimRef.name}")
-            elif new is not None and is_free(new):
+            elif new is None:  # a user may have cleared ``claimRef`` of a bound volume
+                for key, claim in self._stored.claims.items():
+                    if claim.spec.volumeName == now.metadata.name:
+                        self.enqueue(f"{_CLAIMS}|{key}")
+            elif is_free(new):
                 if old is not None and old.spec.HasField("claimRef"):  # that claim may still be bound to it
                     self.enqueue(f"{_CLAIMS}|{old.spec.claimRef.namespace}/{old.spec.claimRef.name}")
                 self._wake_unbound()
@@ -180,6 +184,8 @@ class VolumeController(Controller):
         if meta.HasField("deletionTimestamp"):
             if CLAIM_FINALIZER in meta.finalizers and not await self._is_used(claim):
                 await self._change(claim, metadata={"finalizers": _without(claim, CLAIM_FINALIZER)})
+            elif is_bound(claim) and (own := self._stored.volumes.get(claim.spec.volumeName)) and is_free(own):
+                await self._bind(claim, own)  # a user cleared ``claimRef``, and no other claim may get a volume in use
             return
         if CLAIM_FINALIZER not in meta.finalizers:  # an earlier release stored it
             await self._change(claim, metadata={"finalizers": [*meta.finalizers, CLAIM_FINALIZER]})
@@ -209,7 +215,7 @@ class VolumeController(Controller):
                 name = claim.spec.volumeName
                 if claim.status.phase != "Lost" and await self._is_as_read(name, self._stored.volumes.get(name)):
                     self.env.events.event(claim, "Warning", reason, message)
-                    await self._set_status(claim, {"phase": "Lost"})
+                    await self._set_status(claim, {"phase": "Lost", "accessModes": None, "capacity": None})
             case Wait(reason, message, type_):
                 await self._wait(claim, storage_class, reason, message, type_)
 
