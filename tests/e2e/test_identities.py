@@ -15,6 +15,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
+from controlplane.base.identity import MEMBER_PREFIX
+from controlplane.base.revocations import Revocations
 from tests.e2e.machine_procedures_support import (
     attempt,
     commands_of,
@@ -31,6 +33,8 @@ from tests.e2e.support import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.hosts, pytest.mark.timeout(1200)]
 
+#: The manual promises that all ports refuse a certificate this long after its revocation.
+_REVOKED_WITHIN_S = 5
 _WEB = """
 {apiVersion: v1, kind: Pod, metadata: {name: web, labels: {app: web}}, spec: {nodeName: m4, containers: [
   {name: main, image: host, command: [python3, -m, http.server, "8080"], readinessProbe: {tcpSocket: {port: 8080}}}]}}
@@ -204,6 +208,8 @@ def test_two_machines_never_run_under_one_name(machines):
     shutil.rmtree(data_of(machines, "m3"))
     machines.link_up("m3")
     join_replica(machines, "m3", run(machines, "m1", "qd token create").strip())
+    revoked_ms = Revocations.load(data_of(machines, "m3") / "pki/ca.crt.revoked").generations[f"{MEMBER_PREFIX}m3"]
+    time.sleep(max(0, revoked_ms / 1000 + _REVOKED_WITHIN_S - time.time()))  # a join can be quicker than that
     assert accepted(machines, old, ["m1"]) == {False}
 
     machines.stop("m4")
