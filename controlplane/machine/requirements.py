@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import socket
-import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Network
@@ -17,10 +16,10 @@ from controlplane.base.errors import ConfigError
 from controlplane.machine.cluster_settings import NFTABLES
 from controlplane.machine.routes import is_loopback, may_configure_network
 from controlplane.machine.settings import MachineSettings, flag_value
+from controlplane.network.commands import NetworkError, run_command
 
 __all__ = ["HostFacts", "check_machine", "check_pod_range"]
 
-_NFT_S: Final = 30.0
 #: Rules that the kernel accepts only if it can translate addresses. They are checked, and never loaded.
 _PROBE: Final = "table ip quarterdeck_probe { chain out { type nat hook output priority -100; }; }"
 
@@ -100,10 +99,8 @@ def _why_no_nftables() -> str:
         return "only root can use nftables: run this as root"
     if shutil.which("nft") is None:
         return "the program nft is missing: install the package nftables"
-    command = ["nft", "--check", _PROBE]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=_NFT_S)
-    except (OSError, subprocess.TimeoutExpired) as error:
-        return f"nft does not run here: {error}"
-    said = done.stderr.strip().partition("\n")[0]
-    return f"this machine's kernel refuses its rules: {said}" if done.returncode else ""
+        run_command("nft", "--check", _PROBE)
+    except NetworkError as error:
+        return f"nftables cannot translate addresses here: {error}"
+    return ""
