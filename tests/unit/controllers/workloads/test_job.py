@@ -172,6 +172,18 @@ async def test_pods_of_a_deleted_job_are_let_go() -> None:
         assert await f.pods() == {}
 
 
+async def test_a_deleted_job_frees_more_running_pods_than_one_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("controlplane.controllers.workloads.job.COUNTED_PER_STEP", 2)
+    async with fleet() as f:
+        await f.apply(JOB, completions=5, parallelism=5, template=RUNS_ON)
+        await f.live(1)
+        row: Any = info_of(Job).as_type
+        await f.client.patch(row, "sum", {"metadata": {"finalizers": ["example.com/keep"]}}, namespace="default")
+        await f.client.delete(row, "sum", namespace="default", propagation_policy="Background")
+        await f.live(1)
+        assert [list(pod.metadata.finalizers) for pod in (await f.pods()).values()] == [[]] * 5
+
+
 @pytest.mark.parametrize(("action", "failed"), [("FailJob", 1), ("Ignore", None)])
 async def test_a_failure_policy_tells_apart_what_failures_mean(action: str, failed: int | None) -> None:
     rules = [{"action": action, "onExitCodes": {"operator": "In", "values": [3]}}]
