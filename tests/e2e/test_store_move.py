@@ -189,6 +189,7 @@ def test_a_move_that_could_lose_data_is_refused(site):
     assert "first go back" in site.qd.run("local", "restore", str(WEB), "--yes").stderr
     with socket.create_server(split_address(cluster.replica("r2").peer)):
         assert "needs the peer address" in refusal("embedded")
+    site.qd.ok("store", "move", "embedded", "--dry-run")  # r1 and r3 still wait for r2 on their peer ports
     cluster.stop("r3")
     assert "qd member remove r3" in refusal("embedded")
     site.qd.ok("member", "remove", "r3")

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, closing, suppress
 from typing import Final, Literal
 
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, ConfigError, QuarterdeckError, StatusError, StoreChangedError
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
@@ -58,6 +58,7 @@ class MoveParticipant:
         self._rand = rand
         self._saved = SavedStore() if config.own_dir is None else load_store(config.data_dir)
         self._is_frozen = asyncio.Event()
+        self._has_newer_move = asyncio.Event()
         self._etcd: RemoteKV | None = None
         self._failure = ""
         if self._saved.HasField("move"):
@@ -124,11 +125,13 @@ class MoveParticipant:
         try:
             match step.WhichOneof("step"):
                 case "check":
+                    self._has_newer_move.set()
                     return await self._check(step.check)
                 case "freeze":
                     await self._freeze(step.freeze)
                 case "link":
-                    await self._try_links(step.link.members)
+                    self._has_newer_move.clear()
+                    await run_until_first(self._try_links(step.link.members), self._yield_to_newer_move())
                 case "seed":
                     return await self._seed(step.seed)
                 case "reconnect":
@@ -194,6 +197,11 @@ class MoveParticipant:
         except OSError as error:
             why = str(error) or "it does not answer"
             raise ConfigError(f"the built-in store needs the peer address {address}: {why}") from error
+
+    async def _yield_to_newer_move(self) -> None:
+        """If another replica has refused a move, this one still listens on the port that the next move needs."""
+        await self._has_newer_move.wait()
+        raise ConfigError("another move has begun")
 
     async def _dial(self, address: str) -> None:
         while True:
