@@ -102,5 +102,5 @@ def _why_no_nftables() -> str:
     try:
         run_command("nft", "--check", _PROBE)
     except NetworkError as error:
-        return f"nftables cannot translate addresses here: {error}"
+        return f"checking a rule failed: {error}"
     return ""

@@ -131,7 +131,7 @@ class MoveParticipant:
                     await self._freeze(step.freeze)
                 case "link":
                     self._has_newer_move.clear()
-                    await run_until_first(self._try_links(step.link.members), self._yield_to_newer_move())
+                    await run_until_first(self._try_links(step.link.members), self._fail_on_newer_move())
                 case "seed":
                     return await self._seed(step.seed)
                 case "reconnect":
@@ -198,10 +198,10 @@ class MoveParticipant:
             why = str(error) or "it does not answer"
             raise ConfigError(f"the built-in store needs the peer address {address}: {why}") from error
 
-    async def _yield_to_newer_move(self) -> None:
-        """If another replica has refused a move, this one still listens on the port that the next move needs."""
+    async def _fail_on_newer_move(self) -> None:
+        """Raise ConfigError when another move begins, so that the link check of a refused move frees the peer port."""
         await self._has_newer_move.wait()
-        raise ConfigError("another move has begun")
+        raise ConfigError("another move has begun; try again")
 
     async def _dial(self, address: str) -> None:
         while True:
