@@ -47,6 +47,7 @@ FORMATS = {
     "0.4.0": (4, 4, 3),
     "0.5.0": (4, 4, 3),
     "0.6.0": (4, 4, 3),
+    "0.7.0": (4, 4, 3),
 }
 #: Releases without machine.json.
 WITHOUT_MACHINES = {"0.1.0", "0.2.0"}
