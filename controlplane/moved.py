@@ -87,7 +87,9 @@ RENAMED_MODULES: Final = {
     "chaos.bench": "tools.bench",
     "chaos.drill": "tools.drill",
     "chaos.report.markup": "controlplane.base.markup",
+    "controlplane.cli.certs_rotate": "controlplane.machine.rotation_steps",
     "controlplane.cli.console": "chaos.console",
+    "controlplane.cli.kubeadm": "controlplane.machine.kubeadm",
     "node.runtime.cri.pod_logs": "node.runtime.pod_logs",
     **{
         f"{folder.rpartition('.')[0]}.{name}": f"{folder}.{name}"

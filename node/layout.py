@@ -31,6 +31,7 @@
       images.sock                       the socket through which ``qd images`` connects to the agent
       reserve/                          blocks and inodes that the agent frees for its own files on a full disk
       seccomp/                          seccomp profiles for pods, provided by the node's administrator
+      volume-notes.json                 the claim and the last backup of each persistent volume
       volumes/HANDLE/                   the files of a persistent volume, which outlives pods and agents
 
 Container and volume names are DNS labels, so they never begin with a dot. This module checks every name again before it

@@ -17,13 +17,13 @@ from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
 from chaos.faults.fault import Fault, known
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
-from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.client import ApiClient
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import node_is_ready, pod_is_ready
 from controlplane.local import hints
 from controlplane.local.containerd_image import IMAGE
 from controlplane.local.hosts import Hosts
+from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 

@@ -10,8 +10,9 @@ from typing import Final, NoReturn
 
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
+from controlplane.base.volume_notes import volumes_in
 
-__all__ = ["DuplicateMachineError", "check_not_duplicate", "mark_duplicate"]
+__all__ = ["DuplicateMachineError", "check_not_duplicate", "forget_duplicate", "mark_duplicate"]
 
 _MARK: Final = "duplicate"
 
@@ -32,9 +33,15 @@ def check_not_duplicate(state_dir: Path) -> None:
         raise _error(state_dir, (state_dir / _MARK).read_text(errors="replace"))
 
 
+def forget_duplicate(state_dir: Path) -> None:
+    (state_dir / _MARK).unlink(missing_ok=True)
+
+
 def _error(state_dir: Path, finding: str) -> DuplicateMachineError:
+    volumes = "".join(f"\n  {note}" for note in volumes_in(state_dir))
     return DuplicateMachineError(
-        f"{finding}, so this one does not run. If this disk is a copy, make it a new machine: `qd uninstall` deletes "
-        "the copied data and leaves the cluster alone; then run `qd join` with a token and another --name. If this is "
-        f"the machine to keep, switch off the other one for good, and delete {state_dir / _MARK}"
+        f"{finding}, so this one does not run. Either one may be the copy. If this is the machine to keep, switch off "
+        "and remove the other one, and run `qd join ADDRESS --token TOKEN --rejoin` here, which keeps the volumes. If "
+        "this disk is the copy, `qd uninstall` deletes its data and leaves the cluster alone; it can then join with "
+        f"another --name{volumes and f'. Before you delete either disk, compare the files of:{volumes}'}"
     )

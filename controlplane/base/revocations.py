@@ -4,12 +4,16 @@ Each certificate has a generation in its subject, or else the generation 0. A re
 that is accepted for a common name. A renewal keeps its generation, so only an administrator or a join token gives the
 name a valid certificate again.
 
+The list also has the revoked join tokens, and generations for all join tokens and for the keys that sign the tokens of
+service accounts. Their names cannot be those of certificates, and release 0.7.0 passes them on.
+
 Invariant: a generation never decreases. So all copies of the list can be merged in any order, and an older copy, such
 as that of a restored snapshot, undoes nothing.
 """
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -19,12 +23,20 @@ from typing import Final
 from controlplane.base.atomic_files import write_public
 from controlplane.base.errors import ConfigError
 
-__all__ = ["REVOKED_NAMES_MAX", "REVOKED_PREFIX", "Revocations"]
+__all__ = ["JOIN_TOKENS", "REVOKED_NAMES_MAX", "REVOKED_PREFIX", "SIGNING_KEYS", "Revocations", "token_name"]
 
 #: The store has one list for each authority, so that the snapshot of another cluster revokes nobody here.
 REVOKED_PREFIX: Final = b"/quarterdeck/revoked/"
 REVOKED_NAMES_MAX: Final = 10_000
 _FORMAT: Final = 1
+_NO_CERTIFICATE: Final = "quarterdeck: "
+JOIN_TOKENS: Final = f"{_NO_CERTIFICATE}all join tokens"
+SIGNING_KEYS: Final = f"{_NO_CERTIFICATE}signing keys"
+
+
+def token_name(secret: str) -> str:
+    """Return the name of a join token in the list. It does not reveal the secret."""
+    return f"{_NO_CERTIFICATE}join token {hashlib.sha256(secret.encode()).hexdigest()[:16]}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +55,14 @@ class Revocations:
 
     def generation_of(self, common_name: str) -> int:
         return self.generations.get(common_name, 0)
+
+    @property
+    def of_certificates(self) -> dict[str, int]:
+        return {name: number for name, number in self.generations.items() if not name.startswith(_NO_CERTIFICATE)}
+
+    def refuses_token(self, secret: str, generation: int) -> bool:
+        """Whether a join token of a machine or a kubelet is revoked."""
+        return token_name(secret) in self.generations or generation < self.generation_of(JOIN_TOKENS)
 
     def revoking(self, common_names: Iterable[str], now_ms: int) -> Revocations:
         """Add names. The time serves as the generation, because a counter would repeat itself if the list was lost.

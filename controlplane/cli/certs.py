@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
@@ -16,7 +17,6 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import CA_DAYS, LEAF_DAYS, Authority, Certificate, split_certificates
 from controlplane.cli.certs_revoke import common_names, revoke_in_cluster
 from controlplane.cli.certs_roles import bind_role
-from controlplane.cli.certs_rotate import AuthorityRotation, RotationOptions
 from controlplane.cli.common import CliSettings, coroutine, err, find_folder, settings_of
 from controlplane.cli.global_options import given_namespace
 from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
@@ -30,6 +30,7 @@ from controlplane.local.pki import ADMIN, FOLDER, IssuedCertificate, Pki
 from controlplane.machine.api_address import load_address
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.contexts import contexts_of
+from controlplane.machine.rotation_steps import AuthorityRotation, RotationOptions
 from controlplane.machine.settings import MachineSettings, default_folder, has_authority_key
 
 __all__ = ["certs"]
@@ -349,7 +350,7 @@ async def revoke(context: click.Context, name: str, is_machine: bool | None, dry
 @coroutine
 async def revoked(context: click.Context, output: str) -> None:
     """List the revoked names. Only certificates that were issued after the shown time are valid."""
-    generations = _authority(context).revocations().generations
+    generations = _authority(context).revocations().of_certificates
     rows = [[name, moment_text(generation)] for name, generation in sorted(generations.items())]
     as_json = json.dumps([{"name": name, "revoked": time} for name, time in rows], indent=2)
     click.echo(as_json if output == "json" else table(["NAME", "REVOKED"], rows))
@@ -367,7 +368,7 @@ async def revoked(context: click.Context, output: str) -> None:
     "--timeout",
     "timeout_s",
     type=Seconds(),
-    default=90,
+    default=round(RotationOptions().timeout_s),
     show_default=True,
     help="How long each step waits for all machines.",
 )
@@ -375,7 +376,7 @@ async def revoked(context: click.Context, output: str) -> None:
     "--pod-wait",
     "pods_s",
     type=Seconds(),
-    default=120,
+    default=round(RotationOptions().pods_s),
     show_default=True,
     help="How long pods get to load the new ca.crt.",
 )
@@ -391,7 +392,8 @@ async def revoked(context: click.Context, output: str) -> None:
 async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options: Any) -> None:
     """Replace the authority on all machines while applications serve. All users need new kubeconfigs afterwards.
 
-    If the command is interrupted or a machine is off, the cluster keeps working: run the command again.
+    If the command is interrupted or a machine is off, the cluster keeps working: run the command again. It remembers
+    its options.
     """
     folder = _authority(context).folder.parent
     if (machine := MachineSettings.load(folder)) is None or not has_authority_key(folder):
@@ -400,7 +402,9 @@ async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options:
             "`qd certs init --force`"
         )
     if may_proceed("replace the authority, and invalidate the certificates of all users", dry_run=dry_run, yes=yes):
-        await AuthorityRotation(folder, machine, RotationOptions(**options), SystemClock()).run()
+        given = [name for name in options if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]
+        qd, chosen = settings_of(context).command_line(), RotationOptions(**options)
+        await AuthorityRotation(folder, machine, chosen, SystemClock(), given=given, qd=qd, say=err.print).run()
 
 
 @certs.command()

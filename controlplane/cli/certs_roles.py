@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import quote
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity
-from controlplane.cli.certs_revoke import old_replicas, replica_statuses
 from controlplane.cli.common import CliSettings, err
 from controlplane.client import NotFoundError
 from controlplane.client.http_client import HttpClient
+from controlplane.machine.cluster import old_replicas, replica_statuses
 
 __all__ = ["bind_role"]
 
 _GROUP: Final = "rbac.authorization.k8s.io"
+_ENFORCE: Final = "pod-security.kubernetes.io/enforce"
+_WORKLOADS: Final = {"pods", "deployments", "replicasets", "statefulsets", "daemonsets", "jobs", "cronjobs"}
 
 
 async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: str) -> None:
@@ -29,9 +31,11 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
         )
     name = f"quarterdeck:user:{who.name}"
     async with settings.http() as http:
+        labels: dict[str, str] = {}
         if namespace:
-            await http.ask("GET", f"/api/v1/namespaces/{quote(namespace, safe='')}")
-        binding = {
+            found = await http.ask("GET", f"/api/v1/namespaces/{quote(namespace, safe='')}")
+            labels = found["metadata"].get("labels") or {}
+        binding: dict[str, Any] = {
             "apiVersion": f"{_GROUP}/v1", "kind": "RoleBinding" if namespace else "ClusterRoleBinding",
             "metadata": {"name": name}, "subjects": [{"apiGroup": _GROUP, "kind": "User", "name": who.name}],
             "roleRef": {"apiGroup": _GROUP, "kind": await _kind_of(http, role, namespace), "name": role},
@@ -46,6 +50,25 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
                 elif _names(other, who):
                     err.print(f"warning: the binding {other_name} also gives {other['roleRef']['name']}{where}")
         await http.ask("POST", _path(namespace, "rolebindings"), body=binding)
+        kind = binding["roleRef"]["kind"]
+        rules = (await http.ask("GET", _path(namespace if kind == "Role" else "", "roles", role))).get("rules") or ()
+        for warning in _escapes(rules, namespace, labels):
+            err.print(f"warning: {who.name} {warning}")
+
+
+def _escapes(rules: Sequence[Mapping[str, Any]], namespace: str, labels: Mapping[str, str]) -> Iterator[str]:
+    """Say how a role gives more access than its name suggests."""
+
+    def allows(verbs: set[str], resources: set[str]) -> bool:
+        return any(
+            {"*", *verbs} & {*one.get("verbs", ())} and {"*", *resources} & {*one.get("resources", ())} for one in rules
+        )
+
+    if allows({"create", "update", "patch"}, _WORKLOADS) and labels.get(_ENFORCE) not in ("baseline", "restricted"):
+        remedy = f"run `kubectl label namespace {namespace} {_ENFORCE}=baseline`" if namespace else "add --namespace"
+        yield f"can start pods that read the files of machines, including the CA's key. To prevent that, {remedy}"
+    if namespace in ("", "kube-system") and allows({"get", "list"}, {"secrets"}):
+        yield "can read the Secrets in kube-system, including the secret and the credentials of the backups"
 
 
 async def _kind_of(http: HttpClient, role: str, namespace: str) -> str:

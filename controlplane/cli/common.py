@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -28,6 +29,7 @@ from controlplane.transport.tls import Reloader, TlsFiles
 if TYPE_CHECKING:
     from controlplane.cli.kubeconfig import KubeconfigCluster
     from controlplane.client.http_client import HttpClient
+    from controlplane.machine.admin import ClusterAdmin
 
 __all__ = [
     "EXIT_INTERRUPTED",
@@ -233,6 +235,26 @@ class CliSettings:
             yield client
         finally:
             await client.close()
+
+    def admin(self) -> ClusterAdmin:
+        """Return the clients for a maintenance operation, as a context manager."""
+        from controlplane.machine.admin import ClusterAdmin  # a slow import: cryptography
+
+        return ClusterAdmin(self.resolve_endpoints(), self.credentials(), err.print)
+
+    def command_line(self) -> str:
+        """Return ``qd`` with the options that chose the cluster, so that a printed command reaches no other one."""
+        words = ["qd"]
+        if self.endpoints:
+            words += ["--endpoints", ",".join(self.endpoints)]
+        paths = {"--folder": self.folder}
+        if (tls := self.tls) is not None:
+            paths |= {"--ca": tls.ca, "--cert": tls.cert, "--key": tls.key}
+        words += [word for option, path in paths.items() if path is not None for word in (option, str(path.absolute()))]
+        if self.kubeconfig() is not None:
+            files = map(os.path.abspath, filter(None, os.environ["KUBECONFIG"].split(os.pathsep)))
+            words = ["env", f"KUBECONFIG={os.pathsep.join(files)}", *words]
+        return shlex.join(words)
 
     def http(self) -> AbstractAsyncContextManager[HttpClient]:
         """Return a client of the cluster's HTTP API, which serves discovery and Tables."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from http import HTTPStatus
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,6 @@ from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
-from controlplane.base.pki import read_certificate, split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import (
@@ -26,6 +25,7 @@ from controlplane.cli.server import (
     run,
     take_store_options,
     until_stopped,
+    update_running,
 )
 from controlplane.doctor.checkup import warn_about_machine
 from controlplane.kube.names import check_provider_id
@@ -33,14 +33,20 @@ from controlplane.machine import life
 from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.discovery import locate, save_moved
 from controlplane.machine.etcd_access import etcd_of
-from controlplane.machine.newcomer import JoinError, ask_replicas, entrance_at, identify, renew, verify_machine
+from controlplane.machine.newcomer import (
+    JoinError,
+    JoinIntent,
+    ask_replicas,
+    entrance_at,
+    verify_machine,
+)
 from controlplane.machine.newcomer import join as ask_to_join
-from controlplane.machine.own_certificates import recertify
+from controlplane.machine.rejoin import is_own_token, readmit
 from controlplane.machine.removed import MachineRemovedError, is_removed
 from controlplane.machine.routes import check_tunnel, enable_forwarding
-from controlplane.machine.running import COMMAND, MAKE_ROOM, MachineProcesses, processes_of
+from controlplane.machine.running import MachineProcesses
 from controlplane.machine.settings import MachineSettings, own_name, pki_of, split_options
-from controlplane.machine.tokens import JoinToken, authority_digest
+from controlplane.machine.tokens import JoinToken
 from controlplane.machine.unit import check_unit, install, is_installed
 
 __all__ = ["continue_as", "join", "survives"]
@@ -57,6 +63,17 @@ __all__ = ["continue_as", "join", "survives"]
     "--non-voting", is_flag=True, help="The replica serves the API, but never votes. A cluster may have four."
 )
 @click.option("--provider-id", default="", metavar="ID", help="The machine's id in its cloud, such as hcloud://123.")
+@click.option(
+    "--replace",
+    "replaces",
+    is_flag=True,
+    help="Take the place of a machine with this name and address that has lost its data.",
+)
+@click.option(
+    "--rejoin",
+    is_flag=True,
+    help="Join anew, also a restored cluster. The volumes stay; the replica's data is set aside.",
+)
 @machine_options
 @coroutine
 async def join(
@@ -68,13 +85,16 @@ async def join(
     provider_id: str,
     config: Path | None,
     installs: bool,
+    replaces: bool = False,
+    rejoin: bool = False,
     **options: Any,
 ) -> None:
     """Join the cluster of the machine at ADDRESS, and run a replica and a node here.
 
     If this machine has already joined, only run it, as `qd server` does. Then it needs no token, and ADDRESS
-    tells it where its cluster has moved or was restored. A machine without a replica need not be stopped for that.
-    With a token, such a machine replaces a certificate that has expired or was revoked.
+    tells it where its cluster has moved or was restored. If it runs, changed options apply without ending its pods.
+
+    With a new token, a machine that was removed, revoked or left behind returns with its volumes.
     """
     folder, words = read_machine_settings(config, options)
     take_store_options(words)  # one file may serve all machines, and the cluster passes on its store
@@ -89,22 +109,29 @@ async def join(
     if installs:
         check_unit(folder)
     shown = JoinToken.parse(token) if token is not None else None
+    if rejoin and (where is None or shown is None):
+        raise ConfigError("--rejoin needs ADDRESS and --token: run `qd token create` on a machine of the cluster")
     log_what_matters()
-    changes_nothing_else = not words and (not installs or is_installed(folder))
-    await end_if_duplicate(folder)
-    is_renewed = where is not None and shown is not None and await _renew_with_token(folder, words, where, shown)
-    if where is not None and changes_nothing_else and await _redirect_running(folder, where, shown):
-        return
-    if is_renewed and changes_nothing_else and processes_of(folder).pid(COMMAND) is not None:
-        return
+    if not rejoin:
+        await end_if_duplicate(folder)
+    if (machine := MachineSettings.load(folder)) is not None:
+        for option, is_new in (
+            ("--kubelet", kubelet > machine.kubelet),
+            ("--non-voting", non_voting > machine.non_voting),
+        ):
+            if is_new and not rejoin:
+                raise ConfigError(f"{machine.name} has joined without {option}: to change that, add --rejoin")
+        if where is not None and shown is not None:
+            roles = {"kubelet": kubelet or machine.kubelet, "non_voting": non_voting or machine.non_voting}
+            await readmit(folder, machine.changed(words | roles), where, shown, err.print, is_forced=rejoin)
+        if await update_running(
+            folder, words, partial(continue_as, folder=folder, where=where, token=shown), installs=installs
+        ):
+            return
     warn_about_machine(folder, words, err.print)
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:
-            if kubelet and not machine.kubelet:
-                raise ConfigError(f"{machine.name} has joined without --kubelet: first run `qd uninstall`")
-            if non_voting and not machine.non_voting:
-                raise ConfigError(f"{machine.name} has joined without --non-voting: first run `qd uninstall`")
             machine = await continue_as(machine.changed(words), folder, where, shown)
             err.print(f"this machine is already {machine.name} of a cluster, and continues as such; its data: {folder}")
             machine.save(folder)
@@ -116,7 +143,10 @@ async def join(
             )
         else:
             own = {**words, "kubelet": kubelet, "non_voting": non_voting}
-            machine = await until_stopped(_join(where, shown, kubelet or only, own, folder))
+            intent = (
+                JoinIntent.REPLACE if replaces else JoinIntent.UNMOUNTED if is_installed(folder) else JoinIntent.NEW
+            )
+            machine = await until_stopped(_join(where, shown, kubelet or only, own, folder, intent))
             if machine is None:
                 fail("interrupted before this machine had joined; run the same command again", EXIT_INTERRUPTED)
             if kubelet:  # `kubeadm join` comes next, and checks this
@@ -125,47 +155,6 @@ async def join(
                 await run(running, machine, greet if etcd_of(folder) else _greet_newcomer)
     if installs:
         install(folder, err.print)
-
-
-async def _renew_with_token(folder: Path, words: dict[str, Any], where: str, token: JoinToken) -> bool:
-    """Get a new certificate for a machine without a replica, if its cluster no longer accepts or renews the present
-    one. Return whether it did. Raises JoinError."""
-    if (saved := MachineSettings.load(folder)) is None or saved.replica:
-        return False
-    machine, files = saved.changed(words), pki_of(folder).files(identity.node(saved.name))
-    try:
-        met = await verify_machine(where, token, SystemClock())
-        _, digest = await identify(met.entrance, met.authorities, check_address=False)
-    except JoinError:  # `continue_as` reports it
-        return False
-    if digest != machine.cluster_digest and token.authority != authority_digest(files.ca.read_bytes()):
-        return False
-    try:
-        has_moved = machine.address not in read_certificate(files.cert.read_bytes()).names
-        await renew([met.entrance], files, certificate=has_moved, address=machine.address if has_moved else "")
-    except JoinError as error:
-        if error.status == HTTPStatus.SERVICE_UNAVAILABLE:  # the cluster has no majority
-            return False
-        await recertify(folder, machine, met.entrance, met.authorities, token)
-        err.print(f"{met.entrance} has issued a new certificate for {machine.name}")
-        return True
-    return False
-
-
-async def _redirect_running(folder: Path, where: str, token: JoinToken | None) -> bool:
-    """Give a running machine without a replica the address of its cluster. Its pods keep running. Return False if no
-    such machine runs, or if it knows the address. Raises like :func:`continue_as`."""
-    before, processes = MachineSettings.load(folder), processes_of(folder)
-    if before is None or before.replica or processes.pid(COMMAND) is None:
-        return False
-    machine = await continue_as(before, folder, where, token)
-    if machine == before:
-        return False
-    machine.save(folder)
-    if not processes.signal(COMMAND, MAKE_ROOM):
-        return False
-    err.print(f"the running machine {machine.name} continues with the replicas at {', '.join(machine.endpoints)}")
-    return True
 
 
 async def continue_as(
@@ -181,12 +170,9 @@ async def continue_as(
         raise MachineRemovedError.of(folder)
     advice = (
         f"This machine is {machine.name} of its own cluster, with its data in {folder}. To join the other cluster, "
-        "first delete that with `qd uninstall`. To stay in its own, run `qd server`"
+        "add --rejoin, which keeps the volumes. To stay in its own, run `qd server`"
     )
-    trusted = split_certificates(pki_of(folder).ca.read_bytes())
-    # While an authority is replaced, the new one stands before the older ones.
-    digests = {authority_digest(b"".join(trusted[first:])) for first in range(len(trusted))}
-    if token is not None and token.authority not in digests:
+    if token is not None and not is_own_token(folder, token):
         raise JoinError(f"the token belongs to another cluster. {advice}")
     if where is None:
         return machine
@@ -204,11 +190,17 @@ async def continue_as(
         answer = await ask_replicas([other.entrance], files, "/v1/renew", {})
         return replace(machine, cluster_token=answer["cluster_token"], endpoints=tuple(answer["endpoints"]))
     is_known = other.name == machine.name or other.client in machine.endpoints
-    return machine if is_known else save_moved(machine, folder, {other.name: other})
+    return machine if is_known else _with_replica(machine, folder, other)
+
+
+def _with_replica(machine: MachineSettings, folder: Path, other: MachineSettings) -> MachineSettings:
+    """Save only the address, because the command's other options have not been checked yet."""
+    saved = save_moved(MachineSettings.load(folder) or machine, folder, {other.name: other})
+    return replace(machine, endpoints=saved.endpoints)
 
 
 async def _join(
-    where: str, token: JoinToken, only: bool | None, words: dict[str, Any], folder: Path
+    where: str, token: JoinToken, only: bool | None, words: dict[str, Any], folder: Path, intent: JoinIntent
 ) -> MachineSettings:
     met = await verify_machine(where, token, SystemClock())
     roles = {} if only is None else {"replica": not only, "node": only}
@@ -217,7 +209,7 @@ async def _join(
     machine.validate()
     if warning := check_tunnel(folder, machine.address, split_address(met.entrance)[0]):
         err.print(f"warning: {warning}")
-    machine = await ask_to_join(met, token, machine, folder, rand=SystemRand())
+    machine = await ask_to_join(met, token, machine, folder, rand=SystemRand(), intent=intent)
     err.print(f"{met.entrance} accepted this machine as {machine.name}")
     return machine
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 from rich.console import Console
 
+from controlplane.base.volume_notes import volumes_in
 from controlplane.cli.bring_up import bring_up
 from controlplane.cli.common import CliSettings, coroutine, err, settings_of
 from controlplane.cli.examples import ExampleFile
@@ -150,6 +151,12 @@ def _warn_about_machine(root: Path, nodes: int) -> None:
         err.print(warning)
 
 
+def _name_volumes(cluster: LocalCluster, nodes: list[str]) -> None:
+    for node in nodes:
+        for note in volumes_in(cluster.node_dir(node)):
+            err.print(f"this deletes {note}")
+
+
 def _place_of(archive: str) -> str:
     """Return the location of the archive. A path is relative to the current directory, except for the default, which is
     in the cluster's folder."""
@@ -204,6 +211,8 @@ async def down(context: click.Context, destroy: bool, dry_run: bool, yes: bool) 
     cluster = settings_of(context).local()
     count = len(cluster.running())
     action = f"stop {count} processes" + (f", and delete {cluster.root} with all data and volumes" if destroy else "")
+    if destroy:
+        _name_volumes(cluster, [one.name for one in cluster.spec.nodes])
     if not may_proceed(action, dry_run=dry_run, yes=yes or not destroy):
         return
     for name in cluster.down():
@@ -336,6 +345,7 @@ async def remove_node(context: click.Context, name: str, dry_run: bool, yes: boo
     settings = settings_of(context)
     cluster = settings.local()
     action = f"remove the node {cluster.node(name).name} with its pods and volumes"
+    _name_volumes(cluster, [name])
     if not may_proceed(action, dry_run=dry_run, yes=yes):
         return
     cluster.remove_node(name)

@@ -17,6 +17,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
 from controlplane.cli.options import may_proceed
 from controlplane.cli.waiting import Waiter, wait_replicas
+from controlplane.client import GrpcClient
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.processes import ProcessError
 from controlplane.local.replaced import next_folder, save_kept_state
@@ -104,6 +105,8 @@ def _save_kept(cluster: LocalCluster, path: Path, scratch: Path) -> None:
 
 
 async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s: float) -> None:
+    from controlplane.machine.restore_steps import restored_bindings  # a slow import
+
     began = time.monotonic()
     # Run the restore in a thread, because etcd's restore uses its own event loop.
     if cluster.spec.store:
@@ -114,6 +117,9 @@ async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s:
         restored = await asyncio.to_thread(restore_replicas, cluster, path, force=force)
     with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
         await wait_replicas(cluster, waiter)
+    async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as api:
+        for line in await restored_bindings(api):
+            err.print(f"the restore {line}")
     point = f"revision {restored.snapshot_revision}"
     if restored.created_at_ms:
         taken = datetime.fromtimestamp(restored.created_at_ms / 1000, UTC)

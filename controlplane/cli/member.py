@@ -223,25 +223,37 @@ async def update(context: click.Context, which: str, peer: str, output: str) -> 
 async def remove(context: click.Context, which: str, output: str, dry_run: bool, yes: bool) -> None:
     """Remove a member for good. Its replica stops, and cannot return with its old data.
 
-    The certificates of a machine of `qd server` or `qd join` are revoked.
+    The certificates of a machine of `qd server` or `qd join` are revoked. It stops its pods, and keeps its volumes.
+    `qd join` with a new token brings it back.
     """
-    from controlplane.cli.certs_revoke import machine_credentials, revoke_removed  # a slow import: cryptography
+    # These imports are slow.
+    from controlplane.cli.certs_revoke import machine_credentials
+    from controlplane.machine.admin import ClusterAdmin
+    from controlplane.machine.removal import is_being_removed, remove_member
+    from controlplane.machine.volumes import describe_volumes_on
 
     settings = settings_of(context)
-    async with _client(settings) as client:
-        gone, tls = await _find(client, which), await machine_credentials(settings)
-        others = [_address(one.clientURLs) for one in await client.members() if one.clientURLs and one.ID != gone.ID]
-        action = f"remove member {gone.name or which} for good" + (", and revoke its certificates" if tls else "")
-        with text_as_progress(output):
-            proceeds = may_proceed(action, dry_run=dry_run, yes=yes)
-        if proceeds:
-            await client.remove(gone.ID)
-            err.print(f"member {gone.name or which} ({gone.ID:x}) removed")
-        if proceeds and tls is not None and gone.name:
-            await revoke_removed(others, tls, [gone.name])
+    async with settings.admin() as admin:
+        members, is_machine = await admin.members.members(), await machine_credentials(settings) is not None
+        is_gone = all(one.name != which for one in members) and await is_being_removed(admin, [which])
+        gone = rpc_pb2.Member(name=which) if is_gone else await _find(admin.members, which)
+        for line in await describe_volumes_on(admin.api, [gone.name]) if is_machine and gone.name else ():
+            err.print(line)
+    action = (
+        f"remove member {gone.name or which} for good" + ", stop its pods, and revoke its certificates" * is_machine
+    )
+    with text_as_progress(output):
+        proceeds = may_proceed(action, dry_run=dry_run, yes=yes)
+    if proceeds:
+        others = [_address(one.clientURLs) for one in members if one.clientURLs and one.ID != gone.ID]
+        endpoints = sorted([*admin.endpoints, *others], key=lambda one: one == _address(gone.clientURLs))
+        revokes = is_machine and bool(gone.name)
+        async with ClusterAdmin(endpoints, admin.tls, err.print) as admin:
+            await remove_member(admin, gone.name or which, gone.ID, settings.command_line(), revokes=revokes)
+        if revokes:
             err.print("it also had the keys of an administrator: if others can read its disk, run `qd certs rotate`")
-        if output == "json":
-            click.echo(json.dumps(asdict(_row(gone, 0)), indent=2))
+    if output == "json":
+        click.echo(json.dumps(asdict(_row(gone, 0)), indent=2))
 
 
 @member.command()

@@ -10,20 +10,23 @@ import json
 import math
 import os
 import re
+import shlex
 import signal
 import sys
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from controlplane.base.options import parse_seconds
 from controlplane.base.text import printable
 
 __all__ = [
-    "GroupWithAliases", "Seconds", "all_namespaces_option", "confirm", "context_note",
+    "GroupWithAliases", "Seconds", "all_namespaces_option", "command_line", "confirm", "context_note",
     "destructive_options", "has_terminal", "may_proceed", "namespace_option", "offer_namespaces", "output_option",
     "print_json", "print_report", "text_as_progress", "wants_questions",
 ]  # fmt: skip
@@ -100,6 +103,21 @@ def context_note() -> str:
     context = click.get_current_context(silent=True)
     name = context.meta.get(USED_CONTEXT) if context is not None else None
     return printable(f" (context {name} of KUBECONFIG)") if name else ""
+
+
+def command_line(context: click.Context) -> str:
+    """Return the typed command without ``--yes``, so that it can be repeated from any folder."""
+    from controlplane.cli.common import settings_of  # a slow import: grpc
+
+    words = context.command_path.removeprefix(context.find_root().command_path).split()
+    for one in context.command.params:
+        if one.name not in (None, "yes") and context.get_parameter_source(one.name) is ParameterSource.COMMANDLINE:
+            value = context.params[one.name]
+            words += [one.opts[0]] * isinstance(one, click.Option)
+            if isinstance(value, Path) or one.metavar == "FILE" or (one.name == "source" and os.path.exists(value)):
+                value = os.path.abspath(value)
+            words += [f"{value:g}" if isinstance(value, float) else str(value)] * (value is not True)
+    return f"{settings_of(context).command_line()} {shlex.join(words)}"
 
 
 def confirm(question: str, *, yes: bool = False, in_scripts: bool = False) -> None:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import json
 import logging
 import os
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
+from controlplane.base.atomic_files import write_private
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import SystemClock
 from controlplane.base.duplicates import DuplicateMachineError
@@ -32,11 +35,13 @@ from controlplane.machine.cluster import ClusterClient
 from controlplane.machine.cluster_settings import PROXY_MODES
 from controlplane.machine.etcd_access import choose_store, etcd_of
 from controlplane.machine.founding import choose_settings, found
-from controlplane.machine.own_certificates import refuse_duplicate
-from controlplane.machine.removed import is_removed
+from controlplane.machine.own_certificates import expulsion_of, refuse_duplicate
+from controlplane.machine.programs import is_serving
+from controlplane.machine.reconfigure import reconfigure
+from controlplane.machine.removed import is_removed, return_advice
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.routes import is_loopback
-from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError
+from controlplane.machine.running import MAKE_ROOM, SIGNALS, MachineProcesses, MachineRemovedError, is_running
 from controlplane.machine.settings import (
     PORT,
     MachineSettings,
@@ -48,7 +53,7 @@ from controlplane.machine.settings import (
     read_file,
 )
 from controlplane.machine.tokens import NODE, REPLICA
-from controlplane.machine.unit import EXIT_REMOVED, check_unit, install, is_installed, speaks_to_journal
+from controlplane.machine.unit import EXIT_REMOVED, check_mounted, check_unit, install, is_installed, speaks_to_journal
 from controlplane.server.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 
@@ -65,6 +70,7 @@ __all__ = [
     "server",
     "take_store_options",
     "until_stopped",
+    "update_running",
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -76,6 +82,8 @@ _KEYS: Final[dict[str, type]] = {
     "service-cidr": str, "proxy-mode": str, "accept-tokens": bool, "replica-arg": tuple, "node-arg": tuple,
     "private-metrics": bool, "store": str, **dict.fromkeys(CREDENTIALS, str),
 }  # fmt: skip
+#: A digest of the options with which the machine was restored.
+_ORIGIN_FILE: Final = "restored-from"
 _FILE = click.Path(path_type=Path, dir_okay=False)
 
 
@@ -153,9 +161,43 @@ async def run(running: MachineProcesses, machine: MachineSettings, serving: life
     """Run the machine until SIGINT or SIGTERM. At the signal MAKE_ROOM, which `qd upgrade` sends, restart as the
     program that is installed then."""
     try:
-        await until_stopped(life.live(running, machine, serving=serving), anew=running.upgrade)
+        await until_stopped(
+            life.live(running, machine, serving=serving), anew=running.upgrade, on_stop=running.announce_stop
+        )
     except (MachineRemovedError, DuplicateMachineError) as error:
         fail(str(error), EXIT_REMOVED)
+
+
+async def update_running(
+    folder: Path,
+    words: dict[str, Any],
+    locate: Callable[[MachineSettings], Awaitable[MachineSettings]] | None = None,
+    *,
+    installs: bool,
+) -> bool:
+    """Apply a repeated set-up line to a machine that another command runs. Return False if none does.
+
+    Args:
+        locate: adds the replicas that the command line names to the settings.
+    """
+    if (before := MachineSettings.load(folder)) is None or not await is_running(folder, before, SystemClock()):
+        return False
+    wanted = before.changed(words)
+    if wanted.cluster != before.cluster:
+        check_machine(wanted, HostFacts.inspect())
+    after = await locate(wanted) if locate is not None else wanted
+    # ADDRESS may be another name of a known replica, so it restarts no machine that serves.
+    is_redirected = after.cluster_token != before.cluster_token or (after != before and not await is_serving(before))
+    if wanted != before or is_redirected:
+        await reconfigure(folder, before, after, err.print, SystemClock())
+        err.print(f"the running machine {after.name} continues with the replicas at {', '.join(after.replicas)}")
+    elif expulsion := await expulsion_of(folder, before):
+        fail(f"this machine {expulsion}. To admit it again, {return_advice(replica=before.replica)}", EXIT_REMOVED)
+    else:
+        err.print(f"this machine is running already as {after.name}, and its settings are unchanged")
+    if installs:
+        install(folder, err.print)
+    return True
 
 
 async def end_if_duplicate(folder: Path) -> None:
@@ -167,7 +209,9 @@ async def end_if_duplicate(folder: Path) -> None:
         fail(str(error), EXIT_REMOVED)
 
 
-async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None] | None = None) -> T | None:
+async def until_stopped(
+    work: Coroutine[Any, Any, T], *, anew: Callable[[], None] | None = None, on_stop: Callable[[], None] = lambda: None
+) -> T | None:
     """Run a coroutine and return its result. Return None if SIGINT or SIGTERM cancelled it. ``anew`` is called at the
     signal MAKE_ROOM."""
     loop = asyncio.get_running_loop()
@@ -177,8 +221,12 @@ async def until_stopped(work: Coroutine[Any, Any, T], *, anew: Callable[[], None
         if anew is not None and not task.done() and not task.cancelling():  # do not restart while stopping
             anew()
 
+    def stop() -> None:
+        on_stop()
+        task.cancel()
+
     for signum in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signum, task.cancel)
+        loop.add_signal_handler(signum, stop)
     loop.add_signal_handler(MAKE_ROOM, loop.call_soon, make_room)  # delayed, so that a simultaneous stop comes first
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # `begin_anew` has blocked these signals
     await asyncio.wait({task})
@@ -234,6 +282,8 @@ async def server(
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
 
     The command prints how other machines join. Ctrl-C stops the pods, the agent and the replica.
+
+    The command can be repeated while the machine runs: changed options then apply without ending its pods.
     """
     folder, words = read_machine_settings(config, options)
     store = take_store_options(words)
@@ -247,22 +297,28 @@ async def server(
         check_unit(folder)
     log_what_matters()
     await end_if_duplicate(folder)
+    origin = hashlib.sha256(json.dumps([source, to_time, old_cluster, new_authority]).encode()).hexdigest()
+    if (machine := MachineSettings.load(folder)) is None:
+        if source is None:
+            check_mounted(folder)
+    elif source is not None:
+        _check_restored(folder, machine, origin)
+    is_new_access = machine is not None and machine.replica and any(take_store_options(options).values())
+    if await update_running(folder, words, installs=installs):
+        if is_new_access and access_of(store) != etcd_of(folder):
+            err.print("warning: --store is ignored while the machine runs; see `qd store move --help`")
+        return
     warn_about_machine(folder, words, err.print)
     missing: list[str] = []
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         new = {"name": own_name(), "address": own_address(), **words}
-        if machine is not None and source is not None:
-            raise ConfigError(
-                f"{folder} contains the machine {machine.name} already. To start it, leave out --restore. To replace "
-                "the state of its running cluster, use `qd snapshot restore`"
-            )
         if machine is not None:
             before, machine = machine, machine.changed(words)
             if machine.cluster != before.cluster:
                 check_machine(machine, HostFacts.inspect())
             # A configuration file counts only at the first start, or it would undo `qd store move`.
-            if machine.replica and any(take_store_options(options).values()):
+            if is_new_access:
                 _change_access(folder, store)
             machine.save(folder)
         elif source is not None:
@@ -277,6 +333,7 @@ async def server(
                 survivors=keep_node,
                 on_missing=missing.append,
             )
+            write_private(folder / _ORIGIN_FILE, origin.encode())
         else:
             machine = choose_settings(new, HostFacts.inspect())
             await choose_store(folder, access_of(store), is_new_cluster=True)
@@ -289,6 +346,16 @@ async def server(
         await _install(machine, folder, founded=founded)
         if missing:
             fail("\n".join(["the machine is installed, but not everything was restored:", *missing]))
+
+
+def _check_restored(folder: Path, machine: MachineSettings, origin: str) -> None:
+    """Accept --restore for an existing machine only if the same restore has created it."""
+    if not (folder / _ORIGIN_FILE).exists() or (folder / _ORIGIN_FILE).read_text() != origin:
+        raise ConfigError(
+            f"{folder} contains the machine {machine.name} already. To start it, leave out --restore. To replace "
+            "the state of its running cluster, use `qd snapshot restore`"
+        )
+    err.print(f"an earlier run of this command has created {machine.name}, so nothing is restored now")
 
 
 def _change_access(folder: Path, store: dict[str, Any]) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, StorageError
+from controlplane.base.pki import split_certificates
 from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic
 from controlplane.cli.backup.common import given_secret, warn_about_token
@@ -22,7 +23,7 @@ from controlplane.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.machine.founding import choose_settings, restore
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.restored import VolumeRecovery, plan_recovery
-from controlplane.machine.saved_keys import KeyEvidence, choose_keys
+from controlplane.machine.saved_keys import KeyEvidence, choose_keys, newest_keys
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
@@ -55,6 +56,8 @@ async def restore_cluster(
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
     if new_authority and (pki := pki_of(folder)).exists:
         raise ConfigError(f"{pki.folder} has a certificate authority: remove it, or use another --data-dir")
+    from controlplane.machine.restore_steps import returning_bindings  # a slow import
+
     recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
     with tempfile.NamedTemporaryFile("w") as key_file:
         if (settings := await asyncio.to_thread(_place_at, source.url)) is not None:
@@ -71,19 +74,27 @@ async def restore_cluster(
             recovery = replace(recovery, predecessor=f"{header.cluster_id:016x}")
             place = BackupPlace(replace(settings, cluster_id=recovery.predecessor)) if settings else None
             keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
+            if place is not None:
+                keys = newest_keys(
+                    keys,
+                    (ClusterKeys.decode(one, source.url) for one in await asyncio.to_thread(place.all_cluster_keys)),
+                )
             if new_authority:
-                keys, certificates = ClusterKeys(keys.options, {}), _NEW_CERTIFICATES
+                keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
             machine = choose_settings({"private_metrics": False, **keys.options, **options}, HostFacts.inspect())
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, survivors, recovery, present
             )
+            lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
     err.print(f"restored the cluster from {source.url}; {certificates}")
     if "ca.key" in keys.files:
-        names = len({name.rpartition(":")[2] for name in pki_of(folder).revocations().generations})
+        names = len({name.rpartition(":")[2] for name in pki_of(folder).revocations().of_certificates})
         err.print(
             f"revoked names: {names}, see `qd certs revoked`. Repeat the revocations that are newer than this backup"
         )
+    if len(split_certificates(pki_of(folder).ca.read_bytes())) > 1:
+        err.print("the backup was made during a rotation, so an old CA is still valid: run `qd certs rotate`")
     err.print(f"objects: revision {header.revision}, as of {moment_text(header.created_at_ms)}")
     if planned is not None and planned.backups and machine.node and not Restic.is_installed():
         lines.append(f"! the volumes wait, because {INSTALL_HINT}")

@@ -14,14 +14,19 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
-from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
+from controlplane.diagnosis.finding import listed
+from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.machine.api_address import host_of, load_address, uncertified
+from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
+from controlplane.machine.lost_machines import note_loss, silent_machines
+from controlplane.machine.maintenance_lock import read_maintenance
+from controlplane.machine.revoking import SPREAD_S, join_tokens, revoke_tokens, valid_tokens
 from controlplane.machine.settings import default_folder
-from controlplane.machine.tokens import NODE, REPLICA, TTL_S, JoinTokens
+from controlplane.machine.tokens import NODE, REPLICA, TTL_S
 from controlplane.machine.unit import is_installed
 
 __all__ = ["token"]
@@ -36,10 +41,6 @@ def token() -> None:
 
 def _client(settings: CliSettings) -> EtcdClient:
     return EtcdClient(settings.resolve_endpoints(), credentials=settings.credentials())
-
-
-def _tokens(client: EtcdClient) -> JoinTokens:
-    return JoinTokens(client, clock=SystemClock(), rand=SystemRand())
 
 
 @asynccontextmanager
@@ -97,8 +98,16 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
 
 async def _qd_join(settings: CliSettings, authorities: bytes, role: str, ttl_s: float) -> str:
     """Make a token for ``qd join``, and return that command."""
-    async with _client(settings) as client:
-        made = await _tokens(client).create(authorities, (role,), ttl_s)
+    async with settings.admin() as admin:
+        made = await join_tokens(admin).create(authorities, (role,), ttl_s)
+        if lost := await silent_machines(admin, role):
+            for name in lost:
+                await note_loss(admin.store, name, made.id)
+            err.print(f"no answer from {listed(lost)}: with this token, an empty disk can replace such a machine")
+        if (rotation := (await read_maintenance(admin.store)).unfinished_work(MaintenanceKind.ROTATION)) is not None:
+            err.print(
+                f"warning: no machine can join before the rotation ends, which revokes this token: {rotation.remedy}"
+            )
     host, port = split_address(settings.resolve_endpoints()[0])
     return join_command(f"{host}:{port - 1}", str(made), role)
 
@@ -129,10 +138,10 @@ async def _endpoint_for_kubelets(settings: CliSettings) -> str:
 @coroutine
 async def list_tokens(context: click.Context, output: str) -> None:
     """List the valid tokens, without their secret parts."""
-    async with _client(settings_of(context)) as client:
-        found = [(one.id, one.allows, _utc(one.until_ms // 1000)) for one in await _tokens(client).all()]
-    async with _kubelet_tokens(settings_of(context)) as tokens:
-        found += [(one.id, (_KUBELET,), _utc(one.until_s)) for one in await tokens.all()]
+    async with settings_of(context).admin() as admin:
+        of_machines, of_kubelets = await valid_tokens(admin)
+    found = [(one.id, one.allows, _utc(one.until_ms // 1000)) for one in of_machines]
+    found += [(one.id, (_KUBELET,), _utc(one.until_s)) for one in of_kubelets]
     if output == "json":
         rows = [{"id": name, "allows": allows, "until": end and end.isoformat()} for name, allows, end in found]
         click.echo(json.dumps(rows, indent=2))
@@ -153,10 +162,12 @@ def _utc(at_s: int | None) -> dt.datetime | None:
 async def revoke(context: click.Context, which: str, dry_run: bool, yes: bool) -> None:
     """Revoke a token. Machines that have joined with it stay in the cluster."""
     token_id = which.partition(".")[0]
-    async with _client(settings_of(context)) as client, _kubelet_tokens(settings_of(context)) as tokens:
-        is_valid = token_id in {one.id for one in await _tokens(client).all()} | {one.id for one in await tokens.all()}
+    async with settings_of(context).admin() as admin:
+        is_valid = any(one.id == token_id for tokens in await valid_tokens(admin) for one in tokens)
         if is_valid and not may_proceed(f"revoke the token {token_id}", dry_run=dry_run, yes=yes):
             return
-        if dry_run or not (await _tokens(client).revoke(token_id) or await tokens.revoke(token_id)):
+        if dry_run or not await revoke_tokens(admin, token_id):
             fail(f"no token {token_id!r}; `qd token list` shows them")
+        await admin.report(f"revoked the join token {token_id}")
+        await admin.clock.sleep(SPREAD_S)  # from then on, no restore undoes it
     err.print(f"token {token_id} is revoked")

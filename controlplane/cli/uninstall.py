@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import click
 
 from controlplane.base.duplicates import DuplicateMachineError
-from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.cli.certs_revoke import revoke_removed
-from controlplane.cli.common import coroutine, err, fail, settings_of
+from controlplane.base.errors import ConfigError
+from controlplane.base.volume_notes import VolumeNote
+from controlplane.cli.common import coroutine, err, settings_of
 from controlplane.cli.options import confirm, destructive_options, may_proceed
-from controlplane.client import GrpcClient, NotFoundError
-from controlplane.client.members_client import MembersClient
+from controlplane.client import GrpcClient
 from controlplane.machine.etcd_access import etcd_of
-from controlplane.machine.own_certificates import refuse_duplicate
-from controlplane.machine.removed import is_removed, mark_removed
+from controlplane.machine.own_certificates import may_be_copy, refuse_duplicate
+from controlplane.machine.removal import leave_cluster
+from controlplane.machine.removed import is_removed
 from controlplane.machine.settings import MachineSettings, default_folder, pki_of
-from controlplane.machine.uninstall import delete_data, member_of, own_files, stop_machine
-from controlplane.pb.k8s.core_v1_pb2 import Node
-from controlplane.transport.tls import Reloader, TlsFiles
+from controlplane.machine.uninstall import delete_data, own_files, stop_machine
+from controlplane.machine.volumes import volumes_on_disk
+from controlplane.transport.tls import Reloader
 
 __all__ = ["uninstall"]
 
@@ -50,23 +48,28 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
         raise ConfigError(f"{folder} belongs to another user: run this as root")
     is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
     is_copy = not dry_run and await _is_copy(folder, machine)  # the check marks a copy on its disk
-    if dry_run or not yes:
-        err.print(_losses(folder, machine))
+    err.print(_losses(folder, machine, await _volumes(folder, machine)))
     action = f"remove machine {machine.name} and delete its data"
     if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
         return
     if is_copy:
         stop_machine(folder, machine, err.print)
     elif is_member and not force:
-        await _leave_and_stop(folder, machine, asks=not yes)
+        question = f"The other replicas have left. Delete {_EVERYTHING}?"
+        await leave_cluster(folder, machine, err.print, partial(confirm, question, yes=yes, in_scripts=True))
     else:
         stop_machine(folder, machine, err.print)
         if machine.endpoints:
+            condition = (
+                f"{machine.name} is gone, and this disk was no copy of it"
+                if may_be_copy(folder, machine)
+                else "the cluster still exists"
+            )
             commands = [f"qd member remove {machine.name}"] * is_member + [
                 f"qd delete node {machine.name}"
             ] * machine.node
             for command in commands:
-                err.print(f"if the cluster still exists, run on a machine with a replica: {command}")
+                err.print(f"if {condition}, run on a machine with a replica: {command}")
     for path in delete_data(folder):
         err.print(f"kept, because it may belong to others: {path}")
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
@@ -81,14 +84,23 @@ async def _is_copy(folder: Path, machine: MachineSettings) -> bool:
     return False
 
 
-def _losses(folder: Path, machine: MachineSettings) -> str:
-    volumes = len(list(folder.glob("node/volumes/*")))
+async def _volumes(folder: Path, machine: MachineSettings) -> list[VolumeNote]:
+    try:
+        tls = Reloader(pki_of(folder).admin)
+    except ConfigError:  # the machine has no replica, or was removed
+        return await volumes_on_disk(folder / "node", None)
+    async with GrpcClient(machine.replicas, credentials=tls) as api:
+        return await volumes_on_disk(folder / "node", api)
+
+
+def _losses(folder: Path, machine: MachineSettings, volumes: list[VolumeNote]) -> str:
     folders = [f"{path.relative_to(folder)}/" for path in own_files(folder) if path.is_dir()]
     ends = "the network of the kubelet's pods" if machine.kubelet else "all pods here"
     lines = [
         f"This ends {ends}, and deletes from {folder}:",
         f"  everything in {', '.join(folders)}",
-        f"  {volumes} persistent volumes",
+        f"  {len(volumes)} persistent volumes",
+        *(f"    {one}" for one in volumes),
         "  the keys and the snapshots of this machine",
     ]
     if etcd_of(folder) is not None:
@@ -98,54 +110,3 @@ def _losses(folder: Path, machine: MachineSettings) -> str:
     elif machine.replica:
         lines.append("  one replica; the others keep the cluster's objects")
     return "\n".join(lines)
-
-
-async def _leave_and_stop(folder: Path, machine: MachineSettings, *, asks: bool) -> None:
-    """Remove the member while it still votes, because the others may have no majority without it. Delete the node after
-    its agent has stopped, because the agent would register it again."""
-    own = pki_of(folder).admin
-    if not own.key.is_file():
-        raise ConfigError(f"this machine cannot leave its cluster without {own.key}: add --force")
-    with tempfile.TemporaryDirectory(dir=own.key.parent) as scratch:
-        # The running machine deletes its key files as soon as it learns of its removal.
-        admin = Reloader(TlsFiles(own.ca, own.cert, Path(shutil.copy(own.key, Path(scratch) / "admin"))))
-        try:
-            has_left = await _leave(folder, machine, admin, asks=asks)
-        except QuarterdeckError as error:
-            fail(
-                f"this machine cannot leave its cluster: {getattr(error, 'message', error)}. Its data is unchanged. "
-                "Start a majority of the replicas, or add --force if the cluster is no longer needed"
-            )
-        stop_machine(folder, machine, err.print)
-        if has_left:
-            await revoke_removed(machine.endpoints, admin, [machine.name])
-        if has_left and machine.node:  # otherwise the name may belong to a replacement already
-            await _delete_node(machine, admin)
-
-
-async def _leave(folder: Path, machine: MachineSettings, admin: Reloader, *, asks: bool) -> bool:
-    """Remove the machine's member from its cluster. Return False if it has none, or if that is the last one."""
-    async with MembersClient([*machine.endpoints, machine.client], credentials=admin) as members:
-        found = await members.members()
-        ours = member_of(folder, machine, found)
-        if ours is None:
-            err.print(f"no member of the cluster has its data in {folder}, so none is removed; see `qd member list`")
-            return False
-        if len(found) == 1:
-            if asks:
-                confirm(f"The other replicas have left. Delete {_EVERYTHING}?", in_scripts=True)
-            return False
-        await members.remove(ours.ID)
-    err.print(f"member {machine.name} has left the cluster")
-    with suppress(ConfigError):  # a full disk must not prevent the removal; only a repeated command reads the mark
-        mark_removed(folder)
-    return True
-
-
-async def _delete_node(machine: MachineSettings, admin: Reloader) -> None:
-    async with GrpcClient(list(machine.endpoints), credentials=admin) as api:
-        try:
-            with suppress(NotFoundError):
-                await api.delete(Node, machine.name)
-        except StatusError as error:
-            err.print(f"the node is left ({error.message}); run on another machine: qd delete node {machine.name}")

@@ -11,6 +11,7 @@ import click
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import CommandError, api_error_text, coroutine, err, fail, settings_of
+from controlplane.cli.deletion_notice import announce_deletion
 from controlplane.cli.examples import ExampleFile
 from controlplane.cli.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
 from controlplane.cli.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
@@ -26,7 +27,6 @@ from controlplane.cli.options import (
 )
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import unwrap_any
-from controlplane.kube.objects import AGENT_HTTP_PORT
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 
 if TYPE_CHECKING:
@@ -124,7 +124,8 @@ async def delete(
 ) -> None:
     """Delete objects of any kind by name, by selector, or from manifests.
 
-    Deleting the node of a machine that no longer runs also revokes its certificates.
+    Deleting the node of a machine that no longer runs also revokes its certificates. The command first names the
+    volumes that it deletes, with their last backups.
     """
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
@@ -143,41 +144,36 @@ async def delete(
         else:
             wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
+        suffix = f" (server dry run){context_note()}" if dry_run else ""
+        machines = await announce_deletion(settings_of(context), http, chosen)
         if chosen and not (yes or dry_run) and wants_questions():
             for one in chosen:
                 err.print(label_of(one.info, one.name) + (f" in {one.namespace}" if one.info.namespaced else ""))
             confirm("Delete this object?" if len(chosen) == 1 else f"Delete these {len(chosen)} objects?")
-        agents = [one for one in chosen if not dry_run and await _is_node_of_agent(http, one)]
-        for one in chosen:
-            try:
-                gone.append((one, await _delete(http, one, options)))
-            except NotFoundError as error:
-                if not selector and not everything:  # otherwise the object was removed meanwhile
-                    missing.append(api_error_text(error))
-                continue
-            click.echo(
-                f'{title_of(one.info)} "{one.name}" deleted{" (server dry run)" + context_note() if dry_run else ""}'
-            )
-        if wait and not dry_run:
-            await _wait_gone(http, gone, timeout_s)
-    if nodes := [one.name for one, _ in gone if one in agents]:
-        from controlplane.cli.certs_revoke import revoke_deleted_nodes  # a slow import: cryptography
 
-        await revoke_deleted_nodes(settings_of(context), nodes)
+        async def delete_chosen() -> None:
+            for one in chosen:
+                try:
+                    gone.append((one, await _delete(http, one, options)))
+                except NotFoundError as error:
+                    if not selector and not everything:  # otherwise the object was removed meanwhile
+                        missing.append(api_error_text(error))
+                    continue
+                click.echo(f'{title_of(one.info)} "{one.name}" deleted{suffix}')
+            if wait and not dry_run:
+                await _wait_gone(http, gone, timeout_s)
+
+        if machines and not dry_run:
+            from controlplane.machine.removal import delete_nodes  # a slow import: cryptography
+
+            async with settings_of(context).admin() as admin:
+                await delete_nodes(admin, machines, delete_chosen, settings_of(context).command_line())
+        else:
+            await delete_chosen()
     if not ignore_not_found:
         refused += missing
     if refused:
         raise CommandError("\n".join(refused))
-
-
-async def _is_node_of_agent(http: HttpClient, one: ObjectQuery) -> bool:
-    """Only an agent registers its deleted node again at once. A kubelet does so at its next start."""
-    if not one.path.startswith("/api/v1/nodes/"):
-        return False
-    try:
-        return AGENT_HTTP_PORT in (await http.ask("GET", one.path))["metadata"].get("annotations", {})
-    except ApiError:  # the deletion reports it
-        return False
 
 
 async def _delete(http: HttpClient, one: ObjectQuery, options: Mapping[str, Any]) -> str:

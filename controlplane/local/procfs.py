@@ -10,7 +10,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = ["ProcessStat", "began_s", "boot_id", "catches", "stat_of"]
+__all__ = ["ProcessStat", "began_s", "boot_id", "catches", "has_ended", "own_process", "stat_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,21 @@ class ProcessStat:
 def boot_id() -> str:
     """Return the id of the machine's current boot."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def own_process() -> str:
+    """Return a name of this process that is unique among all hosts. It is empty on a system without /proc."""
+    stat = stat_of(os.getpid())
+    return f"{boot_id()}/{os.readlink('/proc/self/ns/pid')} {os.getpid()} {stat.start_ticks}" if stat else ""
+
+
+def has_ended(process: str) -> bool:
+    """Whether a result of :func:`own_process` names a process of this host and boot that has certainly ended."""
+    match process.split():
+        case [host, pid, start_ticks] if pid.isdecimal() and own_process().startswith(f"{host} "):
+            stat = stat_of(int(pid))
+            return stat is None or not stat.alive or str(stat.start_ticks) != start_ticks
+    return False
 
 
 def began_s(pid: int) -> float:

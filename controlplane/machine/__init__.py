@@ -9,7 +9,11 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
   ``etcd_access``.
 - A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
   ``address_watch``, ``movable``.
-- Certificates: ``own_certificates``, ``rotation``, ``revoking``; the join server's side: ``issuer``, ``requests``.
+- Certificates and tokens: ``own_certificates``, ``rotation``, ``succession``, ``revoking``, ``kubeadm``; the join
+  server's side: ``issuer``, ``requests``.
 - systemd: ``unit``, ``leftovers``.
-- Upgrades and removal: ``upgrade``, ``upgrade_lock``, ``uninstall``, ``removed``.
+- Maintenance runs under ``maintenance_lock`` (``upgrade_lock`` is its predecessor), with the clients in ``admin``:
+  ``upgrade`` and ``upgrade_steps``, ``rotation_steps``, ``move_steps``, ``restore_steps``, ``removal``,
+  ``reconfigure``. They check ``status``, ``programs`` and ``volumes``.
+- Leaving and returning: ``uninstall``, ``cleanup``, ``removed``, ``rejoin``, ``lost_machines``, ``hardware``.
 """

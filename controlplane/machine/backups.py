@@ -27,6 +27,7 @@ from typing import Any, Final, Self
 
 from controlplane.base.atomic_files import TEMPORARY_PREFIX, make_folder, replacing, write_private
 from controlplane.base.errors import ConfigError, CorruptStateError, StorageError
+from controlplane.base.revocations import Revocations
 from controlplane.kube.backups import BackupSettings
 from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.settings import MachineSettings, backups_of, flag_value, pki_of
@@ -41,6 +42,7 @@ from controlplane.recovery.retention import prune
 __all__ = [
     "BACKUP_KEY",
     "KEYS_FILE",
+    "REVOKED_FILE",
     "ClusterKeys",
     "backup_flags",
     "fetch_copy",
@@ -58,9 +60,10 @@ log = logging.getLogger("quarterdeck.machine")
 KEYS_FILE: Final = "cluster-keys.json"
 #: The key of the copies on machines without a replica, in the folder ``pki``.
 BACKUP_KEY: Final = "backup.key"
+REVOKED_FILE: Final = "ca.crt.revoked"
 _FORMAT: Final = 1
 _OUTBOX: Final = "outbox"
-_PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", "ca.crt.revoked", RETIRED_FILE, BACKUP_KEY)
+_PKI_FILES: Final = ("ca.crt", "ca.key", "ca.crt.crl", REVOKED_FILE, RETIRED_FILE, BACKUP_KEY)
 _COPIES_KEPT: Final = KeepRules(last=2)
 #: The share of the disk that the log of a default archive may use. The replica and the pods need the same disk.
 _LOG_SHARE: Final = 0.05
@@ -117,6 +120,16 @@ class ClusterKeys:
         options = {"cluster_cidr": machine.cluster_cidr, "service_cidr": machine.service_cidr}
         paths = (pki_of(folder).folder / name for name in _PKI_FILES)
         return cls(options | machine.cluster.encode(), {path.name: path.read_text() for path in paths if path.exists()})
+
+    @property
+    def revocations(self) -> Revocations:
+        """Raises ConfigError."""
+        text = self.files.get(REVOKED_FILE)
+        return Revocations.decode(text.encode(), KEYS_FILE) if text else Revocations()
+
+    def without_authority(self) -> Self:
+        """Keep the revocations, because a new CA does not end the tokens in the restored state."""
+        return type(self)(self.options, {name: text for name, text in self.files.items() if name == REVOKED_FILE})
 
     def encode(self) -> bytes:
         return json.dumps({"version": _FORMAT, "options": self.options, "files": self.files}, indent=1).encode()

@@ -4,8 +4,9 @@ certificate."""
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -16,22 +17,31 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
-from controlplane.client import EtcdClient, GrpcClient, NotFoundError, OperatorClient
+from controlplane.client import NotFoundError, OperatorClient
 from controlplane.client.members_client import MembersClient
+from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube import api_service
 from controlplane.kube.movable_addresses import MovableAddresses
+from controlplane.kube.objects import is_before_0_7
 from controlplane.machine.address_watch import AddressWatch
+from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.api_address import load_address
+from controlplane.machine.lost_machines import forget_loss, note_loss, was_lost
+from controlplane.machine.maintenance_lock import read_maintenance
 from controlplane.machine.movable.stored import load_addresses
 from controlplane.machine.names import claim, release
-from controlplane.machine.revoking import load_revocations, names_of_machine, revoke_names
-from controlplane.machine.tokens import JoinToken, JoinTokens, StoredToken
+from controlplane.machine.revoking import join_tokens, load_revocations, names_of_machine, revoke_names
+from controlplane.machine.tokens import JoinToken, StoredToken
+from controlplane.machine.volumes import describe_volumes_on
 from controlplane.pb.etcd import rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.transport.tls import Reloader
 
-__all__ = ["TOO_MANY_LEARNERS", "ClusterClient", "JoinableCluster", "JoinedReplica"]
+__all__ = ["TOO_MANY_LEARNERS", "ClusterClient", "JoinableCluster", "JoinedReplica", "old_replicas", "replica_statuses"]
+
+log = logging.getLogger("quarterdeck.machine")
 
 #: How long to retry a membership change while an earlier one is in progress.
 _CHANGE_S: Final = 20.0
@@ -73,8 +83,29 @@ class JoinableCluster(Protocol):
         """Return all acknowledged revocations."""
         ...
 
-    async def remove_machine(self, name: str) -> None:
-        """Remove the member and the node with this name, and revoke their certificates."""
+    async def remove_machine(self, name: str, token_id: str = "", *, keeps_node: bool = False) -> None:
+        """Remove the member and the node with this name, and revoke their certificates. The token may repeat this until
+        the successor runs. Raises MaintenanceError too."""
+        ...
+
+    async def is_being_removed(self, name: str) -> bool:
+        """Whether the removal of this machine is unfinished, so that its certificates may still be valid."""
+        ...
+
+    async def was_lost(self, name: str, token_id: str) -> bool:
+        """Whether a machine has been silent since the token was made."""
+        ...
+
+    async def forget_loss(self, name: str) -> None:
+        """Record that a machine runs."""
+        ...
+
+    async def volumes_on(self, name: str) -> list[str]:
+        """Describe the volumes of a machine."""
+        ...
+
+    async def report_join(self, name: str, token_id: str) -> None:
+        """Add a join to the timeline."""
         ...
 
     async def claim(self, name: str, peer: str) -> bool:
@@ -107,10 +138,9 @@ class ClusterClient:
         self._admin = admin
         self._clock = clock
         self._rand = rand
-        self._etcd = EtcdClient([endpoint], credentials=admin, clock=clock, rand=rand)
-        self.api = GrpcClient([endpoint], credentials=admin)
-        self._members = MembersClient([endpoint], credentials=admin)
-        self.tokens = JoinTokens(self._etcd, clock=clock, rand=rand)
+        self._clients = clients = ClusterAdmin([endpoint], admin, log.warning, clock=clock, rand=rand)
+        self._etcd, self.api, self._members = clients.store, clients.api, clients.members
+        self.tokens = join_tokens(clients)
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         return await self.tokens.check(token)
@@ -127,13 +157,35 @@ class ClusterClient:
     async def revocations(self) -> Revocations:
         return await load_revocations(self._etcd, self._admin)
 
-    async def remove_machine(self, name: str) -> None:
-        for member in await self._members.members():
-            if member.name == name:
+    async def remove_machine(self, name: str, token_id: str = "", *, keeps_node: bool = False) -> None:
+        members = [one for one in await self._members.members() if one.name == name]
+        command = f"qd member remove {name}" if members else f"qd delete node {name}"
+        lock = self._clients.lock(MaintenanceKind.REMOVAL, command, name, user=f"token-{token_id}")
+        lock.queue_s = _CHANGE_S
+        async with lock:
+            await lock.step("make room for a machine that joins")
+            await note_loss(self._etcd, name, token_id)
+            for member in members:
                 await self._members.remove(member.ID)
-        await revoke_names(self._etcd, self._admin, names_of_machine(name), self._clock.wall_ms())
-        with suppress(NotFoundError):
-            await self.api.delete(Node, name)
+            await revoke_names(self._etcd, self._admin, names_of_machine(name), self._clock.wall_ms())
+            if not keeps_node:
+                with suppress(NotFoundError):
+                    await self.api.delete(Node, name)
+
+    async def is_being_removed(self, name: str) -> bool:
+        return (await read_maintenance(self._etcd)).unfinished_work(MaintenanceKind.REMOVAL, name) is not None
+
+    async def was_lost(self, name: str, token_id: str) -> bool:
+        return await was_lost(self._etcd, name, token_id)
+
+    async def forget_loss(self, name: str) -> None:
+        await forget_loss(self._etcd, name)
+
+    async def volumes_on(self, name: str) -> list[str]:
+        return await describe_volumes_on(self.api, [name])
+
+    async def report_join(self, name: str, token_id: str) -> None:
+        await self._clients.report(f"admitted the machine {name}", user=f"token-{token_id}")
 
     async def claim(self, name: str, peer: str) -> bool:
         return await claim(self._etcd, name, peer, rand=self._rand)
@@ -204,8 +256,28 @@ class ClusterClient:
 
     async def close(self) -> None:
         """Close all connections."""
-        for client in (self._etcd, self.api, self._members):
-            await client.close()
+        await self._clients.close()
+
+
+async def replica_statuses(
+    endpoints: Sequence[str], tls: Reloader | None
+) -> dict[JoinedReplica, StatusResponse | None]:
+    """Return each member with its status, or None if it does not answer. Raises ApiError without a majority."""
+
+    async def status_of(member: JoinedReplica) -> StatusResponse | None:
+        with suppress(StatusError):
+            async with OperatorClient(member.client, credentials=tls) as replica:
+                return await replica.status()
+        return None
+
+    async with MembersClient(endpoints, credentials=tls) as client:
+        members = [JoinedReplica.of(one) for one in await client.members() if one.clientURLs]
+    return dict(zip(members, await asyncio.gather(*map(status_of, members)), strict=True))
+
+
+def old_replicas(statuses: Mapping[JoinedReplica, StatusResponse | None]) -> list[str]:
+    """Return the replicas that issue no generations, and ignore the limits of ``--role``."""
+    return [one.name for one, status in statuses.items() if status is not None and is_before_0_7(status.version)]
 
 
 def _address(urls: Sequence[str]) -> str:

@@ -7,13 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import revocation_keys, write_private, write_public
 from controlplane.base.rand import Rand
-from controlplane.base.revocations import Revocations
+from controlplane.base.revocations import JOIN_TOKENS, Revocations
 from controlplane.config import DEFAULTS
 from controlplane.local.pki import ADMIN, Pki
-from controlplane.machine.backups import ClusterKeys
+from controlplane.machine.backups import REVOKED_FILE, ClusterKeys
 from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.restored import VolumeRecovery
@@ -94,14 +95,18 @@ def restore(
     restore_member(snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token)
     if "ca.key" in keys.files:
         for name, text in keys.files.items():
-            (write_private if name.endswith(".key") else write_public)(pki.folder / name, text.encode())
+            if name != REVOKED_FILE:
+                (write_private if name.endswith(".key") else write_public)(pki.folder / name, text.encode())
+        keys.revocations.add_to(pki.revoked_names)  # the folder may have a newer list
         stored = revocation_keys(pki.ca.read_bytes())
         for one in contents(snapshot):  # the keys may be older than the snapshot
             if one.key in stored:
                 Revocations.decode(one.value, f"the key {one.key.decode()}").add_to(pki.revoked_names)
         pki.issue(ADMIN)
-    elif not pki.exists:
-        Pki.create(pki.folder)
+    else:  # the join tokens name the old CA
+        (keys.revocations | Revocations({JOIN_TOKENS: SystemClock().wall_ms()})).add_to(pki.revoked_names)
+        if not pki.exists:
+            Pki.create(pki.folder)
     if recovery is not None:
         recovery.save(folder)
     machine.save(folder)

@@ -13,21 +13,25 @@ from typing import Any
 
 from aiohttp import web
 
+from controlplane.api.nodes.agents import agent_address
 from controlplane.base import identity
 from controlplane.base.clock import Clock
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.pki import Authority, Certificate, has_signed, read_certificate
 from controlplane.base.revocations import Revocations
+from controlplane.kube.objects import node_is_ready
 from controlplane.local.pki import ADMIN
 from controlplane.machine.api_address import host_of
 from controlplane.machine.cluster import JoinableCluster
 from controlplane.machine.own_certificates import TOKEN_ADVICE, proof_text, renew_remotely
+from controlplane.machine.removed import return_advice
 from controlplane.machine.requests import RefusedError, check_administrator, json_body, machine_certificate
-from controlplane.machine.rotation import Rotation, follow_rotation, position_of
+from controlplane.machine.rotation import RETIRED_FILE, Rotation, follow_rotation, is_rotating, position_of
 from controlplane.machine.running import served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
-from controlplane.machine.tokens import NODE, JoinToken, authority_digest
+from controlplane.machine.succession import load_proofs
+from controlplane.machine.tokens import NODE, JoinToken, StoredToken, authority_digest
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.transport.tls import Reloader
 
@@ -52,7 +56,7 @@ class CertificateIssuer:
         self._positions: dict[str, tuple[int, int]] = {}
         self._rotating = asyncio.Lock()
 
-    async def check_token(self, token: JoinToken, role: str) -> None:
+    async def check_token(self, token: JoinToken, role: str) -> StoredToken:
         if token.authority != authority_digest(self._pki.ca.read_bytes()):
             raise RefusedError(
                 "the token belongs to another cluster, or is older than this cluster's authority: make a new one"
@@ -69,6 +73,20 @@ class CertificateIssuer:
                 f"the token allows a machine to join as {' or '.join(found.allows)}, not as {role}: {hint} "
                 f"one with `qd token create --{role}`"
             )
+        return found
+
+    async def check_newer_than_revocation(self, token: StoredToken, name: str, role: str) -> None:
+        """Otherwise a revoked machine would return as soon as its first set-up line is repeated."""
+        revoked = (await self._cluster.revocations()).generation_of(identity.NODE_PREFIX + name)
+        if token.generation < revoked and not await self._cluster.was_lost(name, token.id):
+            advice = return_advice(replica=role != NODE)
+            raise RefusedError(f"{name} was revoked after this token was made. To admit it again, {advice}")
+
+    def check_authority(self) -> None:
+        """Check that this machine can admit another one now."""
+        self.check_key()
+        if is_rotating(self._folder):
+            raise RefusedError("the cluster is replacing its CA: first finish `qd certs rotate`; see `qd status`", 503)
 
     def check_key(self) -> None:
         if not has_authority_key(self._folder):
@@ -86,7 +104,11 @@ class CertificateIssuer:
     def trusted_files(self, revocations: Revocations) -> dict[str, str]:
         """Return the files by which a machine checks the certificates of others."""
         lists = self._pki.revoked.read_text() if self._pki.revoked.is_file() else ""
-        return {"ca": self._pki.ca.read_text(), "revoked": lists, "revoked_names": revocations.encode().decode()}
+        retired = self._pki.folder / RETIRED_FILE
+        return {
+            "ca": self._pki.ca.read_text(), "revoked": lists, "revoked_names": revocations.encode().decode(),
+            "successors": load_proofs(self._folder), "retired": retired.read_text() if retired.exists() else "",
+        }  # fmt: skip
 
     async def endpoints(self) -> list[str]:
         found = [one.client for one in await self._cluster.replicas() if one.client]
@@ -100,6 +122,7 @@ class CertificateIssuer:
         renewed = await self._renewed(shown, body, request.remote) if body.get("certificate") else {}
         rotation = Rotation.load(self._folder)
         endpoints = await self.endpoints()
+        await self._cluster.forget_loss(shown.identity.name)
         return {
             "endpoints": endpoints, "cluster_token": self._machine.cluster_token,
             "rotation": rotation and asdict(rotation), **renewed,
@@ -114,7 +137,7 @@ class CertificateIssuer:
             if await self._cluster.node(who.name) is None:
                 raise RefusedError(f"the cluster has no node {who.name}: {TOKEN_ADVICE}")
         elif not await self._is_member(who.name):
-            raise RefusedError(f"the cluster has no member {who.name}: run `qd uninstall`, and join again")
+            raise RefusedError(f"the cluster has no member {who.name}: {return_advice(replica=True)}")
         elif body.get("administrator"):  # a replica can change the whole store anyway
             return self.signed(ADMIN, (), await self._cluster.revocations())
         elif api_address := await self._cluster.api_address():  # kubelets reach every replica there
@@ -138,7 +161,7 @@ class CertificateIssuer:
         name, who = machine.name, identity.node(machine.name)
         is_proven = is_proven and shown.identity == who and self._tls.trusts(old)
         if token is not None:
-            await self.check_token(token, NODE)
+            await self.check_newer_than_revocation(await self.check_token(token, NODE), name, NODE)
         elif not is_proven:
             raise RefusedError(f"the certificate of {name} is revoked, or its authority was replaced: {TOKEN_ADVICE}")
         revocations, node = await self._cluster.revocations(), await self._cluster.node(name)
@@ -149,12 +172,14 @@ class CertificateIssuer:
             if not (is_proven and request.remote in shown.names and _was_ready_at(node, shown.not_after_s)):
                 raise RefusedError(f"the certificate of {name} has expired: {TOKEN_ADVICE}")
         elif not is_proven and (
-            node is not None or await self._is_member(name) or not await self._cluster.claim(name, machine.peer)
+            _is_taken(node, machine) or await self._is_member(name) or not await self._cluster.claim(name, machine.peer)
         ):
             raise RefusedError(
                 f"machine {name} exists already. If it is this one, first run: qd delete node {name}", 409
             )
         log.info("event=recertified machine=%s token=%s", name, token and token.id)
+        if token is not None:
+            await self._cluster.report_join(name, token.id)
         return {**self.trusted_files(revocations), **self.signed(who, served_names(machine, who), revocations)}
 
     async def describe(self, request: web.Request) -> Mapping[str, Any]:
@@ -163,10 +188,16 @@ class CertificateIssuer:
         name = str((await json_body(request)).get("name"))
         machine = MachineSettings.load(self._folder) or self._machine
         generation = self._tls.revocations.generation_of(identity.NODE_PREFIX + name)
-        return {"generation": generation, "endpoints": machine.replicas, "cluster": machine.cluster_digest}
+        return {
+            "generation": generation,
+            "endpoints": machine.replicas,
+            "cluster": machine.cluster_digest,
+            "ca": self._pki.ca.read_text(),
+        }
 
     async def rotate(self, request: web.Request) -> Mapping[str, Any]:
-        """Take the step in the request, if there is one. Return the positions of this machine and of its nodes."""
+        """Take the step in the request, if there is one. Return the positions of this machine and of its nodes, and the
+        users whose certificates it has issued."""
         check_administrator(request)
         if (body := await json_body(request)).get("rotation"):
             machine = MachineSettings.load(self._folder) or self._machine
@@ -176,7 +207,13 @@ class CertificateIssuer:
                     self._folder, machine, Rotation.decode(body["rotation"]), body.get("key", ""), renew
                 )
         positions = {**self._positions, self._machine.name: position_of(self._folder)}
-        return {"positions": positions, "has_key": has_authority_key(self._folder)}
+        users = [path.stem for path in self._pki.folder.glob("users/*.crt")]
+        return {"positions": positions, "has_key": has_authority_key(self._folder), "users": users}
+
+
+def _is_taken(node: Node | None, machine: MachineSettings) -> bool:
+    """Whether a node belongs to another address, or to an agent that still has a session."""
+    return node is not None and (agent_address(node) != machine.agent or node_is_ready(node))
 
 
 def _check_origin(address: object, remote: str | None) -> None:

@@ -47,13 +47,14 @@ from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_defaul
 from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.issuer import CertificateIssuer
-from controlplane.machine.newcomer import JoinError
+from controlplane.machine.maintenance_lock import MaintenanceError
+from controlplane.machine.newcomer import MOUNT_ADVICE, JoinError, JoinIntent
 from controlplane.machine.requests import RefusedError, json_body, machine_certificate
-from controlplane.machine.rotation import Rotation, RotationStep
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
 from controlplane.machine.settings import MachineSettings, pki_of
-from controlplane.machine.tokens import NODE, REPLICA, JoinToken
+from controlplane.machine.succession import load_proofs
+from controlplane.machine.tokens import NODE, REPLICA, JoinToken, StoredToken
 from controlplane.transport.tls import Reloader
 
 __all__ = ["JoinServer", "RefusedError", "obstacle"]
@@ -78,6 +79,7 @@ class JoinRequest:
     follows: object = None
     knows_etcd: bool = False
     knows_revocations: bool = False
+    intent: JoinIntent = JoinIntent.NEW
 
     @classmethod
     def read(cls, raw: Any) -> Self:
@@ -89,15 +91,19 @@ class JoinRequest:
             )  # fmt: skip
             machine.validate()
             token, word = JoinToken.parse(str(raw["token"])), str(raw["word"])
+            intent = JoinIntent(raw.get("intent", JoinIntent.NEW))
         except ConfigError as error:
             raise RefusedError(str(error), 400) from error
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             raise RefusedError(f"invalid request; `qd join` must be of the same release: {error!r}", 400) from error
         if not machine.serving or not 0 < len(word) <= _WORD_CHARS_MAX:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
-        return cls(
-            machine, token, word, raw.get("follows"), bool(raw.get("knows_etcd")), bool(raw.get("knows_revocations"))
-        )
+        knows = bool(raw.get("knows_etcd")), bool(raw.get("knows_revocations"))
+        return cls(machine, token, word, raw.get("follows"), *knows, intent)
+
+    @property
+    def has_data(self) -> bool:
+        return self.intent in (JoinIntent.RETURN, JoinIntent.REJOIN)
 
     @property
     def role(self) -> str:
@@ -166,13 +172,20 @@ class JoinServer:
                 return web.json_response(
                     {"error": f"the cluster cannot serve this machine now: {error.message}"}, status=503
                 )
+            except MaintenanceError as error:
+                return web.json_response({"error": str(error)}, status=503)
             except (ConfigError, JoinError) as error:
                 return web.json_response({"error": f"machine {self._machine.name}: {error}"}, status=500)
 
         return handle
 
     async def _authorities(self, _request: web.Request) -> Mapping[str, Any]:
-        return {"now_ms": self._clock.wall_ms(), "ca": self._ca.read_text(), "cluster": self._machine.cluster_digest}
+        return {
+            "now_ms": self._clock.wall_ms(),
+            "ca": self._ca.read_text(),
+            "cluster": self._machine.cluster_digest,
+            "successors": load_proofs(self._folder),
+        }
 
     # -- joining -----------------------------------------------------------------------------------------------------
 
@@ -183,21 +196,21 @@ class JoinServer:
             raise RefusedError("too many machines are joining now; try again", 503)
         self._asking += 1
         try:
-            await self._issuer.check_token(newcomer.token, newcomer.role)
-            self._check_authority()
-            await self._check_name(machine)
+            token = await self._issuer.check_token(newcomer.token, newcomer.role)
+            self._issuer.check_authority()
+            await self._check_consent(newcomer, token)
             if not self._follows_settings(newcomer):
-                return {"settings": self._settings(), "non_voting": machine.non_voting}
+                return {"settings": self._settings(), "non_voting": machine.non_voting, "knows_intent": True}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
                 raise _taken(machine.name)
-            replaces = await self._check_name(machine)  # again: a machine may have ended its reservation meanwhile
+            replaces = await self._check_consent(newcomer, token)  # again, because its name may be in use by now
             if machine.replica:
                 await self._check_api_address(machine)
                 await self._check_release(newcomer, replaces=replaces)
-            if replaces:
+            if replaces or await self._cluster.is_being_removed(machine.name):
                 log.warning("event=machine_replaced machine=%s token=%s", machine.name, newcomer.token.id)
-                await self._cluster.remove_machine(machine.name)
+                await self._cluster.remove_machine(machine.name, token.id, keeps_node=newcomer.has_data)
             revocations = await self._cluster.revocations()
             if machine.replica:
                 granted = await self._as_replica(machine)
@@ -205,6 +218,7 @@ class JoinServer:
                 who = identity.node(machine.name)
                 granted = self._issuer.signed(who, served_names(machine, who), revocations)
             log.info("event=joined machine=%s as=%s token=%s", machine.name, newcomer.role, newcomer.token.id)
+            await self._cluster.report_join(machine.name, token.id)
             return {
                 **self._issuer.trusted_files(revocations),
                 "cluster_token": self._machine.cluster_token,
@@ -234,10 +248,22 @@ class JoinServer:
             )
         return True
 
-    def _check_authority(self) -> None:
-        self._issuer.check_key()
-        if (rotation := Rotation.load(self._folder)) is not None and rotation.step is not RotationStep.RETIRE:
-            raise RefusedError("the cluster is replacing its authority: first finish `qd certs rotate`", 503)
+    async def _check_consent(self, newcomer: JoinRequest, token: StoredToken) -> bool:
+        """Like :meth:`_check_name`. A silent machine may only lack its disk, so its replacement needs the owner's word:
+        an option, or a token that is newer than its loss."""
+        name, replaces = newcomer.machine.name, await self._check_name(newcomer.machine)
+        if newcomer.intent is JoinIntent.RETURN:
+            await self._issuer.check_newer_than_revocation(token, name, newcomer.role)
+        if not replaces or newcomer.has_data or newcomer.intent is JoinIntent.REPLACE:
+            return replaces
+        if newcomer.intent is JoinIntent.NEW and await self._cluster.was_lost(name, token.id):
+            return True
+        volumes = "".join(f"\n{line}" for line in await self._cluster.volumes_on(name))
+        raise RefusedError(
+            f"machine {name} is part of the cluster, but the data folder here is empty, so nothing was changed. "
+            f"{MOUNT_ADVICE}{volumes}",
+            409,
+        )
 
     async def _check_name(self, machine: MachineSettings) -> bool:
         """Return whether a reinstalled machine takes the place of its former self, which must then be removed.
@@ -346,7 +372,7 @@ class JoinServer:
 
 
 def _taken(name: str, removal: str = "") -> RefusedError:
-    advice = f". If it was that machine and has lost its data, first run: {removal}" if removal else ""
+    advice = f". If that machine is gone and this one takes its place, first run: {removal}" if removal else ""
     return RefusedError(f"machine {name} exists already: give this one another name with --name{advice}", 409)
 
 

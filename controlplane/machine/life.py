@@ -3,27 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from pathlib import Path
+from typing import Final, NoReturn
 
 from controlplane.base import identity
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock, run_until_first
-from controlplane.base.errors import StatusError
+from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.pki import read_certificate
 from controlplane.base.rand import SystemRand
 from controlplane.local.pki import ADMIN
 from controlplane.machine.cluster import ClusterClient, JoinableCluster
 from controlplane.machine.discovery import answering, find_replicas, forget_moved, load_moved, save_moved
 from controlplane.machine.etcd_access import etcd_of
+from controlplane.machine.hardware import remember_computer
 from controlplane.machine.join_server import JoinServer
 from controlplane.machine.movable.standing import MachineAddresses
 from controlplane.machine.newcomer import JoinError, renew
-from controlplane.machine.own_certificates import TOKEN_ADVICE, is_accepted, renew_expired
+from controlplane.machine.own_certificates import Expulsion, expulsion_of, renew_expired
+from controlplane.machine.programs import is_serving
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
 from controlplane.machine.restored import finish_recovery
 from controlplane.machine.routes import watch_network
@@ -37,6 +41,10 @@ __all__ = ["live", "votes"]
 #: Called when a machine serves.
 Serving = Callable[[MachineSettings, ClusterClient | None], Awaitable[None]]
 
+log = logging.getLogger("quarterdeck.machine")
+
+#: How often a machine asks whether it was expelled: while it does not serve, and while it does, as it can on etcd.
+_EXPELLED_S, _EXPELLED_SERVING_S = 5.0, 60.0
 _POLL_S: Final = 0.2
 _SEARCH_S: Final = 2.0
 #: How long the agent waits for a replica that answers, but does not serve. By then, a removed replica has been told.
@@ -55,10 +63,18 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
     """
     clock = SystemClock()
     pki_of(running.folder).complete_pairs()
+    if is_removed(running.folder):
+        raise MachineRemovedError.of(running.folder)
     if machine.replica:
         await _check_replica(running, machine)
-    else:
-        machine = await certify_address(running, machine, clock)
+        await _run(running, machine, serving, clock)
+    while not machine.replica:  # an expelled node waits for a new certificate
+        await _run(running, await certify_address(running, machine, clock), serving, clock)
+        running.stop_all(machine)
+        machine = MachineSettings.load(running.folder) or machine
+
+
+async def _run(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
     addresses = MachineAddresses(running.folder, machine, clock=clock, rand=SystemRand())
     try:
         running.forget_ended_agent()
@@ -73,6 +89,7 @@ async def live(running: MachineProcesses, machine: MachineSettings, *, serving: 
             else _serve_node(running, machine, serving, clock),
             watch_network(running.folder, machine, running.say, clock),
             addresses.run(),
+            _until_expelled(running.folder, machine, clock),
         )
     finally:
         addresses.keeper.stop()
@@ -83,15 +100,36 @@ async def _check_replica(running: MachineProcesses, machine: MachineSettings) ->
     folder = running.folder
     if has_authority_key(folder):
         pki_of(folder).ensure(ADMIN, ())
-    if is_removed(folder) or running.processes.pid(REPLICA) is not None or await is_accepted(folder, machine):
-        return
-    if etcd_of(folder) is not None:  # etcd would let it overwrite the record of its successor
+    if running.processes.pid(REPLICA) is None and (expulsion := await expulsion_of(folder, machine)):
+        _end_replica(folder, expulsion)
+
+
+def _end_replica(folder: Path, expulsion: Expulsion) -> NoReturn:
+    # etcd knows no revocations, and would let the replica overwrite the record of its successor.
+    if expulsion is Expulsion.REMOVED or (expulsion is Expulsion.REVOKED and etcd_of(folder) is not None):
         delete_keys(folder)
-        raise MachineRemovedError.of(folder)
-    running.say("this machine was revoked, so the others refuse it. To admit it again, uninstall it and join again")
+    raise MachineRemovedError.of(folder, expulsion)
+
+
+async def _until_expelled(folder: Path, machine: MachineSettings, clock: Clock) -> None:
+    """Wait until the cluster says that it no longer accepts this machine. With a replica, raise MachineRemovedError."""
+    asked_s = clock.monotonic()
+    while True:
+        await clock.sleep(_EXPELLED_S)
+        if clock.monotonic() - asked_s < _EXPELLED_SERVING_S and await is_serving(machine):
+            continue
+        asked_s = clock.monotonic()
+        try:
+            expulsion = await expulsion_of(folder, MachineSettings.load(folder) or machine, asks_all=True)
+        except (ConfigError, OSError) as error:  # a bad disk must not end the pods
+            log.warning("event=membership_unknown reason=%r", str(error))
+            continue
+        if expulsion is not None:
+            return _end_replica(folder, expulsion) if machine.replica else None
 
 
 async def _serve_node(running: MachineProcesses, machine: MachineSettings, serving: Serving, clock: Clock) -> None:
+    remember_computer(running.folder, machine.address)
     await serving(machine, None)
     await NodeUpkeep(running, machine).run(clock)
 
@@ -108,6 +146,7 @@ async def _serve_replica(
         async with answering(machine):
             await run_until_first(running.ready(machine), search_peers(running, machine, clock))
             forget_moved(folder)
+            remember_computer(folder, machine.address)
             machine = replace(MachineSettings.load(folder) or machine, started=True)
             machine.save(folder)
             running.start_agent(machine)
@@ -154,12 +193,15 @@ async def search_peers(running: MachineProcesses, machine: MachineSettings, cloc
 async def certify_address(running: MachineProcesses, machine: MachineSettings, clock: Clock) -> MachineSettings:
     """Wait until a machine without a replica has a valid certificate for its address, from a replica or from `qd join`
     in another terminal. Return the settings with the replicas' current addresses."""
-    folder, said = running.folder, ""
+    folder, said, has_stopped = running.folder, "", False
     files = pki_of(folder).files(identity.node(machine.name))
     while True:
         try:
-            if not running.has_agent() and not await is_accepted(folder, machine):
-                raise JoinError(f"this machine was revoked. To admit it again, {TOKEN_ADVICE}")
+            if not running.has_agent() and (expulsion := await expulsion_of(folder, machine, asks_all=bool(said))):
+                if not has_stopped:
+                    running.stop_all(machine)
+                    has_stopped = True
+                raise JoinError(str(MachineRemovedError.of(folder, expulsion)))
             await renew_expired(folder, machine)
             if machine.address not in read_certificate(files.cert.read_bytes()).names:
                 if not running.has_agent():

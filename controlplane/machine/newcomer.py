@@ -14,9 +14,10 @@ import logging
 import os
 import socket
 import ssl
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from enum import StrEnum
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -35,20 +36,41 @@ from controlplane.machine.backups import BACKUP_KEY
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.etcd_access import choose_store
 from controlplane.machine.requirements import HostFacts, check_machine, check_pod_range
+from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import PORT, MachineSettings, pki_of
+from controlplane.machine.succession import save_proofs
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 from controlplane.transport.tls import Reloader, TlsFiles, client_context, identity_of, revoked_names_of
 
 __all__ = [
-    "JoinError", "TrustedMachine", "ask_anonymously", "ask_member", "ask_replicas", "entrance_at", "holder_at",
-    "identify", "join", "renew", "save_pair", "save_trusted", "verify_machine",
-]  # fmt: skip
+    "MOUNT_ADVICE",
+    "JoinError",
+    "JoinIntent",
+    "TrustedMachine",
+    "ask_anonymously",
+    "ask_authorities",
+    "ask_member",
+    "ask_replicas",
+    "check_admission",
+    "entrance_at",
+    "holder_at",
+    "identify",
+    "join",
+    "renew",
+    "save_pair",
+    "save_trusted",
+    "verify_machine",
+]
 
 log = logging.getLogger("quarterdeck.machine")
 
+MOUNT_ADVICE: Final = (
+    "If its data disk is not mounted, mount it, and run `qd server`. If its data is in another folder, add --data-dir. "
+    "Only if its data is lost, add --replace"
+)
 _CONNECT_S: Final = 5.0
 #: A membership change may have to wait for an earlier one.
 _ANSWER_S: Final = 60.0
@@ -65,6 +87,21 @@ class JoinError(QuarterdeckError):
         self.status = status
 
 
+class JoinIntent(StrEnum):
+    """Why a machine asks to join. This decides whether it may replace a silent machine with its name and address."""
+
+    #: Its folder is empty.
+    NEW = "new"
+    #: Its folder is empty, although a systemd unit names it.
+    UNMOUNTED = "unmounted"
+    #: Its folder is empty, and the owner has given ``--replace``.
+    REPLACE = "replace"
+    #: It has its data, but the cluster no longer accepts it.
+    RETURN = "return"
+    #: It has its data, and the owner has given ``--rejoin``.
+    REJOIN = "rejoin"
+
+
 class TrustedMachine:
     """A machine whose certificate authority matches the token. ``own_address`` is this machine's address on that
     connection."""
@@ -75,13 +112,8 @@ class TrustedMachine:
         self.own_address = own_address
 
 
-async def verify_machine(address: str, token: JoinToken, clock: Clock) -> TrustedMachine:
-    """Ask a machine for its certificate authority, and compare it with the token.
-
-    Raises:
-        JoinError: no machine answers, it belongs to another cluster, or the clocks differ.
-    """
-    entrance = entrance_at(address)
+async def ask_authorities(entrance: str) -> tuple[Any, str]:
+    """Return a server's answer to ``GET /v1/ca``, and this machine's address on that connection. Raises JoinError."""
     # This answer is not trusted, so the server's certificate is not verified.
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     anybody.check_hostname = False
@@ -89,6 +121,17 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
     async with _connected(entrance, anybody) as (reader, writer):
         own_address = str(writer.get_extra_info("sockname")[0])
         answer = await _call(entrance, reader, writer, "GET /v1/ca")
+    return answer, own_address
+
+
+async def verify_machine(address: str, token: JoinToken, clock: Clock) -> TrustedMachine:
+    """Ask a machine for its certificate authority, and compare it with the token.
+
+    Raises:
+        JoinError: no machine answers, it belongs to another cluster, or the clocks differ.
+    """
+    entrance = entrance_at(address)
+    answer, own_address = await ask_authorities(entrance)
     try:
         authorities, now_ms = str(answer["ca"]), int(answer["now_ms"])
         same = authority_digest(authorities.encode()) == token.authority
@@ -109,6 +152,34 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
     return TrustedMachine(entrance, authorities, own_address)
 
 
+def _request(token: JoinToken, machine: MachineSettings, intent: JoinIntent, word: str) -> dict[str, Any]:
+    return {
+        "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
+        "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
+        "knows_etcd": True, "knows_revocations": True, "intent": intent,
+    }  # fmt: skip
+
+
+def _check_settings(
+    met: TrustedMachine, machine: MachineSettings, answer: Mapping[str, Any], intent: JoinIntent, host: HostFacts
+) -> None:
+    if machine.non_voting and not answer.get("non_voting"):
+        raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
+    if intent is JoinIntent.UNMOUNTED and not answer.get("knows_intent"):  # that release would replace the machine
+        raise JoinError(f"this machine is installed, but its data folder is empty. {MOUNT_ADVICE}")
+    following = _with_settings(machine, answer["settings"])
+    check_machine(following, host)
+    if following.cluster_cidr != machine.cluster_cidr:  # a machine that returns has routes to these pods
+        check_pod_range(following, host)
+
+
+async def check_admission(met: TrustedMachine, token: JoinToken, machine: MachineSettings, intent: JoinIntent) -> None:
+    """Send only the first request of :func:`join`, which changes nothing and needs no ports. Raises like it."""
+    request = _request(token, machine, intent, "unused")
+    answer = await _ask(met.entrance, _of_authority(met.authorities), "POST /v1/join", request)
+    _check_settings(met, machine, answer, intent, HostFacts.inspect())
+
+
 async def join(
     met: TrustedMachine,
     token: JoinToken,
@@ -117,9 +188,11 @@ async def join(
     *,
     rand: Rand,
     host: HostFacts | None = None,
+    intent: JoinIntent = JoinIntent.NEW,
+    before_saving: Callable[[], None] = lambda: None,
 ) -> MachineSettings:
     """Join the cluster. When this returns, the machine's certificates are in the folder. Return the machine's complete
-    settings.
+    settings. ``before_saving`` is called between the cluster's consent and the first change of the folder.
 
     Raises:
         JoinError: the cluster refuses, or cannot reach this machine.
@@ -127,23 +200,16 @@ async def join(
             written.
     """
     word = rand.token(16).hex()
-    request = {
-        "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
-        "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
-        "knows_etcd": True, "knows_revocations": True,
-    }  # fmt: skip
+    request = _request(token, machine, intent, word)
     async with _answering(machine, word.encode()):
         ask = partial(_ask, met.entrance, _of_authority(met.authorities), "POST /v1/join")
         answer = await ask(request)
         if "settings" in answer:  # an older release admits the machine at once
-            if machine.non_voting and not answer.get("non_voting"):
-                raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
-            following, host = _with_settings(machine, answer["settings"]), host or HostFacts.inspect()
-            check_machine(following, host)
-            check_pod_range(following, host)
+            _check_settings(met, machine, answer, intent, host or HostFacts.inspect())
             answer = await ask({**request, "follows": answer["settings"]})
-    if answer.get("replaces"):
+    if answer.get("replaces") and intent not in (JoinIntent.RETURN, JoinIntent.REJOIN):
         log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)
+    before_saving()
     pki = pki_of(folder)
     try:
         joined = replace(
@@ -174,6 +240,10 @@ def save_trusted(answer: Mapping[str, Any], folder: Path) -> None:
         write_public(pki.revoked, answer["revoked"].encode())
     else:
         pki.revoked.unlink(missing_ok=True)  # OpenSSL would miss the list of a new authority in it
+    if proofs := answer.get("successors"):
+        save_proofs(folder, proofs)
+    if retired := answer.get("retired"):
+        write_public(pki.folder / RETIRED_FILE, retired.encode())
     if names := answer.get("revoked_names"):
         Revocations.decode(names.encode(), "the list of revoked names").add_to(pki.revoked_names)
 

@@ -5,30 +5,37 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Mapping
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from controlplane.base import identity
 from controlplane.base.duplicates import check_not_duplicate, mark_duplicate
-from controlplane.base.pki import read_certificate, signature_of, split_certificates
-from controlplane.base.revocations import Revocations
+from controlplane.base.pki import issuers_of, read_certificate, signature_of, split_certificates
 from controlplane.local.pki import ADMIN
+from controlplane.machine.hardware import is_same_computer
 from controlplane.machine.newcomer import (
     JoinError,
     ask_anonymously,
+    ask_authorities,
     ask_replicas,
     holder_at,
     identify,
     save_pair,
     save_trusted,
 )
+from controlplane.machine.removed import return_advice
 from controlplane.machine.settings import MachineSettings, entrance_beside, pki_of
+from controlplane.machine.succession import successors_of
 from controlplane.machine.tokens import JoinToken
 
 __all__ = [
     "TOKEN_ADVICE",
+    "Expulsion",
+    "expulsion_of",
     "if_answered",
     "is_accepted",
+    "may_be_copy",
     "proof_text",
     "recertify",
     "refuse_duplicate",
@@ -38,7 +45,7 @@ __all__ = [
 
 T = TypeVar("T")
 
-TOKEN_ADVICE: Final = "run `qd token create --node` on a machine with a replica, and the printed command here"  # noqa: S105
+TOKEN_ADVICE: Final = return_advice(replica=False)
 #: A start waits this long for a machine that may be off.
 _ANSWER_S: Final = 2.0
 
@@ -107,6 +114,12 @@ async def refuse_duplicate(folder: Path, saved: MachineSettings) -> None:
         mark_duplicate(folder / "node", f"another machine runs as {saved.name} at {saved.address}")
 
 
+def may_be_copy(folder: Path, saved: MachineSettings) -> bool:
+    """Whether the machine last ran on another computer. An earlier release recorded only its address."""
+    is_same = is_same_computer(folder)
+    return not (_is_own_address(saved.address) if is_same is None else is_same)
+
+
 def _is_own_address(host: str) -> bool:
     try:
         socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
@@ -115,40 +128,70 @@ def _is_own_address(host: str) -> bool:
     return True
 
 
+class Expulsion(StrEnum):
+    """Why a cluster no longer accepts a machine. The values continue the sentence "this machine"."""
+
+    REMOVED = "was removed from the cluster"
+    REVOKED = "was revoked"
+    LEFT_BEHIND = "has missed `qd certs rotate`"
+
+
 async def is_accepted(folder: Path, machine: MachineSettings) -> bool:
-    """Ask the other machines about this one, and return False if they have revoked it.
+    """Whether :func:`expulsion_of` finds nothing."""
+    return await expulsion_of(folder, machine) is None
+
+
+async def expulsion_of(folder: Path, machine: MachineSettings, *, asks_all: bool = False) -> Expulsion | None:
+    """Ask the other machines about this one. Only an authenticated answer of its own cluster counts, never silence.
+
+    Args:
+        asks_all: do not rely on the first answer, which may come from a machine that is outdated too.
 
     Raises:
         DuplicateMachineError: a replica with its name has taken its place while it was off.
     """
-    pki = pki_of(folder)
-    authorities, own = pki.ca.read_text(), pki.files(machine.identities[0]).cert
-    if not own.is_file() or (answer := await _first_answer(machine, authorities, pki.revocations())) is None:
-        return True
-    if read_certificate(own.read_bytes()).generation < answer["generation"]:
-        return False
-    if machine.replica:
-        for endpoint in set(answer["endpoints"]) - set(machine.replicas):
-            found = await if_answered(identify(entrance_beside(endpoint), authorities, check_address=True))
-            if found == (machine.name, machine.cluster_digest):
-                mark_duplicate(folder / "node", f"another machine runs as {machine.name} at {endpoint}")
-    return True
-
-
-async def _first_answer(
-    machine: MachineSettings, authorities: str, revocations: Revocations
-) -> Mapping[str, Any] | None:
-    async def ask(entrance: str) -> Mapping[str, Any] | None:
-        return await if_answered(
-            ask_anonymously(entrance, authorities, revocations, "/v1/machine", {"name": machine.name})
-        )
-
-    questions = [asyncio.create_task(ask(entrance)) for entrance in machine.entrances]
+    if not (own := pki_of(folder).files(machine.identities[0]).cert).is_file():
+        return None
+    certificate = own.read_bytes()
+    questions = [
+        asyncio.create_task(if_answered(_ask_about(folder, machine, certificate, one))) for one in machine.entrances
+    ]
     try:
         for question in asyncio.as_completed(questions):
-            if (answer := await question) is not None and answer["cluster"] == machine.cluster_digest:
-                return answer
+            if (answer := await question) is None or answer["cluster"] != machine.cluster_digest:
+                continue
+            if own.read_bytes() != certificate:  # it was renewed meanwhile
+                break
+            if read_certificate(certificate).generation < answer["generation"]:
+                is_gone = machine.replica and machine.client not in answer["endpoints"]
+                return Expulsion.REMOVED if is_gone else Expulsion.REVOKED
+            if answer.get("has_retired_issuer"):
+                return Expulsion.LEFT_BEHIND
+            if not asks_all:
+                await _refuse_successor(folder, machine, answer["endpoints"])
+                break
         return None
     finally:
         for task in questions:
             task.cancel()
+
+
+async def _refuse_successor(folder: Path, machine: MachineSettings, endpoints: list[str]) -> None:
+    for endpoint in set(endpoints) - set(machine.replicas) if machine.replica else ():
+        found = await if_answered(
+            identify(entrance_beside(endpoint), pki_of(folder).ca.read_text(), check_address=True)
+        )
+        if found == (machine.name, machine.cluster_digest):
+            mark_duplicate(folder / "node", f"another machine runs as {machine.name} at {endpoint}")
+
+
+async def _ask_about(folder: Path, machine: MachineSettings, certificate: bytes, entrance: str) -> Mapping[str, Any]:
+    """Ask a replica of this machine's CA, or of a proven successor. Raises JoinError."""
+    pki = pki_of(folder)
+    trusted, (public, _) = split_certificates(pki.ca.read_bytes()), await ask_authorities(entrance)
+    proofs = str(public.get("successors", "")) if isinstance(public, dict) else ""
+    later = [new for one in trusted if issuers_of(one, certificate) for new in successors_of(one, proofs)]
+    authorities = b"".join(dict.fromkeys([*trusted, *later])).decode()
+    answer = await ask_anonymously(entrance, authorities, pki.revocations(), "/v1/machine", {"name": machine.name})
+    is_retired = "ca" in answer and set(split_certificates(answer["ca"].encode())) <= set(later)
+    return {**answer, "has_retired_issuer": is_retired}

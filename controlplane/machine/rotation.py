@@ -22,8 +22,17 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.identity import Identity
 from controlplane.base.pki import Authority, KeyPair, read_certificate, split_certificates
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
+from controlplane.machine.succession import prove_successor
 
-__all__ = ["RETIRED_FILE", "Rotation", "RotationStep", "follow_rotation", "position_of"]
+__all__ = [
+    "RETIRED_FILE",
+    "Rotation",
+    "RotationStep",
+    "follow_rotation",
+    "is_rotating",
+    "leave_authorities",
+    "position_of",
+]
 
 #: The authorities that were replaced. With them, a restore recognizes older snapshots as those of this cluster.
 RETIRED_FILE: Final = "retired-authorities.pem"
@@ -87,6 +96,20 @@ def position_of(folder: Path) -> tuple[int, int]:
     return last.position if (last := Rotation.load(folder)) else (0, 0)
 
 
+def is_rotating(folder: Path) -> bool:
+    """Whether a machine has begun a rotation, and not finished it."""
+    return (last := Rotation.load(folder)) is not None and last.step is not RotationStep.RETIRE
+
+
+def leave_authorities(folder: Path, current: bytes) -> None:
+    """Note which of its CAs were retired while a machine was away, and forget the step that it had reached."""
+    pki = pki_of(folder)
+    for one in split_certificates(pki.ca.read_bytes()):
+        if one not in split_certificates(current):
+            _append_once(pki.folder / RETIRED_FILE, one)
+            (pki.folder / _FILE).unlink(missing_ok=True)
+
+
 async def follow_rotation(
     folder: Path, machine: MachineSettings, rotation: Rotation, key: str, renew: Callable[[Identity], Awaitable[object]]
 ) -> None:
@@ -111,6 +134,7 @@ async def follow_rotation(
         _append_once(pki.ca, new)
     else:
         if has_authority_key(folder):
+            prove_successor(folder, new)
             Authority(KeyPair(new + old, key.encode())).pair.save(pki.ca, pki.ca.with_suffix(".key"))
         else:
             write_public(pki.ca, new + old)

@@ -35,14 +35,17 @@ from controlplane.base.options import split_address
 from controlplane.base.pki import read_certificate
 from controlplane.local.cluster import EVERY_NAME
 from controlplane.local.processes import ProcessError, Processes
+from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
 from controlplane.machine.backups import backup_flags
-from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed
+from controlplane.machine.cleanup import kill_helpers, remove_pods
+from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed, return_advice
 from controlplane.machine.routes import call_stand_in, network_flags, route_pods
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.machine.unit import is_shutting_down
 from controlplane.network.serving import ServingReport, report_path
+from controlplane.recovery import quarantine
 from controlplane.server.moving.saved import load_store
 from controlplane.transport.tls import TlsFiles
 
@@ -58,9 +61,12 @@ __all__ = [
     "begin_anew",
     "certificate",
     "check_ports",
+    "has_lost_store",
+    "is_running",
     "processes_of",
     "replica_argv",
     "served_names",
+    "stop_command",
 ]
 
 REPLICA: Final = "replica"
@@ -86,6 +92,10 @@ _REMOVED: Final = re.compile(
 )
 _TAIL_BYTES: Final = 64 * 1024
 _READY_POLL_S: Final = 0.1
+#: The time that the command needs to start or stop, in addition to the time of its agent.
+_COMMAND_S: Final = 30.0
+#: A command that stops makes its lock file this long. A hole needs no free space.
+_STOPPING_BYTES: Final = 1
 
 
 def replica_argv(
@@ -130,6 +140,32 @@ def _tls(files: TlsFiles) -> list[str]:
 def processes_of(folder: Path) -> Processes:
     """Return the recorded processes of the machine in that folder."""
     return Processes(folder / "run", folder / "log")
+
+
+def stop_command(folder: Path, machine: MachineSettings) -> None:
+    """Stop the `qd server` or `qd join` that runs a machine."""
+    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + _COMMAND_S)
+
+
+async def is_running(folder: Path, machine: MachineSettings, clock: Clock) -> bool:
+    """Whether another command runs the machine. If that command is starting or stopping, wait for the result."""
+    deadline_s = clock.monotonic() + machine.agent_stop_s + _COMMAND_S
+    while clock.monotonic() < deadline_s:
+        if (pid := processes_of(folder).pid(COMMAND)) == os.getpid() or (pid is None and not _is_locked(folder)):
+            break
+        if pid is not None and catches(pid, MAKE_ROOM) and (folder / "lock").stat().st_size != _STOPPING_BYTES:
+            return True
+        await clock.sleep(_READY_POLL_S)
+    return False
+
+
+def _is_locked(folder: Path) -> bool:
+    try:
+        with (folder / "lock").open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def begin_anew(folder: Path) -> None:
@@ -181,6 +217,7 @@ class MachineProcesses:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             self._lock = os.open(self.folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.ftruncate(self._lock, 0)
         except BlockingIOError:
             os.close(self._lock)
             raise ConfigError(
@@ -199,11 +236,37 @@ class MachineProcesses:
             and not issubclass(kind, (MachineRemovedError, DuplicateMachineError))
         )
         try:
+            self.announce_stop()
+            if (
+                kind is not None
+                and issubclass(kind, MachineRemovedError)
+                and (saved := MachineSettings.load(self.folder))
+            ):
+                self.stop_all(saved)
             self.stop(started_only=failed)
             if self._removed:
                 delete_keys(self.folder)
         finally:
             os.close(self._lock)
+
+    def announce_stop(self) -> None:
+        """Make :func:`is_running` wait for the end of this command."""
+        with suppress(OSError):  # the disk has become read-only
+            os.ftruncate(self._lock, _STOPPING_BYTES)
+
+    def stop_all(self, machine: MachineSettings) -> None:
+        """Stop the agent, all pods and the replica, also those of an earlier command. The volumes stay.
+
+        Raises:
+            ConfigError: a pod cannot be stopped.
+        """
+        self._commands.clear()
+        self._started_s.clear()
+        signum = signal.SIGPWR if machine.leave_pods else signal.SIGTERM
+        self.processes.stop([AGENT], timeout_s=machine.agent_stop_s, signum=signum)
+        self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S)
+        kill_helpers(self.folder)
+        remove_pods(self.folder / "node", machine)
 
     def start(self, machine: MachineSettings, moved: Iterable[MachineSettings] = ()) -> None:
         """Start the machine's processes with valid certificates, and replace those of an earlier command. If an agent
@@ -219,8 +282,7 @@ class MachineProcesses:
         if machine.replica and machine.started and not _has_store(self.folder / REPLICA):
             raise ConfigError(
                 f"the data of this machine's replica is missing from {self.folder / REPLICA}. Without it, the "
-                "replica must not rejoin under its old identity. On another machine, run `qd member remove "
-                f"{machine.name}`. Then remove {self.folder} here, and join again"
+                f"replica must not return under its old identity. Mount its disk, or {return_advice(replica=True)}"
             )
         self._machine = machine
         self._stop_replica()
@@ -396,16 +458,19 @@ class MachineProcesses:
         names = self._commands if started_only or not self._commands else (AGENT, REPLICA)
         machine = self._machine
         agent_stop_s = machine.agent_stop_s if machine is not None else _AGENT_LEAVE_S
-        # If the machine shuts down or was removed, no later agent will adopt remaining pods, so stop them.
-        end_pods = (
-            machine is not None and machine.leave_pods and AGENT in names and (self._removed or is_shutting_down())
-        )
+        # If the machine shuts down, no later agent will adopt remaining pods, so stop them.
+        end_pods = machine is not None and machine.leave_pods and AGENT in names and is_shutting_down()
         for name, timeout_s, signum in (
             (AGENT, agent_stop_s, signal.SIGPWR if end_pods else signal.SIGTERM),
             (REPLICA, _REPLICA_STOP_S, signal.SIGTERM),
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
                 self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")
+
+
+def has_lost_store(folder: Path, machine: MachineSettings) -> bool:
+    """Whether the data of a replica that has served is missing, or marked as corrupt."""
+    return machine.started and (not _has_store(folder / REPLICA) or quarantine.reason(folder / REPLICA) is not None)
 
 
 def _has_store(data_dir: Path) -> bool:
@@ -457,8 +522,8 @@ def certificate(folder: Path, machine: MachineSettings, who: identity.Identity) 
         if not set(names) <= set(served):
             raise ConfigError(
                 f"{files.cert} is not valid for {machine.address}, and this machine cannot make a new certificate, "
-                f"because it does not have the authority's key: run `qd delete node {machine.name}`, remove "
-                f"{folder}, and join again"
+                "because it does not have the CA's key: run `qd join ADDRESS --token TOKEN --rejoin`, which "
+                "keeps the volumes"
             )
         return files.absolute()
     if not set(names) <= set(served):

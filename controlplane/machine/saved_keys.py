@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from controlplane.base.errors import ConfigError
-from controlplane.machine.backups import KEYS_FILE, ClusterKeys
+from controlplane.machine.backups import KEYS_FILE, REVOKED_FILE, ClusterKeys
 from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.recovery.snapshot_file import contents
 
-__all__ = ["KeyEvidence", "choose_keys"]
+__all__ = ["KeyEvidence", "choose_keys", "newest_keys"]
 
 _AUTHORITIES: Final = "kube-root-ca.crt"
 _RANGES: Final = frozenset({"cluster_cidr", "service_cidr"})
@@ -66,6 +66,22 @@ class KeyEvidence:
 
 def _certificates(pem: str) -> set[str]:
     return {"".join(part.partition("-----")[0].split()) for part in pem.split("-----BEGIN CERTIFICATE-----")[1:]}
+
+
+def newest_keys(own: ClusterKeys, saved: Iterable[ClusterKeys]) -> ClusterKeys:
+    """Add the rotations and revocations of the clusters that share a CA with this one, such as its successor after an
+    earlier restore. Raises ConfigError."""
+
+    def named(keys: ClusterKeys, *files: str) -> set[str]:
+        return _certificates("".join(keys.files.get(name, "") for name in files))
+
+    newest, revoked = own, own.revocations
+    for other in saved:
+        if named(own, "ca.crt", RETIRED_FILE) & named(other, "ca.crt", RETIRED_FILE):
+            revoked |= other.revocations
+            if named(newest, "ca.crt") & named(other, RETIRED_FILE):
+                newest = other
+    return ClusterKeys(own.options, {**newest.files, **({REVOKED_FILE: revoked.encode().decode()} if revoked else {})})
 
 
 def choose_keys(

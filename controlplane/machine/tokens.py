@@ -17,7 +17,7 @@ import hmac
 import json
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, Self
 
@@ -25,6 +25,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, ConfigError
 from controlplane.base.pki import split_certificates
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
@@ -100,17 +101,29 @@ class JoinToken:
 
 @dataclass(frozen=True, slots=True)
 class StoredToken:
-    """The stored record of a token. Times are in milliseconds since 1970."""
+    """The stored record of a token. Times are in milliseconds since 1970.
+
+    Attributes:
+        generation: the newest revocation when the token was made. Release 0.7.0 did not record it, so its tokens get
+            the time at which a token with the default lifetime was made.
+    """
 
     id: str
     digest: str
     allows: tuple[str, ...]
     until_ms: int
+    generation: int = 0
 
     def encode(self) -> bytes:
         """Return the value of the token's key."""
         return json.dumps(
-            {"version": _FORMAT, "sha256": self.digest, "allows": self.allows, "until_ms": self.until_ms}
+            {
+                "version": _FORMAT,
+                "sha256": self.digest,
+                "allows": self.allows,
+                "until_ms": self.until_ms,
+                "generation": self.generation,
+            }
         ).encode()
 
     @classmethod
@@ -122,7 +135,9 @@ class StoredToken:
             if raw["version"] != _FORMAT:
                 return None
             allows = tuple(str(one) for one in raw["allows"])
-            return cls(key.removeprefix(PREFIX).decode(), str(raw["sha256"]), allows, int(raw["until_ms"]))
+            until_ms = int(raw["until_ms"])
+            generation = int(raw.get("generation", until_ms - TTL_S * 1000))
+            return cls(key.removeprefix(PREFIX).decode(), str(raw["sha256"]), allows, until_ms, generation)
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
 
@@ -137,11 +152,23 @@ class TokenKeys(Protocol):
     async def get_prefix(self, prefix: bytes) -> rpc_pb2.RangeResponse: ...
 
 
+async def _no_revocations() -> Revocations:
+    return Revocations()
+
+
 class JoinTokens:
     """The tokens of a cluster, accessed through its etcd API. Every method raises ApiError if a request fails."""
 
-    def __init__(self, client: TokenKeys, *, clock: Clock, rand: Rand) -> None:
+    def __init__(
+        self,
+        client: TokenKeys,
+        *,
+        clock: Clock,
+        rand: Rand,
+        revocations: Callable[[], Awaitable[Revocations]] = _no_revocations,
+    ) -> None:
         self._client = client
+        self._revocations = revocations
         self._clock = clock
         self._rand = rand
 
@@ -152,7 +179,9 @@ class JoinTokens:
         token = JoinToken(
             _letters(self._rand.token(4))[:6], _letters(self._rand.token(16)), authority_digest(authorities)
         )
-        stored = StoredToken(token.id, _digest(token), tuple(allows), self._clock.wall_ms() + int(ttl_s * 1000))
+        generation = max((await self._revocations()).generations.values(), default=0)
+        until_ms = self._clock.wall_ms() + int(ttl_s * 1000)
+        stored = StoredToken(token.id, _digest(token), tuple(allows), until_ms, generation)
         lease = new_lease(self._rand)
         done(await self._client.lease_grant(lease, int(ttl_s) + 60))
         done(await self._client.put(PREFIX + token.id.encode(), stored.encode(), lease=lease))
@@ -161,11 +190,11 @@ class JoinTokens:
     async def all(self) -> list[StoredToken]:
         """Return the valid tokens, sorted by the time at which they expire."""
         found = [StoredToken.decode(kv.key, kv.value) for kv in (await self._client.get_prefix(PREFIX)).kvs]
-        now_ms = self._clock.wall_ms()
-        return sorted((one for one in found if one is not None and one.until_ms > now_ms), key=lambda one: one.until_ms)
+        revocations = await self._revocations()
+        return sorted((one for one in found if one and self._is_valid(one, revocations)), key=lambda one: one.until_ms)
 
     async def revoke(self, token_id: str) -> bool:
-        """Revoke a token. Return False if there was none."""
+        """Delete a token. Return False if there was none. Only ``revoking.revoke_tokens`` outlasts a restore."""
         if not _ID.fullmatch(token_id):
             return False
         return bool(done(await self._client.delete(PREFIX + token_id.encode())).response.deleted)
@@ -176,7 +205,10 @@ class JoinTokens:
         stored = StoredToken.decode(found.key, found.value) if found is not None else None
         if stored is None or not hmac.compare_digest(stored.digest, _digest(token)):
             return None
-        return stored if stored.until_ms > self._clock.wall_ms() else None
+        return stored if self._is_valid(stored, await self._revocations()) else None
+
+    def _is_valid(self, token: StoredToken, revocations: Revocations) -> bool:
+        return token.until_ms > self._clock.wall_ms() and not revocations.refuses_token(token.digest, token.generation)
 
 
 def _digest(token: JoinToken) -> str:

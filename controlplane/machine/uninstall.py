@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-import psutil
-
 from controlplane.base.directories import remove_tree, unmount_below
 from controlplane.base.errors import ConfigError
-from controlplane.local.programs import environment
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.etcd_access import etcd_of
+from controlplane.machine.hardware import HARDWARE_FILE
 from controlplane.machine.movable.standing import remove_addresses
 from controlplane.machine.routes import remove_network
-from controlplane.machine.running import AGENT, COMMAND, REPLICA, MachineProcesses, processes_of
-from controlplane.machine.settings import MachineSettings, flag_value
+from controlplane.machine.running import REPLICA, MachineProcesses, processes_of, stop_command
+from controlplane.machine.settings import MachineSettings
 from controlplane.machine.unit import remove_unit
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.raft.disk import RealDisk
@@ -35,13 +30,8 @@ _OURS: Final = (
     "backups/.fetching", "run/agent.json", "run/command.json", "run/replica.json", "log/agent.log*", "log/replica.log*",
     "kubeconfig", "moved.json", "upgrade.json", "before-upgrade-of-*.qdsnap", "removed", "lock",
     "movable-addresses", ".tmp-*-????????", "backups/.tmp-*-????????", "run/.tmp-*-????????",
-    "cluster-settings.json", "machine.json",
+    HARDWARE_FILE, "restored-from", "restore.json", "cluster-settings.json", "machine.json",
 )  # fmt: skip
-#: The time that the command needs to stop, in addition to the time of its agent.
-_STOP_S: Final = 30.0
-_HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge")})
-_HELPERS_S: Final = 5.0
-_CLEANUP_S: Final = 300.0
 
 
 def member_of(folder: Path, machine: MachineSettings, members: Sequence[Member]) -> Member | None:
@@ -71,51 +61,11 @@ def stop_machine(folder: Path, machine: MachineSettings, say: Callable[[str], No
         ConfigError, ProcessError: something is left. The message says what.
     """
     remove_unit(folder, say)
-    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + _STOP_S)
+    stop_command(folder, machine)
     with MachineProcesses(folder, say=say) as running:  # the lock keeps a new command from starting meanwhile
-        running.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
-        running.processes.stop([REPLICA])
-        _kill_helpers(folder)
-        _remove_pods(folder / "node", machine)
+        running.stop_all(machine)
         remove_addresses(folder)
         remove_network(folder, machine)
-
-
-def _kill_helpers(folder: Path) -> None:
-    """Kill the children of the replica and the agent, which may take some seconds to notice the end of their parent."""
-    helpers = [
-        one
-        for one in psutil.process_iter(["cwd", "cmdline"])
-        if one.info["cwd"] == str(folder.resolve()) and not _HELPERS.isdisjoint(pairwise(one.info["cmdline"] or ()))
-    ]
-    for one in helpers:
-        with suppress(psutil.NoSuchProcess):
-            one.kill()
-    psutil.wait_procs(helpers, timeout=_HELPERS_S)
-
-
-def _remove_pods(state: Path, machine: MachineSettings) -> None:
-    """Remove the pods that an agent has left running, or that it could not stop because it was killed."""
-    if not any(state.glob("pods/*")):
-        return
-    command = [sys.executable, "-m", "node.cleanup", "--state-dir", str(state)]
-    for flag in ("--runtime", "--cri-socket"):
-        if (value := flag_value(machine.node_args, flag)) is not None:
-            command += [flag, value]
-    try:
-        done = subprocess.run(
-            command,
-            cwd=state.parent,
-            env=environment(),
-            capture_output=True,
-            text=True,
-            timeout=_CLEANUP_S,
-            check=False,
-        )
-    except subprocess.TimeoutExpired as error:
-        raise ConfigError(f"the pods in {state} have not ended after {_CLEANUP_S:g} s; try again") from error
-    if done.returncode != 0:
-        raise ConfigError(f"the pods in {state} cannot be removed: {done.stderr.strip()}")
 
 
 def own_files(folder: Path) -> list[Path]:

@@ -21,6 +21,7 @@ from controlplane.machine.settings import MachineSettings
 __all__ = [
     "EXIT_REMOVED",
     "NAME",
+    "check_mounted",
     "check_unit",
     "install",
     "is_installed",
@@ -158,6 +159,16 @@ def is_installed(folder: Path, *, units: Path = _UNITS) -> bool:
     return (units / NAME).exists()
 
 
+def check_mounted(folder: Path, *, units: Path = _UNITS) -> None:
+    """Raise ConfigError if a unit expects a machine in this empty folder. Call this before founding a cluster."""
+    if is_installed(folder, units=units):
+        raise ConfigError(
+            f"{units / NAME} runs a machine in {folder}, but that folder has none, so no second cluster was founded. "
+            "Is its disk mounted? Mount it, and run `qd server`. If its data is lost, use `qd join --replace` or "
+            "--restore; for a new, empty cluster, first remove the unit's file"
+        )
+
+
 def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, booted: Path = _BOOTED) -> bool:
     """Write the unit and start it, if systemd runs on this machine. Wait for the machine, and return whether it
     serves.
@@ -172,8 +183,9 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
     machine = MachineSettings.load(folder)
     if machine is None:
         raise ConfigError(f"{folder} contains no machine")
-    _write(folder, machine, units / NAME)
-    say(f"written: {units / NAME}")
+    if not (units / NAME).exists() or (units / NAME).read_bytes() != os.fsencode(_text(folder, machine)):
+        _write(folder, machine, units / NAME)
+        say(f"written: {units / NAME}")
     _save_proxies(units / _VARIABLES, say)
     commands = (["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", NAME])
     if not booted.is_dir():
@@ -257,6 +269,8 @@ def _save_proxies(path: Path, say: Callable[[str], None]) -> None:
     saved = os.fsdecode(path.read_bytes()).splitlines() if path.exists() else []
     lines = [line for line in saved if line.partition("=")[0].upper() not in map(str.upper, given)]
     lines += [f'{name}="{_escaped(value)}"' for name, value in given.items()]
+    if sorted(lines) == sorted(saved):
+        return
     write_private(path, os.fsencode("".join(f"{line}\n" for line in lines)))
     say(f"written: {path}, with {', '.join(given)}")
 

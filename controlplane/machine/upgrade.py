@@ -1,6 +1,6 @@
 """Plans the upgrade of a cluster, one machine after another: what to do on this machine, and whether it is safe now.
 
-This module only makes decisions, from the status of the replicas and nodes. ``controlplane.cli.upgrade`` reads the
+This module only makes decisions, from the status of the replicas and nodes. ``upgrade_steps`` reads the
 status and carries out the plan. A build is the result of ``controlplane.base.process.version``: the release, and an id
 of its code.
 

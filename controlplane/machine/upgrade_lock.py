@@ -1,5 +1,5 @@
-"""A lock that allows only one machine at a time to be upgraded, even if several users start upgrades on different
-machines.
+"""The lock of release 0.7.0, for the programs that import it. Commands use ``maintenance_lock``, and the two exclude
+each other.
 
 The lock is a key in the store. A command that ends removes the key. If the command dies, the key's lease removes it a
 minute later. The same machine may take the lock again, because its folder's lock allows only one command at a time.

@@ -7,10 +7,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.pki import read_certificate
 from controlplane.client.backup_objects import read_settings
@@ -25,7 +26,7 @@ from controlplane.machine.discovery import find_replicas, save_moved
 from controlplane.machine.movable.standing import MachineAddresses
 from controlplane.machine.movable.stored import publish_addresses
 from controlplane.machine.newcomer import JoinError, ask_replicas
-from controlplane.machine.own_certificates import TOKEN_ADVICE, is_accepted, renew_expired, renew_remotely
+from controlplane.machine.own_certificates import renew_expired, renew_remotely
 from controlplane.machine.rotation import Rotation, RotationStep, follow_rotation, position_of
 from controlplane.machine.running import MachineProcesses, certificate, served_names
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
@@ -69,6 +70,8 @@ class ReplicaUpkeep:
         self._published: MovableAddresses | None = None
         self._publish_s = 0.0
         self._revoked_ns = 0
+        #: A revocation wakes the two steps that copy the list into the backups.
+        self._revoked = asyncio.Event(), asyncio.Event()
 
     async def run(self, clock: Clock) -> None:
         """Repeat all steps until cancelled."""
@@ -78,10 +81,11 @@ class ReplicaUpkeep:
             _repeat(partial(self.follow_addresses, clock), 0.0, "addresses_unknown", clock),
             _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
             _repeat(watch.check, _ADDRESS_S, "api_address_unknown", clock),
-            _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock),
+            _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock, self._revoked[0]),
             _repeat(self.limit_backups, _BACKUPS_S, "archive_not_shortened", clock),
             _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
-            _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock),
+            _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock, self._revoked[1]),
+            _repeat(partial(self._cluster.forget_loss, self._machine.name), _NODE_S, "members_unknown", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
             _repeat(self.follow_revocations, _MEMBERS_S, "not_renewed", clock),
         )
@@ -94,9 +98,7 @@ class ReplicaUpkeep:
         replicas = await self._cluster.replicas()
         others = [one for one in replicas if one.client and one.name != machine.name]
         if (endpoints := tuple(one.client for one in others)) != machine.endpoints:
-            changed = replace(machine, endpoints=endpoints)
-            changed.save(self._folder)
-            self._machine = changed
+            self._machine = _save_endpoints(self._folder, machine, endpoints)
         self.write_kubeconfig(others, self._api_address)
         await self._cluster.release_names({one.name for one in replicas})
 
@@ -181,9 +183,11 @@ class ReplicaUpkeep:
                 certificate(self._folder, machine, one)
 
     async def follow_revocations(self) -> None:
-        """Replace the administrator's certificate as soon as it is revoked."""
+        """Replace the administrator's certificate as soon as it is revoked, and back up the list."""
         path = pki_of(self._folder).revoked_names
         if path.exists() and (changed_ns := path.stat().st_mtime_ns) != self._revoked_ns:
+            for event in self._revoked:
+                event.set()
             await self.renew_certificates()
             self._revoked_ns = changed_ns
 
@@ -210,9 +214,7 @@ class NodeUpkeep:
         try:
             await renew_expired(folder, machine)
             endpoints = await self._follow_authority(clock)
-        except JoinError as error:
-            if not await is_accepted(folder, machine):
-                raise JoinError(f"this machine was revoked. To admit it again, {TOKEN_ADVICE}") from error
+        except JoinError:
             found = await find_replicas(machine, folder, clock)
             if {one.client for one in found.values()} <= set(machine.endpoints):
                 raise
@@ -220,9 +222,7 @@ class NodeUpkeep:
             self._running.restart_agent(self._machine)
             return
         if endpoints != machine.endpoints:
-            changed = replace(machine, endpoints=endpoints)
-            changed.save(folder)
-            self._machine = changed
+            self._machine = _save_endpoints(folder, machine, endpoints)
         if pki_of(folder).is_due(self._files.cert):
             await renew_remotely(folder, self._machine, identity.node(machine.name))
 
@@ -245,8 +245,16 @@ class NodeUpkeep:
         await backups.fetch_copy(self._running.folder, ask)
 
 
-async def _repeat(step: Callable[[], Awaitable[None]], period_s: float, event: str, clock: Clock) -> None:
-    """Run a step now and after each period. A failure is logged when it first occurs."""
+def _save_endpoints(folder: Path, machine: MachineSettings, endpoints: tuple[str, ...]) -> MachineSettings:
+    """Keep the other saved settings, which a repeated set-up line may just have changed."""
+    replace(MachineSettings.load(folder) or machine, endpoints=endpoints).save(folder)
+    return replace(machine, endpoints=endpoints)
+
+
+async def _repeat(
+    step: Callable[[], Awaitable[None]], period_s: float, event: str, clock: Clock, wake: asyncio.Event | None = None
+) -> None:
+    """Run a step now, after each period, and when ``wake`` is set. A failure is logged when it first occurs."""
     said = ""
     while True:
         try:
@@ -255,4 +263,7 @@ async def _repeat(step: Callable[[], Awaitable[None]], period_s: float, event: s
         except (QuarterdeckError, OSError) as error:
             if str(error) != said:
                 log.warning("event=%s reason=%r", event, said := str(error))
-        await clock.sleep(period_s)
+        if wake is None:
+            await clock.sleep(period_s)
+        elif await wait_event(wake, clock, period_s):
+            wake.clear()

@@ -143,6 +143,14 @@ class BackupPlace:
         name = _keys_file(self._settings.cluster_id if cluster_id is None else cluster_id)
         return self._decrypt(name) if name in self._keys_files() else None
 
+    def all_cluster_keys(self) -> list[bytes]:
+        """Return the decrypted keys of all clusters. A damaged file of another cluster must not prevent a restore."""
+        found = []
+        for name in self._keys_files():
+            with suppress(CorruptStateError, ConfigError):
+                found.append(self._decrypt(name))
+        return found
+
     def check_secret(self) -> None:
         """Raise ConfigError if the saved keys were encrypted with another secret."""
         for name in self._keys_files():

@@ -31,6 +31,7 @@ from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import OperatorClient
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ApiError, ExpiredError, UnavailableError
+from controlplane.diagnosis.maintenance import LOCK_KEY
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.raft.config import MemberConfig, make_members
@@ -40,6 +41,7 @@ from controlplane.raft.membership import to_wire
 from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file, seed_data_dir
 from controlplane.raft.types import Member
 from controlplane.store.auth import Auth
+from controlplane.store.keyspace import key_range, prefix_end
 from controlplane.store.leases import LEASE_BYTES
 from controlplane.store.snapshot import NO_DIGEST, PIECE_BYTES_MAX, chained, load, restored_state, split_state
 from controlplane.transport.channel import Credentials
@@ -62,8 +64,8 @@ _AGREE_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """A verified file, and its state in pieces: the newest version of every key. The leader's key is left out, because
-    it refers to a term that has ended."""
+    """A verified file, and its state in pieces: the newest version of every key. The keys of the leader and of
+    maintenance are left out, because they describe the past."""
 
     info: SnapshotInfo
     pieces: Sequence[bytes]
@@ -109,7 +111,8 @@ def plan_of(path: Path) -> RestorePlan:
             f"the header of {path} has revision {info.header.revision}, but its content has revision "
             f"{loaded.header.revision}"
         )
-    pieces = list(split_state(loaded.keyspace, loaded.auth, loaded.leases.values(), without={LEADER_KEY}))
+    left_out = {LEADER_KEY, *loaded.keyspace.keys(key_range(LOCK_KEY, prefix_end(LOCK_KEY)))}
+    pieces = list(split_state(loaded.keyspace, loaded.auth, loaded.leases.values(), without=left_out))
     if (biggest := max(map(len, pieces), default=0)) > PIECE_BYTES_MAX:
         raise ConfigError(
             f"{path} contains a record of {biggest} bytes, and the limit for a restore into a running cluster is "
@@ -119,7 +122,7 @@ def plan_of(path: Path) -> RestorePlan:
     digest = NO_DIGEST
     for piece in pieces:
         digest = chained(digest, piece)
-    keys = loaded.keyspace.key_count - (loaded.keyspace.get(LEADER_KEY) is not None)
+    keys = loaded.keyspace.key_count - sum(loaded.keyspace.get(key) is not None for key in left_out)
     state_bytes = loaded.keyspace.size_bytes + LEASE_BYTES * len(loaded.leases)
     return RestorePlan(info, pieces, digest, state_bytes, keys)
 

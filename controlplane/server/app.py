@@ -276,6 +276,10 @@ class App:
             disabled_plugins=parse_plugins(self._config.disable_admission_plugins),
             flow=self.flow,
         )
+        self.api.access.tokens.keys.revocations = self._revocations
+
+    def _revocations(self) -> Revocations:
+        return self.tls.revocations if self.tls is not None else Revocations()
 
     def _make_caches(self) -> None:
         """Create the informers, and connect the stored objects that configure the API."""
@@ -307,7 +311,7 @@ class App:
             rand=self._rand,
             flow=self.flow,
             unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
-            revocations=lambda: self.tls.revocations if self.tls is not None else Revocations(),
+            revocations=self._revocations,
             agents=agents,
         )
 

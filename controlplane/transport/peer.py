@@ -650,7 +650,7 @@ class Handshake:
         elif hello.member_id in self._removed:
             refused = f"member {hello.member_id:x} was removed from the cluster"
         elif is_revoked:
-            refused = f"your certificate was revoked: run `qd member remove {certified}`, and join again"
+            refused = "your certificate was revoked: run `qd join ADDRESS --token TOKEN` with a new token"
         elif hello.member_id not in self._names and not self._may_be_newcomer(hello):
             refused = f"member {hello.member_id:x} ({hello.member_name[:64]!r}) is not in this cluster"
         elif hello.to_member_id != self._member_id:

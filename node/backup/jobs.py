@@ -174,6 +174,8 @@ class VolumeJobs:
                 await self._wait_for_earlier_saves(started)
                 turn = partial(self._turn, started) if job.save.takes_turns else nullcontext
                 status.saved.CopyFrom(await self._saver.save(restic, job.save, tell, made, turn))
+                for volume in status.saved.volumes:
+                    self._volumes.note_backup(volume.handle, status.saved.time_ms)
             case "retire":
                 tell("waiting until the pods have stopped")
                 status.modified_ms = await self._retire(job.retire)

@@ -21,6 +21,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.directories import remove_tree
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.volume_notes import note_volume
 from node.layout import Layout, UnsafeNameError
 
 __all__ = ["PersistentVolumes", "give_to_group"]
@@ -110,6 +111,9 @@ class PersistentVolumes:
         """Return the handles of all volumes. Raises OSError."""
         names = os.listdir(self._layout.persistent)
         return sorted(name for name in names if not name.startswith(".") and name != "lost+found")
+
+    def note_backup(self, handle: str, time_ms: int) -> None:
+        note_volume(self._layout.root, handle, backup_ms=time_ms)
 
     def users_of(self, handle: str) -> list[str]:
         """Return the UIDs of the pods on this node that use a volume."""

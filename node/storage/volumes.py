@@ -24,6 +24,7 @@ from typing import Final
 from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
+from controlplane.base.volume_notes import note_volume
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.quantity import to_whole
@@ -175,12 +176,19 @@ class PodVolumes:
         if gid is not None and not found.is_host_path:
             await asyncio.to_thread(give_to_group, place, gid)
         _put_link(link, place)
+        self._note_claim(pod, claim, link)
+
+    def _note_claim(self, pod: Pod, claim: str, link: Path) -> None:
+        if link.is_symlink() and (place := link.readlink()).parent == self._layout.persistent:
+            note_volume(self._layout.root, place.name, claim=f"{pod.metadata.namespace}/{claim}")
 
     async def refresh(self, pod: Pod, facts: LocalPodInfo, sources: PodSources) -> None:
         """Update the existing volumes of a pod. Content that cannot be read now stays unchanged. Raises OSError."""
         for volume in pod.spec.volumes:
             directory = self._layout.volume(pod.metadata.uid, volume.name)
-            if _is_made_of_objects(volume) and (directory / _DATA).is_symlink():
+            if claim := claim_name(pod, volume):  # an earlier release may have started the pod
+                self._note_claim(pod, claim, directory)
+            elif _is_made_of_objects(volume) and (directory / _DATA).is_symlink():
                 with contextlib.suppress(ContainerConfigError):
                     files = await self._files(pod, volume, facts, sources, patient=False)
                     if directory.exists():  # the pod may have been removed meanwhile

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final, Self
 
+from controlplane.base.revocations import Revocations
 from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import Secret
@@ -56,8 +57,8 @@ class BootstrapToken:
     signs: bool = True
 
     @classmethod
-    def read(cls, secret: Secret | Unstructured) -> Self | None:
-        """Parse a Secret. Return None if it contains no well-formed token, or is being deleted."""
+    def read(cls, secret: Secret | Unstructured, revocations: Revocations | None = None) -> Self | None:
+        """Parse a Secret. Return None if it contains no well-formed token, is being deleted, or was revoked."""
         values = fields_of(secret)
         if values.get("type") != SECRET_TYPE or secret.metadata.HasField("deletionTimestamp"):
             return None
@@ -74,6 +75,8 @@ class BootstrapToken:
             data.get("usage-bootstrap-authentication") == "true",
             data.get("usage-bootstrap-signing") == "true",
         )
+        if revocations and revocations.refuses_token(token.text, secret.metadata.creationTimestamp.seconds * 1000):
+            return None
         is_named = is_bootstrap_token(token.text) and secret.metadata.name == secret_name(token.id)
         return token if is_named and all(map(_EXTRA_GROUP.fullmatch, token.groups)) else None
 

@@ -281,7 +281,9 @@ class Access:
         name, secrets = bootstrap_tokens.secret_name(token), self._kinds.of_resource("secrets")
         # Strangers must not cause reads with a quorum. A kubelet retries if this replica lags.
         stored = await self._store.get(secrets, bootstrap_tokens.NAMESPACE, name, serializable=True)
-        known = bootstrap_tokens.BootstrapToken.read(stored.message()) if stored else None
+        known = (
+            bootstrap_tokens.BootstrapToken.read(stored.message(), self.tokens.keys.revocations()) if stored else None
+        )
         if known is None or (user := known.user_of(token, self._clock.wall_ms())) is None:
             raise unauthorized()
         return user

@@ -5,7 +5,8 @@ only HMAC-SHA256 (HS256), so that algorithm signs until every replica supports R
 period of 30 days has its own HMAC key, which is removed when all its tokens have expired.
 
 The first request that needs a key creates it. Deleting the keys below ``/quarterdeck/token-keys/`` invalidates all
-tokens.
+tokens, but a restore brings the keys back. So the store also has their generation (``base.revocations``), and a replica
+deletes the keys of a revoked generation before it uses any key.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import asyncio
 import base64
 import hashlib
 import hmac
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,10 +26,22 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from controlplane.api.stored.objects import ObjectStore, delete_op, kv_errors, put_op
 from controlplane.base.errors import Code
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.store.keyspace import prefix_end
 
-__all__ = ["ALGORITHM_KEY", "LIFE_S_MAX", "RS256", "TOKEN_KEYS", "HmacKey", "RsaKey", "SigningKeys", "base64url"]
+__all__ = [
+    "ALGORITHM_KEY",
+    "LIFE_S_MAX",
+    "RS256",
+    "TOKEN_KEYS",
+    "HmacKey",
+    "RsaKey",
+    "SigningKeys",
+    "base64url",
+    "end_revoked_keys",
+]
 
 #: The algorithm of new tokens. If this key is missing or has another value than RS256, the algorithm is HS256.
 ALGORITHM_KEY: Final = b"/quarterdeck/token-algorithm"
@@ -37,6 +51,7 @@ LIFE_S_MAX: Final = 365 * 86_400
 
 TOKEN_KEYS: Final = b"/quarterdeck/token-keys/"
 _RSA_KEY: Final = TOKEN_KEYS + b"rsa"
+_GENERATION_KEY: Final = b"/quarterdeck/token-generation"
 _RSA_BITS: Final = 2048
 _HMAC_BYTES: Final = 32
 #: How long an HMAC key signs new tokens, in seconds. The key's name is the number of its period since 1970.
@@ -48,6 +63,20 @@ _LASTING: Final = 999_999
 def base64url(data: bytes) -> str:
     """Encode bytes as JSON Web Tokens do."""
     return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def _sortable(generation: int) -> bytes:
+    return b"%020d" % generation
+
+
+def end_revoked_keys(generation: int) -> etcd.TxnRequest:
+    """Return a transaction that deletes all keys, unless they have at least this generation."""
+    is_current = etcd.Compare(
+        key=_GENERATION_KEY, target=etcd.Compare.VALUE, result=etcd.Compare.GREATER, value=_sortable(generation - 1)
+    )
+    every_key = etcd.DeleteRangeRequest(key=TOKEN_KEYS, range_end=prefix_end(TOKEN_KEYS))
+    ops = [etcd.RequestOp(request_delete_range=every_key), put_op(_GENERATION_KEY, _sortable(generation))]
+    return etcd.TxnRequest(compare=[is_current], failure=ops)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +145,8 @@ class SigningKeys:
         self._rand = rand
         self._parsed: RsaKey | None = None
         self._generating = asyncio.Lock()
+        #: Returns the replica's list, which no restore shortens.
+        self.revocations: Callable[[], Revocations] = Revocations
 
     async def for_signing(self, now_s: int, *, lasting: bool) -> HmacKey | RsaKey:
         """Return the key for a new token. With ``lasting``, it is a key that is never removed."""
@@ -129,7 +160,7 @@ class SigningKeys:
         The key determines the algorithm. So a token cannot choose one that its key was not made for.
         """
         if key_id.isascii() and key_id.isdigit() and len(key_id) < 10:
-            secret = await self._read(TOKEN_KEYS + key_id.encode())
+            secret = await self._read_key(TOKEN_KEYS + key_id.encode())
             return None if secret is None else HmacKey(key_id, secret)
         key = await self._stored_rsa_key()
         return key if key is not None and key.id == key_id else None
@@ -144,7 +175,7 @@ class SigningKeys:
         return key
 
     async def _stored_rsa_key(self) -> RsaKey | None:
-        pem = await self._read(_RSA_KEY)
+        pem = await self._read_key(_RSA_KEY)
         if pem is None:
             return None
         if self._parsed is None or self._parsed.pem != pem:
@@ -154,12 +185,25 @@ class SigningKeys:
     async def _hmac_key(self, period: int, now_s: int) -> HmacKey:
         """Return the key of a period. Create it if it does not exist, and then remove the expired keys."""
         key, oldest = (TOKEN_KEYS + b"%06d" % one for one in (period, (now_s - LIFE_S_MAX) // _PERIOD_S - 2))
-        while (secret := await self._read(key)) is None:
+        while (secret := await self._read_key(key)) is None:
             with kv_errors():
                 expired = (await self._store.kv.range(etcd.RangeRequest(key=TOKEN_KEYS, range_end=oldest))).kvs
             ops = [put_op(key, self._rand.token(_HMAC_BYTES)), *(delete_op(one.key) for one in expired)]
             await self._store.commit({key: 0}, ops)  # another replica may be faster
         return HmacKey(key.removeprefix(TOKEN_KEYS).decode(), secret)
+
+    async def _read_key(self, key: bytes) -> bytes | None:
+        """Read a key and its generation at one revision. If that generation is revoked, first delete all keys."""
+        if not (generation := self.revocations().generation_of(SIGNING_KEYS)):
+            return await self._read(key)
+        reads = [etcd.RequestOp(request_range=etcd.RangeRequest(key=one)) for one in (key, _GENERATION_KEY)]
+        with kv_errors():
+            while True:
+                answer = await self._store.kv.txn(etcd.TxnRequest(success=reads))
+                found, stored = (one.response_range.kvs for one in answer.responses)
+                if stored and stored[0].value > _sortable(generation - 1):
+                    return found[0].value if found else None
+                await self._store.kv.txn(end_revoked_keys(generation))
 
     async def _read(self, key: bytes, *, local: bool = False) -> bytes | None:
         with kv_errors():

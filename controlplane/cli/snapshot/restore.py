@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,10 +30,11 @@ from controlplane.cli.common import (
 )
 from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
-from controlplane.cli.options import context_note, destructive_options, may_proceed, offer_namespaces
+from controlplane.cli.options import command_line, context_note, destructive_options, may_proceed, offer_namespaces
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient
 from controlplane.config import parse_initial_cluster
+from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.local.cluster import LocalCluster
 from controlplane.recovery.bolt_file import is_bolt_file
 
@@ -213,6 +215,8 @@ async def _restore_live(
 ) -> None:  # fmt: skip
     # These imports are slow, and other restores do not need them.
     from controlplane.cli.snapshot.way_back import state_saved
+    from controlplane.machine.admin import ClusterAdmin
+    from controlplane.machine.restore_steps import replace_state, returning_bindings
     from controlplane.recovery.restore import plan_of
 
     plan = await asyncio.to_thread(plan_of, path)
@@ -222,13 +226,19 @@ async def _restore_live(
         f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
         f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}"
     )
-    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
-        err.print(f"to see the changes: qd diff {source.words()}")
-        return
-    began = time.monotonic()
-    async with nullcontext() if no_undo else state_saved(settings, source.key_file, force=force):
-        restored = await _with_progress(settings, plan, endpoints, force=force)
-        _report(restored, taken, time.monotonic() - began)
+    async with ClusterAdmin(endpoints, settings.credentials(), err.print) as admin:
+        for line in await returning_bindings(path, admin.api):
+            err.print(f"the restore {line}")
+        if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+            err.print(f"to see the changes: qd diff {source.words()}")
+            return
+        began = time.monotonic()
+        async with (
+            admin.lock(MaintenanceKind.RESTORE, command_line(click.get_current_context())) as lock,
+            nullcontext() if no_undo else state_saved(settings, source.key_file, force=force),
+        ):
+            restored = await replace_state(admin, lock, partial(_with_progress, settings, plan, endpoints, force=force))
+            _report(restored, taken, time.monotonic() - began)
 
 
 async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None:

@@ -7,53 +7,24 @@ from pathlib import Path
 
 import click
 
-from controlplane.base.atomic_files import replacing
-from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.errors import Code, StatusError
 from controlplane.cli.common import EXIT_REFUSED, EXIT_UNREACHABLE, CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.snapshot.place import is_repository, keys_of, local_place, scratch_folder
-from controlplane.client import EtcdClient, OperatorClient
+from controlplane.client import EtcdClient
 from controlplane.recovery import encryption
 from controlplane.recovery.backups import FOUNDING_KEY, name_in
+from controlplane.recovery.download import download_snapshot
 from controlplane.recovery.names import ClusterName
 from controlplane.recovery.object_store import open_objects
 from controlplane.recovery.repository import BackupKeys, Repository
-from controlplane.recovery.snapshot_file import describe_file, verify
+from controlplane.recovery.snapshot_file import describe_file
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 async def save_snapshot(settings: CliSettings, path: Path) -> tuple[int, int]:
-    """Save a snapshot of the cluster. Return its revision and its size in bytes. The file is written atomically.
-
-    Raises:
-        StatusError: no replica could provide a snapshot.
-    """
-    failure: StatusError | None = None
-    for endpoint in settings.resolve_endpoints():
-        client = OperatorClient(endpoint, credentials=settings.credentials())
-        try:
-            return await _save(client, path)
-        except StatusError as error:
-            failure = error  # another replica may be running or have a quorum
-        finally:
-            await client.close()
-    assert failure is not None
-    raise failure
-
-
-async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:
-    revision = 0
-    try:
-        with replacing(path) as file:  # private, because it contains password hashes and all objects
-            async for chunk in client.snapshot():
-                revision = chunk.revision or revision
-                file.write(chunk.data)
-            file.flush()
-            size = file.tell()
-            verify(Path(file.name))
-    except OSError as error:
-        raise ConfigError(f"cannot write {path}: {error.strerror}") from error
-    return revision, size
+    """Call ``download_snapshot`` for the command's cluster."""
+    return await download_snapshot(settings.resolve_endpoints(), settings.credentials(), path)
 
 
 @click.command()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shlex
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Final
@@ -87,17 +85,8 @@ def fail_for(problems: list[str]) -> None:
 
 def print_undo(command: str) -> None:
     """Print an undo command with the options that chose the cluster, so that it does not reach another one."""
-    settings, words = settings_of(click.get_current_context()), ["qd"]
-    if settings.endpoints:
-        words += ["--endpoints", ",".join(settings.endpoints)]
-    paths = {"--folder": settings.folder}
-    if (tls := settings.tls) is not None:
-        paths |= {"--ca": tls.ca, "--cert": tls.cert, "--key": tls.key}
-    words += [word for option, path in paths.items() if path is not None for word in (option, str(path.absolute()))]
-    if settings.kubeconfig() is not None:
-        files = map(os.path.abspath, filter(None, os.environ["KUBECONFIG"].split(os.pathsep)))
-        words = ["env", f"KUBECONFIG={os.pathsep.join(files)}", *words]
-    click.echo(f"to undo this{context_note()}: {shlex.join(words)} {command}", err=True)
+    qd = settings_of(click.get_current_context()).command_line()
+    click.echo(f"to undo this{context_note()}: {qd} {command}", err=True)
 
 
 def _print_step(step: ObjectStep) -> None:

@@ -31,13 +31,16 @@ class Cluster:
         self.address = ""
         self.node_status = {}
         self.revoked = Revocations()
+        self.token_generation = 0
+        self.lost = set()
+        self.half_removed = set()
 
     async def api_address(self) -> str:
         return self.address
 
     async def known(self, token: JoinToken) -> StoredToken | None:
         self.shown.append(token)
-        return StoredToken(token.id, "", self.allows, 0) if self.allows is not None else None
+        return StoredToken(token.id, "", self.allows, 0, self.token_generation) if self.allows is not None else None
 
     async def replicas(self) -> Sequence[JoinedReplica]:
         return self.members
@@ -48,10 +51,27 @@ class Cluster:
     async def revocations(self) -> Revocations:
         return self.revoked
 
-    async def remove_machine(self, name: str) -> None:
+    async def remove_machine(self, name, token_id="", *, keeps_node=False):
+        self.lost.add(name)
         self.members = [one for one in self.members if one.name != name]
-        self.nodes.discard(name)
+        if not keeps_node:
+            self.nodes.discard(name)
         self.revoked = self.revoked.revoking(names_of_machine(name), 1)
+
+    async def is_being_removed(self, name):
+        return name in self.half_removed
+
+    async def was_lost(self, name, token_id):
+        return name in self.lost
+
+    async def forget_loss(self, name):
+        self.lost.discard(name)
+
+    async def volumes_on(self, name):
+        return [f"{name} keeps the volume of the claim default/rows"]
+
+    async def report_join(self, name, token_id):
+        pass
 
     async def claim(self, name: str, peer: str) -> bool:
         return self.claimed.setdefault(name, peer) == peer

@@ -20,7 +20,6 @@ from controlplane.api.request import AuthenticatedCaller
 from controlplane.base.identity import kubelet
 from controlplane.base.pki import Authority, read_certificate
 from controlplane.base.rand import SeededRand
-from controlplane.cli.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.controllers.access.certificate_approver import CertificateApprover
 from controlplane.controllers.access.certificate_signer import (
     CLIENT_SIGNER,
@@ -30,6 +29,7 @@ from controlplane.controllers.access.certificate_signer import (
 )
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.users import UserInfo
+from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2

@@ -28,6 +28,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import NODES
 from controlplane.base.rand import Rand
+from controlplane.base.revocations import Revocations
 from controlplane.client.interface import AlreadyExistsError, ApiClient, ConflictError, NotFoundError
 from controlplane.kube.kinds import info_named
 from controlplane.machine.tokens import TTL_S_MAX, TTL_S_MIN
@@ -83,9 +84,9 @@ class KubeletTokens:
         await self._publish(_kubeconfig(endpoint, authorities))
         return token
 
-    async def all(self) -> list[BootstrapToken]:
-        """Return the tokens that have not expired."""
-        return [token for token in await self._stored() if not token.has_expired(self._clock.wall_ms())]
+    async def all(self, revocations: Revocations | None = None) -> list[BootstrapToken]:
+        """Return the tokens that have not expired, and are not in this list."""
+        return [token for token in await self._stored(revocations) if not token.has_expired(self._clock.wall_ms())]
 
     async def revoke(self, token_id: str) -> bool:
         """Revoke a token. Return False if there was none."""
@@ -95,9 +96,9 @@ class KubeletTokens:
             return False
         return True
 
-    async def _stored(self) -> list[BootstrapToken]:
+    async def _stored(self, revocations: Revocations | None = None) -> list[BootstrapToken]:
         secrets = await self._client.list(_SECRETS, namespace=NAMESPACE, field_selector=f"type={SECRET_TYPE}")
-        return list(filter(None, map(BootstrapToken.read, secrets.items)))
+        return [token for one in secrets.items if (token := BootstrapToken.read(one, revocations))]
 
     async def _publish(self, kubeconfig: str) -> None:
         """Write ``cluster-info`` with a signature for each token. A concurrent writer causes another attempt."""
