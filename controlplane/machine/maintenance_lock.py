@@ -19,6 +19,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, QuarterdeckError, StatusError
 from controlplane.base.rand import Rand
 from controlplane.client import EtcdClient
+from controlplane.client.etcd_client import Failed
 from controlplane.diagnosis.maintenance import (
     LOCK_KEY,
     LOCK_TTL_S,
@@ -199,4 +200,6 @@ class MaintenanceLock:
 
     async def _commit(self, state: MaintenanceState, ops: list[RequestOp]) -> bool:
         request = TxnRequest(compare=[unchanged(LOCK_KEY, state.stored)], success=ops)
-        return bool(done(await self._store.txn(request)).response.succeeded)
+        outcome = await self._store.txn(request)
+        has_lost_lease = isinstance(outcome, Failed) and outcome.code is Code.NOT_FOUND  # in a move or a restore
+        return not has_lost_lease and bool(done(outcome).response.succeeded)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from rich.console import Console
 
-from controlplane.cli import status
+from controlplane.cli.status import render
+from controlplane.machine import status
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from tests.unit.cli.rebalance_support import crowd
 from tests.unit.cli.rig import Rig
@@ -62,6 +63,6 @@ def test_status_without_a_leader_does_not_claim_that_pods_run() -> None:
     found = status._summary(nodes(2), workload([2, 2]).pods, None, is_current=False)
     console = Console(width=200)
     with console.capture() as capture:
-        status.render(status.ClusterStatus(None, 0, [], found.nodes, [], found.pods, found.ready, [], None), console)
+        render(status.ClusterStatus(None, 0, [], found.nodes, [], found.pods, found.ready, [], None), console)
     assert "pods: 4 Unknown; no node can report without a leader" in capture.get()
     assert [(node.ready, node.status) for node in found.nodes] == [(False, "Unknown")] * 2

@@ -23,12 +23,12 @@ from controlplane.api.service import ResourceService, add_services
 from controlplane.base.clock import SystemClock
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.rand import SeededRand
-from controlplane.cli import status
 from controlplane.cli.common import CliSettings
 from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.cli.status import gather
 from controlplane.client.inprocess import InProcessClient
 from controlplane.etcd.kv import LocalKV
+from controlplane.machine import status
 from controlplane.pb.quarterdeck.v1 import operator_pb2_grpc
 from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
@@ -38,7 +38,7 @@ from tests.unit.cli.manifests import CONFIG, NODE, pod
 
 PROGRAM = [sys.executable, "-c", "from controlplane.cli.main import main; main()"]
 #: The same program with a longer timeout for the replicas' status. The replicas run in this process, which may stall.
-PATIENT = [*PROGRAM[:2], f"from controlplane.cli import status; status._ASK_TIMEOUT_MS = 60_000; {PROGRAM[2]}"]
+PATIENT = [*PROGRAM[:2], f"from controlplane.machine import status; status._ASK_TIMEOUT_MS = 60_000; {PROGRAM[2]}"]
 
 
 @dataclass

@@ -4,9 +4,12 @@ fake."""
 from __future__ import annotations
 
 import asyncio
+import os
+import random
 import socket
 import ssl
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -15,6 +18,7 @@ from typing import Any
 import pytest
 
 from controlplane.base import identity
+from controlplane.base.atomic_files import write_private
 from controlplane.base.clock import SystemClock
 from controlplane.base.duplicates import DuplicateMachineError
 from controlplane.base.errors import Code, ConfigError, StatusError
@@ -28,10 +32,15 @@ from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.cluster_settings import ClusterSettings
 from controlplane.machine.join_server import JoinServer, obstacle
 from controlplane.machine.life import votes
-from controlplane.machine.newcomer import JoinError, join, renew, verify_machine
-from controlplane.machine.own_certificates import recertify, refuse_duplicate
+from controlplane.machine.newcomer import JoinError, JoinIntent, join, renew, verify_machine
+from controlplane.machine.own_certificates import Expulsion, expulsion_of, recertify, refuse_duplicate
+from controlplane.machine.rejoin import is_own_token, readmit
+from controlplane.machine.removed import is_removed
 from controlplane.machine.requirements import HostFacts
+from controlplane.machine.revoking import names_of_machine
+from controlplane.machine.rotation import Rotation, RotationStep, follow_rotation
 from controlplane.machine.settings import PORT, MachineSettings, has_authority_key, pki_of
+from controlplane.machine.succession import load_proofs, save_proofs
 from controlplane.machine.tokens import NODE, REPLICA, JoinToken, authority_digest
 from controlplane.transport.tls import Reloader, TlsFiles, identity_of
 from tests.unit.machine.joining_support import FIRST, SECOND, THIRD, Cluster
@@ -453,6 +462,7 @@ async def test_only_a_replica_at_the_same_address_replaces_a_member(cluster, tok
         with pytest.raises(JoinError, match="qd member remove m2"):
             await joined(token, tmp_path / "m2", other)
     assert former in cluster.members
+    cluster.lost.add("m2")
     await joined(token, tmp_path / "m2", machine)
     assert (former in cluster.members, cluster.added) == (False, [machine.peer])
     assert pki_of(tmp_path / "m2").issue(identity.member("m2"), ["m2"]).certificate.generation == 1
@@ -483,6 +493,7 @@ async def test_an_expired_node_needs_a_token_unless_the_whole_cluster_was_off(
     cluster.allows, cluster.nodes = (NODE,), set() if "deleted" in case else {"m2"}
     cluster.node_status = {"conditions": [{"type": "Ready", "status": "Unknown" if case == "it was off" else "True"}]}
     cluster.revoked = Revocations({"system:node:m2": 5} if "revoked" in case else {})
+    cluster.token_generation = 5
     asking = recertify(folder, machine, f"{FIRST}:{PORT}", pki.ca.read_text(), token if has_token else None)
     if case == "all were off" or (has_token and case not in ("revoked", "wrong key")):
         await asking
@@ -507,3 +518,107 @@ def test_a_certificate_is_renewed_from_half_of_its_life(first, monkeypatch, age_
     later_ms, pki = SystemClock().wall_ms() + age_days * 86_400_000, pki_of(first)
     monkeypatch.setattr(SystemClock, "wall_ms", lambda _: later_ms)
     assert pki.is_due(pki.admin.cert) == is_due
+
+
+@pytest.mark.usefixtures("entrance")
+@pytest.mark.parametrize("is_token_new", [False, True])
+@pytest.mark.parametrize("intent", [JoinIntent.NEW, JoinIntent.UNMOUNTED, JoinIntent.REPLACE])
+async def test_an_empty_disk_replaces_a_machine_only_with_the_owners_consent(
+    cluster, token, tmp_path, intent, is_token_new
+):
+    """Regression: the first join line expelled the real machine while its disk was not mounted."""
+    machine, met = MachineSettings("m2", SECOND), await verify_machine(FIRST, token, SystemClock())
+    cluster.members.append(former := JoinedReplica("m2", machine.peer, machine.client))
+    cluster.lost = {"m2"} if is_token_new else set()
+    joining = join(met, token, machine, tmp_path / "m2", rand=SeededRand(1), host=ROOT, intent=intent)
+    if consents := intent is JoinIntent.REPLACE or (intent is JoinIntent.NEW and is_token_new):
+        await joining
+    else:
+        with pytest.raises(JoinError, match=r"not mounted.*--replace\n.*default/rows"):
+            await joining
+    assert (former not in cluster.members, bool(cluster.revoked)) == (consents, consents)
+
+
+@pytest.fixture
+async def second(entrance, cluster, token, tmp_path, monkeypatch):
+    """The folder of a stopped member with a log and a volume."""
+    monkeypatch.setattr(HostFacts, "inspect", lambda: ROOT)
+    monkeypatch.setattr("controlplane.machine.own_certificates._ANSWER_S", 60)
+    machine = replace(await joined(token, folder := tmp_path / "m2", MachineSettings("m2", SECOND)), started=True)
+    machine.save(folder)
+    pki_of(folder).issue(identity.member("m2"), ["m2", SECOND])
+    cluster.members[1:], cluster.nodes = [JoinedReplica("m2", machine.peer, machine.client)], {"m1", "m2"}
+    cluster.node_status = {
+        "addresses": [{"type": "InternalIP", "address": SECOND}],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": PORT + 4}},
+    }
+    replace(entrance._machine, endpoints=(machine.client,)).save(tmp_path / "m1")
+    for name in ("replica/wal/log", "node/volumes/data/rows"):
+        write_private(folder / name, name.encode())
+    return folder
+
+
+async def rotate(entrance, folder, number=1, steps=tuple(RotationStep)):
+    """Replace the CA of the first machine. Return a token for the new one."""
+    new = Authority.create(f"ca-{number}", now_ms=SystemClock().wall_ms()).pair
+    for step in steps:
+        rotation = Rotation(number, step, new.certificate.decode(), "")
+        await follow_rotation(folder, MachineSettings("m1", FIRST, node=False), rotation, new.key.decode(), None)
+    entrance._own.check()
+    return JoinToken("ghijkl", "b" * 26, authority_digest(new.certificate))
+
+
+async def return_with(token, folder):
+    await readmit(folder, MachineSettings.load(folder), FIRST, token, print, is_forced=False)
+
+
+async def test_a_repeated_join_leaves_an_accepted_member_alone(second, cluster, token):
+    await return_with(token, second)
+    assert (second / "replica/wal/log").exists()
+    assert not cluster.revoked
+
+
+async def test_a_revoked_machine_returns_only_with_a_newer_token(second, entrance, cluster, token):
+    cluster.revoked = Revocations().revoking(names_of_machine("m2"), 5)
+    entrance._own.learn(cluster.revoked)
+    assert await expulsion_of(second, MachineSettings.load(second)) is Expulsion.REVOKED
+    with pytest.raises(JoinError, match="revoked after this token was made"):
+        await return_with(token, second)
+    cluster.token_generation = 5
+    await return_with(token, second)
+    assert pki_of(second).revocations() == cluster.revoked
+    assert cluster.nodes == {"m1", "m2"}, "its labels and taints stay"
+
+
+async def test_a_machine_believes_only_a_proven_and_finished_rotation(second, first, entrance):
+    machine = MachineSettings.load(second)
+    await rotate(entrance, first, 1, [RotationStep.TRUST, RotationStep.SIGN])
+    assert await expulsion_of(second, machine) is None
+    await rotate(entrance, first, 2)
+    assert await expulsion_of(second, machine) is Expulsion.LEFT_BEHIND
+    save_proofs(first, f"not Base64\n{load_proofs(first).splitlines()[1]}")
+    assert await expulsion_of(second, machine) is None
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_a_left_out_replica_returns_with_its_volumes_through_any_crashes(
+    second, first, entrance, cluster, token, monkeypatch, seed
+):
+    """Regression: the only advice was to uninstall the machine."""
+    chance, new_token = random.Random(seed), await rotate(entrance, first)
+
+    def crashing(function):
+        return lambda old, new: function("" if chance.random() < 0.12 else old, new)
+
+    for attempts_left in reversed(range(4)):
+        with monkeypatch.context() as patch, suppress(*[ConfigError] * bool(attempts_left)):
+            for name in ("replace", "rename") * bool(attempts_left):
+                patch.setattr(os, name, crashing(getattr(os, name)))
+            await return_with(new_token, second)
+        assert (second / "node/volumes/data/rows").read_text() == "node/volumes/data/rows"
+        assert len(list(second.glob("replica/**/wal/log"))) == 1
+    assert not is_removed(second)
+    assert not (second / "replica/wal").exists()
+    assert Reloader(pki_of(second).admin).authorities == pki_of(first).ca.read_bytes()
+    assert [one.name for one in cluster.members] == ["m1", ""]
+    assert is_own_token(second, token), "its first set-up line still starts it"

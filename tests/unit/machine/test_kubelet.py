@@ -48,5 +48,5 @@ def test_the_machine_needs_nftables_and_ranges_that_containers_reach() -> None:
 
 def test_an_agents_machine_cannot_become_a_kubelets(tmp_path: Path) -> None:
     replace(MACHINE, kubelet=False).save(tmp_path)
-    assert "qd uninstall" in qd("join", "--kubelet", "--data-dir", str(tmp_path)).output
+    assert "--rejoin" in qd("join", "--kubelet", "--data-dir", str(tmp_path)).output
     assert "either" in qd("join", "--kubelet", "--no-node", "--data-dir", str(tmp_path)).output

@@ -112,7 +112,7 @@ async def test_join_with_the_token_of_another_cluster_does_not_run_the_own_one(f
     """Regression: after a mistaken `qd server`, `qd join` said that it continues, and ran the machine's own cluster."""
     machine = MachineSettings("m2", "127.0.0.2")
     own = JoinToken("abcdef", "a" * 26, authority_digest(pki_of(folder).ca.read_bytes()))
-    with pytest.raises(JoinError, match=r"belongs to another cluster.*qd uninstall"):
+    with pytest.raises(JoinError, match=r"belongs to another cluster.*--rejoin"):
         await continue_as(machine, folder, None, replace(own, authority="a" * 52))
     Pki.create(folder / "pki", force=True)
     assert await continue_as(machine, folder, None, own) == machine

@@ -13,10 +13,11 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.identity import user
 from controlplane.base.pki import Authority
+from controlplane.base.revocations import Revocations
 from controlplane.local.pki import Pki
 from controlplane.machine.backups import ClusterKeys
 from controlplane.machine.rotation import Rotation, RotationStep, follow_rotation, position_of
-from controlplane.machine.saved_keys import KeyEvidence, choose_keys
+from controlplane.machine.saved_keys import KeyEvidence, choose_keys, newest_keys
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.transport.tls import Reloader
 
@@ -58,3 +59,15 @@ async def test_all_machines_trust_each_other_at_every_moment(tmp_path, monkeypat
     assert [has_authority_key(tmp_path / one.name) for one in MACHINES] == [True, False, False]
     new_keys = ClusterKeys.of(MACHINES[0], tmp_path / "m1")
     assert choose_keys([new_keys, old_keys], KeyEvidence(old_keys.files["ca.crt"], {}), {}, "") == new_keys
+
+
+def test_the_restore_of_a_predecessor_keeps_the_rotations_and_revocations_of_its_successor():
+    old, new, foreign = (Authority.create(name, now_ms=10**12).pair.certificate.decode() for name in "abc")
+
+    def keys(authority, retired, revoked):
+        listed = Revocations({revoked: 1}).encode().decode()
+        return ClusterKeys({}, {"ca.crt": authority, "retired-authorities.pem": retired, "ca.crt.revoked": listed})
+
+    found = newest_keys(keys(old, "", "alice"), [keys(new, old, "bob"), keys(foreign, "", "carol")])
+    assert found.files["ca.crt"] == new
+    assert found.without_authority().revocations.generations.keys() == {"alice", "bob"}

@@ -80,7 +80,7 @@ def test_a_certificate_follows_the_machines_address(tmp_path: Path) -> None:
     assert "10.0.0.9" in read_certificate(certificate(tmp_path, moved, node).cert.read_bytes()).names
     (tmp_path / "pki" / "ca.key").unlink()
     assert certificate(tmp_path, moved, node).cert.is_file()
-    with pytest.raises(ConfigError, match="join again"):
+    with pytest.raises(ConfigError, match="--rejoin"):
         certificate(tmp_path, FOUNDER, node)
 
 
@@ -104,7 +104,7 @@ def test_one_command_at_a_time_watches_a_machine(tmp_path: Path) -> None:
 def test_a_replica_that_lost_its_data_does_not_come_back_as_who_it_was(tmp_path: Path) -> None:
     with (
         MachineProcesses(tmp_path, say=print) as running,
-        pytest.raises(ConfigError, match="qd member remove m1"),
+        pytest.raises(ConfigError, match="qd join ADDRESS --token"),
     ):
         running.start(replace(FOUNDER, started=True))
 
@@ -320,7 +320,7 @@ async def test_who_was_removed_is_told_so_and_not_started_again(tmp_path: Path) 
     with MachineProcesses(tmp_path, say=said.append) as running:
         running._start("replica", [sys.executable, "-c", f"import sys; sys.exit({words!r})"])
         running._started_s["replica"] -= 60
-        with pytest.raises(MachineRemovedError, match=f"to join again, first remove {tmp_path}$"):
+        with pytest.raises(MachineRemovedError, match=r"keeps this machine's volumes$"):
             await running.watch()
     assert not said
 

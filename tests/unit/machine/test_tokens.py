@@ -6,13 +6,21 @@ from typing import Any
 
 import pytest
 
+from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import Authority
 from controlplane.base.rand import SeededRand
+from controlplane.base.revocations import JOIN_TOKENS, Revocations
 from controlplane.client.etcd_client import Acknowledged, Outcome
+from controlplane.local.pki import Pki
+from controlplane.machine.kubeadm import _message
+from controlplane.machine.lost_machines import forget_loss, note_loss, was_lost
+from controlplane.machine.revoking import join_tokens, load_revocations, revoke_tokens, valid_tokens
 from controlplane.machine.tokens import NODE, PREFIX, REPLICA, JoinToken, JoinTokens, authority_digest
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from controlplane.transport.tls import Reloader, revoked_names_of
+from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
 
 AUTHORITY = Authority.create("one", now_ms=1_700_000_000_000).pair.certificate
 OTHER = Authority.create("other", now_ms=1_700_000_000_000).pair.certificate
@@ -134,3 +142,39 @@ async def test_each_wrong_letter_is_seen_before_anything_is_sent(tokens: JoinTok
 def test_the_digest_is_of_all_authorities_however_the_file_is_written() -> None:
     assert authority_digest(AUTHORITY) == authority_digest(b"a comment\n" + AUTHORITY.replace(b"\n", b"\r\n"))
     assert len({authority_digest(pem) for pem in (AUTHORITY, OTHER, AUTHORITY + OTHER)}) == 3
+
+
+@pytest.fixture
+def admin(tmp_path):
+    return FakeAdmin(FakeCluster(), tls=Reloader(Pki.create(tmp_path).admin))
+
+
+async def test_a_restore_revives_no_revoked_token(admin):
+    tokens = join_tokens(admin)
+    revoked, other = [await tokens.create(AUTHORITY, [REPLICA]) for _ in range(2)]
+    of_kubelet = BootstrapToken("abcdef", "a" * 16, None)
+    await admin.api.create(secret := _message(of_kubelet.manifest()))
+    snapshot = dict(admin.cluster.keys)
+    assert [await revoke_tokens(admin, one.id) for one in (revoked, of_kubelet)] == [True, True]
+    (await load_revocations(admin.store, admin.tls)).add_to(revoked_names_of(admin.tls.files.ca))  # as a replica does
+    admin.cluster.keys.clear()
+    admin.cluster.keys.update(snapshot)
+    await admin.api.create(secret)
+    assert await tokens.check(revoked) is None
+    assert [one.id for kind in await valid_tokens(admin) for one in kind] == [other.id]
+
+
+async def test_a_rotation_ends_only_earlier_tokens_whatever_the_clocks_say(admin):
+    earlier = await join_tokens(admin).create(AUTHORITY, [NODE])
+    admin.tls.learn(Revocations({JOIN_TOKENS: admin.clock.wall_ms() + 10**9}))
+    later = await join_tokens(admin).create(AUTHORITY, [NODE])
+    assert [bool(await join_tokens(admin).check(one)) for one in (earlier, later)] == [False, True]
+
+
+async def test_a_token_stands_for_a_loss_only_until_the_machine_runs_again(admin):
+    old, new = [await join_tokens(admin).create(AUTHORITY, [REPLICA]) for _ in range(2)]
+    await note_loss(admin.store, "m22", new.id)
+    await forget_loss(admin.store, "m2")
+    assert [await was_lost(admin.store, "m22", one.id) for one in (old, new)] == [False, True]
+    await forget_loss(admin.store, "m22")
+    assert not await was_lost(admin.store, "m22", new.id)

@@ -5,21 +5,24 @@ from __future__ import annotations
 import errno
 import shutil
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, StatusError
-from controlplane.client.members_client import MembersClient
+from controlplane.base.volume_notes import note_volume
 from controlplane.local.pki import Pki
 from controlplane.local.processes import ProcessError
 from controlplane.local.programs import environment
-from controlplane.machine import running, uninstall
+from controlplane.machine import removal, running, uninstall
 from controlplane.machine.backups import save_keys
+from controlplane.machine.hardware import HARDWARE_FILE, remember_computer
 from controlplane.machine.removed import MachineRemovedError
 from controlplane.machine.running import AGENT, REPLICA, MachineProcesses, processes_of
 from controlplane.machine.settings import MachineSettings
@@ -27,6 +30,7 @@ from controlplane.machine.unit import NAME, remove_unit, unit_text
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.raft.log import LogOwner
 from tests.unit.cli.commands import qd
+from tests.unit.machine.maintenance_support import FakeAdmin, FakeClient, FakeCluster
 
 MACHINE = MachineSettings("m1", "127.0.0.1", cluster_cidr="127.128.0.0/16")
 SLEEP = ["sleep", "600"]
@@ -44,7 +48,16 @@ class Timeless(SystemClock):
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def cluster(monkeypatch):
+    made = FakeCluster()
+    monkeypatch.setattr(removal, "ClusterAdmin", lambda _, tls, say: FakeAdmin(made, tls=tls, say=say))
+    monkeypatch.setattr(removal, "replica_statuses", AsyncMock(return_value={}))
+    monkeypatch.setattr("controlplane.cli.uninstall.GrpcClient", lambda *_, **__: nullcontext())
+    return made
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster) -> Path:
     """A machine with data. The network and the units of the host that runs the test are left alone."""
     monkeypatch.setattr(uninstall, "remove_network", lambda _folder, _machine: None)
     monkeypatch.setattr(uninstall, "remove_unit", partial(remove_unit, units=tmp_path, booted=tmp_path / "no-systemd"))
@@ -112,8 +125,8 @@ def test_a_replica_that_cannot_leave_its_cluster_keeps_its_data(folder: Path, mo
     async def no_quorum(_client: object) -> None:
         raise StatusError(Code.UNAVAILABLE, "no leader")
 
-    monkeypatch.setattr(MembersClient, "members", no_quorum)
-    replace(MACHINE, endpoints=("192.0.2.2:7410",)).save(folder)
+    monkeypatch.setattr(FakeClient, "members", no_quorum)
+    replace(MACHINE, endpoints=("127.0.0.1:1",)).save(folder)
     before = sorted(folder.rglob("*"))
     assert "cannot leave its cluster: no leader" in qd("uninstall", "--data-dir", str(folder), "--yes").output
     assert sorted(folder.rglob("*")) == before
@@ -124,21 +137,11 @@ def member(number: int, address: str) -> Member:
 
 
 @pytest.fixture
-def members(folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[Member]:
+def members(cluster, folder: Path, monkeypatch: pytest.MonkeyPatch) -> list[Member]:
     """The members of the cluster. The folder has the log of member 1, which is stopped."""
-    found: list[Member] = []
-
-    async def listed(_client: object) -> list[Member]:
-        return list(found)
-
-    async def remove(_client: object, member_id: int) -> None:
-        found[:] = [one for one in found if member_id != one.ID]
-
-    monkeypatch.setattr(MembersClient, "members", listed)
-    monkeypatch.setattr(MembersClient, "remove", remove)
     monkeypatch.setattr(uninstall, "identity_on_disk", lambda _disk: LogOwner(0xC1, 1))
     replace(MACHINE, node=False, endpoints=("127.0.0.1:1",)).save(folder)
-    return found
+    return cluster.members
 
 
 def test_a_replica_that_has_moved_leaves_and_its_successor_at_the_address_stays(
@@ -176,6 +179,29 @@ def test_with_force_the_commands_for_the_cluster_are_printed(folder: Path) -> No
     said = qd("uninstall", "--data-dir", str(folder), "--yes", "--force").output
     assert "qd member remove m1" in said
     assert "qd delete node m1" in said
+
+
+@pytest.mark.parametrize("option", ["--dry-run", "--yes"])
+def test_each_volume_is_named_with_its_claim_and_last_backup(folder, option):
+    """Regression: the command counted caches as volumes, and named none."""
+    for name in (".restic-cache", ".backup-indexes", "lost+found", "logs"):
+        (folder / "node/volumes" / name).mkdir()
+    note_volume(folder / "node", "data", claim="shop/db")
+    note_volume(folder / "node", "data", backup_ms=86_400_000)
+    said = qd("uninstall", "--data-dir", str(folder), option).output
+    assert "2 persistent volumes" in said
+    assert "data of the claim shop/db; last backup: 1970-01-02 00:00:00 UTC" in said
+    assert "logs of an unknown claim; last backup: none is known" in said
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_copy_of_the_disk_does_not_remove_its_silent_original(folder, members, is_copy):
+    members += [member(1, MACHINE.address), member(2, "127.0.0.2")]
+    remember_computer(folder, MACHINE.address)
+    if is_copy:
+        (folder / HARDWARE_FILE).write_text("02:00:5e:00:53:01")
+    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert [one.ID for one in members] == [1] * is_copy + [2]
 
 
 def private_keys(folder: Path) -> list[Path]:

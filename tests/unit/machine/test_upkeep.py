@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import cast
+from unittest.mock import AsyncMock
 
 import pytest
 import yaml
 
 from controlplane.base import identity
 from controlplane.base.pki import read_certificate
-from controlplane.cli import server, status
+from controlplane.cli import server
 from controlplane.cli.common import CliSettings
+from controlplane.cli.status import gather
 from controlplane.diagnosis.replicas import ReplicaAnswer
 from controlplane.local.pki import Pki
+from controlplane.machine import status
 from controlplane.machine.cluster import ClusterClient, JoinedReplica
 from controlplane.machine.running import MachineProcesses, certificate
 from controlplane.machine.settings import MachineSettings, pki_of
@@ -115,7 +118,8 @@ async def test_status_does_not_count_a_removed_replica(folder: Path, monkeypatch
 
     monkeypatch.setattr(status, "_ask", ask)
     monkeypatch.setattr(status, "_workload", workload)
-    found = await status.gather(CliSettings(folder=folder))
+    monkeypatch.setattr(status, "_maintenance", AsyncMock(return_value=[]))
+    found = await gather(CliSettings(folder=folder))
     assert (found.leader, [one.name for one in found.replicas]) == ("m1", ["m1"])
 
 

@@ -5,18 +5,21 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
+from controlplane.api.access.token_keys import ALGORITHM_KEY
 from controlplane.api.access.tokens import ServiceAccountTokens
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.service import add_services
 from controlplane.base.errors import Code
 from controlplane.base.identity import member
+from controlplane.base.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
@@ -226,3 +229,19 @@ async def test_a_token_with_padding_or_a_list_as_its_header_is_refused(tokens: S
         with pytest.raises(ApiError) as caught:
             await tokens.user_of(changed)
         assert caught.value.code is Code.UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("algorithm", [b"HS256", b"RS256"])
+async def test_a_restore_revives_no_revoked_signing_key(tokens, algorithm) -> None:
+    kv, own = tokens._store.kv, {"key": b"/quarterdeck/token-", "range_end": b"/quarterdeck/token."}
+    await kv.put(etcd.PutRequest(key=ALGORITHM_KEY, value=algorithm))
+    for generation in (9, 10):
+        stolen, _ = await tokens.issue("default", "robot", {})
+        assert await tokens.user_of(stolen)
+        snapshot = (await kv.range(etcd.RangeRequest(**own))).kvs
+        tokens.keys.revocations = partial(Revocations, {SIGNING_KEYS: generation})
+        assert await refused(tokens.user_of(stolen)) == "Unauthorized"
+        await kv.delete_range(etcd.DeleteRangeRequest(**own))
+        for one in snapshot:
+            await kv.put(etcd.PutRequest(key=one.key, value=one.value))
+        assert await refused(tokens.user_of(stolen)) == "Unauthorized"

@@ -10,57 +10,43 @@ import sys
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, cast
 
+import click
 import pytest
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.process import version
-from controlplane.cli import upgrade
-from controlplane.cli.common import CliSettings, CommandError
-from controlplane.cli.upgrade import _agent_alone, _Begun, _command_of, _Run, _try_programs
+from controlplane.diagnosis.maintenance import LOCK_KEY
+from controlplane.machine import programs, upgrade_steps
+from controlplane.machine.maintenance_lock import MaintenanceError
+from controlplane.machine.programs import command_of, try_programs
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import MachineSettings
 from controlplane.machine.upgrade import MachineState, UpgradeStep
+from controlplane.machine.upgrade_steps import UpgradeCaller, _agent_alone, _Begun, _Run
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.rest.discovery import release as kubernetes_release
 from tests.e2e.support import wait_until
 from tests.fakes.api import FakeApi
 from tests.unit.cli.commands import qd
 from tests.unit.local.support import script as executable
+from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
 from tests.unit.node.virtual import VirtualClock
 
 OLD, NEW = "0.0.1+aaaaaaaaaa", version()
 
 
-class Turn:
-    """An upgrade lock in a store that answers."""
-
-    def __init__(self, done: list[str], other: str | None) -> None:
-        self._done = done
-        self._other = other
-
-    async def take(self) -> str | None:
-        self._done.append("take")
-        return self._other
-
-    async def holder(self) -> str | None:
-        return self._other
-
-    async def keep(self) -> None:
-        await asyncio.Event().wait()
-
-    async def give_back(self) -> None:
-        self._done.append("give back")
+CALLER = UpgradeCaller("qd upgrade", 60, partial(click.echo, err=True), click.echo)
 
 
 class Run(_Run):
     """An upgrade in a cluster of three machines, whose state the test sets. The steps only record that they ran."""
 
-    def __init__(self, folder: Path, clock: VirtualClock, *, turn_of: str | None = None) -> None:
+    def __init__(self, folder: Path, clock: VirtualClock) -> None:
         self.done: list[str] = []
         self.parts = [
             MachineState("m1", OLD, OLD, leads=True),
@@ -69,9 +55,9 @@ class Run(_Run):
         ]
         self.stops_at: UpgradeStep | None = None
         self.pods: list[Pod] = []
-        nobody = cast(Any, None)
-        turn = cast(Any, Turn(self.done, turn_of))
-        super().__init__(folder, MachineSettings("m2", "10.0.0.2"), CliSettings(), nobody, nobody, turn, 60, clock)
+        self.cluster = FakeCluster()
+        self.cluster.clock = clock
+        super().__init__(folder, MachineSettings("m2", "127.0.0.2"), FakeAdmin(self.cluster, "m2"), CALLER)
 
     async def _look(self) -> tuple[list[MachineState], list[str]]:
         return self.parts, []
@@ -92,7 +78,8 @@ async def test_the_steps_are_done_in_one_turn_and_the_next_machine_is_named(
 ) -> None:
     run = Run(tmp_path, VirtualClock())
     await run.replica_and_agent(dry_run=False)
-    assert run.done == ["take", "TRY", "SNAPSHOT", "REPLACE", "WAIT", "give back"]
+    assert run.done == ["TRY", "SNAPSHOT", "REPLACE", "WAIT"]
+    assert LOCK_KEY not in run.cluster.keys
     assert capsys.readouterr().out == f"m2 runs {NEW}\nnext: m3, then m1 (the leader)\n"
 
 
@@ -115,9 +102,9 @@ async def test_a_kubelet_is_no_machine_to_upgrade(tmp_path: Path, monkeypatch: p
     await api.create(Node(metadata={"name": "k1", "annotations": of_kubelets}))
     await api.create(Node(metadata={"name": "m4"}))
     status = SimpleNamespace(replicas=[], findings=[], leader="")
-    monkeypatch.setattr(upgrade, "gather", lambda _: asyncio.sleep(0, status))
-    monkeypatch.setattr(run, "api", api)
-    monkeypatch.setattr(run, "members", SimpleNamespace(members=lambda: asyncio.sleep(0, [])))
+    monkeypatch.setattr(upgrade_steps, "read_status", lambda *_: asyncio.sleep(0, status))
+    monkeypatch.setattr(run.admin, "api", api)
+    monkeypatch.setattr(run.admin, "members", SimpleNamespace(members=lambda: asyncio.sleep(0, [])))
     parts, _ = await _Run._look(run)
     assert [part.name for part in parts] == ["m4"]
 
@@ -134,18 +121,20 @@ def test_of_the_snapshots_saved_before_upgrades_the_two_newest_stay(tmp_path: Pa
 
 
 async def test_a_dry_run_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    run = Run(tmp_path, VirtualClock(), turn_of="m3")
-    with pytest.raises(CommandError, match="m3 is being upgraded"):
+    run = Run(tmp_path, VirtualClock())
+    await run.admin.store.put(LOCK_KEY, b'{"machine": "m3"}')
+    with pytest.raises(MaintenanceError, match="an upgrade or a rotation on m3"):
         await run.replica_and_agent(dry_run=True)
     assert run.done == []
     assert capsys.readouterr().out.splitlines()[1].startswith("2. save a snapshot")
 
 
 async def test_another_machines_turn_is_left_to_it(tmp_path: Path) -> None:
-    run = Run(tmp_path, VirtualClock(), turn_of="m3")
-    with pytest.raises(CommandError, match="m3 is being upgraded"):
+    run = Run(tmp_path, VirtualClock())
+    await run.admin.store.put(LOCK_KEY, b'{"machine": "m3"}')
+    with pytest.raises(MaintenanceError, match="an upgrade or a rotation on m3"):
         await run.replica_and_agent(dry_run=False)
-    assert run.done == ["take"]
+    assert run.done == []
 
 
 async def test_what_passes_soon_is_waited_for_and_what_does_not_is_a_refusal(tmp_path: Path) -> None:
@@ -154,11 +143,11 @@ async def test_what_passes_soon_is_waited_for_and_what_does_not_is_a_refusal(tmp
     run.parts[2] = MachineState("m3", OLD, OLD, serves=False)
     running = asyncio.create_task(run.replica_and_agent(dry_run=False))
     await clock.run_for(5)
-    assert run.done == ["take"]
+    assert (run.done, LOCK_KEY in run.cluster.keys) == ([], True)
     await clock.run_for(20)
-    with pytest.raises(CommandError, match="replica m3 does not serve yet"):
+    with pytest.raises(MaintenanceError, match="replica m3 does not serve yet"):
         await running
-    assert run.done == ["take", "give back"]
+    assert (run.done, LOCK_KEY in run.cluster.keys) == ([], False)
 
 
 async def test_a_replica_that_fails_while_the_snapshot_is_saved_ends_the_upgrade(tmp_path: Path) -> None:
@@ -169,19 +158,19 @@ async def test_a_replica_that_fails_while_the_snapshot_is_saved_ends_the_upgrade
     run.parts[2] = MachineState("m3", OLD, OLD, serves=False)
     replacing = asyncio.create_task(_Run._do(run, UpgradeStep.REPLACE))
     await clock.run_for(20)
-    with pytest.raises(CommandError, match="nothing was changed:\n! replica m3 does not serve yet"):
+    with pytest.raises(MaintenanceError, match="nothing was changed:\n! replica m3 does not serve yet"):
         await replacing
 
 
 @pytest.mark.parametrize(
-    ("step", "said", "last"),
+    ("step", "said", "is_locked"),
     [
-        (UpgradeStep.SNAPSHOT, "still runs its old release", "give back"),
-        (UpgradeStep.WAIT, "run `qd upgrade` again", "WAIT"),
+        (UpgradeStep.SNAPSHOT, "still runs its old release", False),
+        (UpgradeStep.WAIT, "run `qd upgrade` again", True),
     ],
 )
 async def test_who_interrupts_it_is_told_what_is_so_and_the_turn_is_free_unless_a_replica_is_being_replaced(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], step: UpgradeStep, said: str, last: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], step: UpgradeStep, said: str, is_locked: bool
 ) -> None:
     """Regression: the next machine got the lock while the old replica here still looked healthy and was about to
     stop."""
@@ -193,7 +182,7 @@ async def test_who_interrupts_it_is_told_what_is_so_and_the_turn_is_free_unless_
     running.cancel()
     with pytest.raises(asyncio.CancelledError):
         await running
-    assert run.done[-1] == last
+    assert (LOCK_KEY in run.cluster.keys) == is_locked
     assert said in capsys.readouterr().err
 
 
@@ -203,7 +192,7 @@ async def test_a_release_that_does_not_start_is_told_with_its_last_words_and_the
     _Begun(OLD, ()).save(tmp_path / "upgrade.json")
     run = Run(tmp_path, VirtualClock())
     run.parts[1] = MachineState("m2", NEW, OLD, serves=False)
-    with pytest.raises(CommandError) as ended:
+    with pytest.raises(MaintenanceError) as ended:
         await _Run._wait(run)  # no process of the machine runs any more
     for said in (
         "`qd server` has ended",
@@ -225,7 +214,7 @@ async def test_waiting_for_a_machine_ends_with_what_it_lacks(
     await clock.run_for(10)
     run.parts[1] = MachineState("m2", NEW, NEW, ready=False)
     await clock.run_for(51)
-    with pytest.raises(CommandError, match="not done after 60 s: its node is not Ready"):
+    with pytest.raises(MaintenanceError, match="not done after 60 s: its node is not Ready"):
         await waiting
     assert capsys.readouterr().err == f"  its agent runs {OLD}\n  its node is not Ready\n"
 
@@ -245,7 +234,7 @@ async def test_a_pod_that_has_finished_is_not_waited_for(tmp_path: Path) -> None
 def test_who_cannot_go_on_as_the_new_release_is_not_told_to(tmp_path: Path) -> None:
     processes = processes_of(tmp_path)
     with pytest.raises(ConfigError, match="Start `qd server`"):
-        _command_of(tmp_path)
+        command_of(tmp_path)
     for script, said in (
         ("echo on; exec sleep 600", "still starting"),
         ("trap : USR1; echo on; while :; do sleep 1; done", "install the new release"),
@@ -254,7 +243,7 @@ def test_who_cannot_go_on_as_the_new_release_is_not_told_to(tmp_path: Path) -> N
         try:
             wait_until(lambda: processes.log_tail(COMMAND) == "on", 60)
             with pytest.raises(ConfigError, match=said):
-                _command_of(tmp_path)
+                command_of(tmp_path)
         finally:
             processes.signal(COMMAND, signal.SIGKILL)
             processes.wait_gone(COMMAND)
@@ -268,7 +257,7 @@ def test_a_python_that_was_found_on_path_runs_the_machine_as_well_as_another(tmp
     pid = processes.start(COMMAND, listens, env={"PATH": os.defpath}, cwd=tmp_path)
     try:
         wait_until(lambda: processes.log_tail(COMMAND) == "on", 60)
-        assert _command_of(tmp_path) == pid
+        assert command_of(tmp_path) == pid
     finally:
         processes.signal(COMMAND, signal.SIGKILL)
         processes.wait_gone(COMMAND)
@@ -278,11 +267,11 @@ async def test_a_release_that_lacks_something_is_found_out_before_anything_chang
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / "python"
-    program.write_text("#!/bin/sh\necho Traceback >&2\necho no module named $2 >&2\nexit 1\n")
+    program.write_text("#!/bin/sh\necho Traceback >&2\necho no module named $3 >&2\nexit 1\n")
     program.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(program))
     with pytest.raises(ConfigError, match="no module named node"):
-        await _try_programs(tmp_path, MachineSettings("n4", "10.0.0.4", replica=False))
+        await try_programs(tmp_path, MachineSettings("n4", "10.0.0.4", replica=False))
 
 
 async def test_a_release_that_hangs_is_told_as_one_that_does_not_start(
@@ -290,9 +279,9 @@ async def test_a_release_that_hangs_is_told_as_one_that_does_not_start(
 ) -> None:
     """Regression: the command ended with a traceback."""
     monkeypatch.setattr(sys, "executable", executable(tmp_path / "python", "exec sleep 60"))
-    monkeypatch.setattr(upgrade, "_TRY_S", 0.01)
+    monkeypatch.setattr(programs, "_TRY_S", 0.01)
     with pytest.raises(ConfigError, match=r"does not start .python -m node.: no answer within"):
-        await _try_programs(tmp_path, MachineSettings("n4", "10.0.0.4", replica=False))
+        await try_programs(tmp_path, MachineSettings("n4", "10.0.0.4", replica=False))
 
 
 def test_what_was_ready_before_outlives_the_command(tmp_path: Path) -> None:
@@ -328,17 +317,17 @@ async def test_a_machine_without_a_replica_comes_after_those_that_have_one(
         http_port(NEW) as new,
     ):  # fmt: skip
         monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{replica}")
-        monkeypatch.setattr(upgrade, "_ASK_S", 60.0)
+        monkeypatch.setattr(programs, "_ASK_S", 60.0)
         endpoints = (f"127.0.0.1:{replica - 1}", f"127.0.0.1:{upgraded - 1}")
         machine = MachineSettings("n4", "127.0.0.1", port=agent - 5, replica=False, endpoints=endpoints)
         with pytest.raises(
-            CommandError, match=f"must be upgraded first, and some do not run .*: 127.0.0.1:{replica} .0.0.1"
+            MaintenanceError, match=f"must be upgraded first, and some do not run .*: 127.0.0.1:{replica} .0.0.1"
         ) as refused:
-            await _agent_alone(tmp_path, machine, 60, dry_run=False)
+            await _agent_alone(tmp_path, machine, CALLER, dry_run=False)
         assert str(upgraded) not in str(refused.value)
-        await _agent_alone(tmp_path, replace(machine, endpoints=endpoints[1:]), 60, dry_run=True)
+        await _agent_alone(tmp_path, replace(machine, endpoints=endpoints[1:]), CALLER, dry_run=True)
         assert "the pods continue to run" in capsys.readouterr().out
-        await _agent_alone(tmp_path, replace(machine, port=new - 5), 60, dry_run=False)
+        await _agent_alone(tmp_path, replace(machine, port=new - 5), CALLER, dry_run=False)
         assert "nothing to do" in capsys.readouterr().out
 
 
@@ -346,3 +335,18 @@ def test_a_folder_without_a_machine_is_named(tmp_path: Path) -> None:
     result = qd("--folder", str(tmp_path), "upgrade")
     assert result.exit_code == 2
     assert f"{tmp_path} contains no machine of `qd server`" in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"replica_args": ("--no-such-flag",)},
+        {"node_args": ("--no-such-flag",)},
+        {"node_args": ("--no-such-flag",), "kubelet": True},
+    ],
+)
+async def test_an_unknown_flag_is_refused_before_a_restart(tmp_path, options):
+    machine = MachineSettings("m1", "127.0.0.1", cluster_cidr="127.128.0.0/16", replica="replica_args" in options)
+    with pytest.raises(ConfigError, match=r"No such option.*--no-such-flag"):
+        await try_programs(tmp_path, replace(machine, **options))
