@@ -143,7 +143,8 @@ def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     assert binding in machines.wait_said("m3", " --node")
     run(machines, "m3", restore)
     assert "was revoked" in attempt(machines, "m4", line.replace(*map(machines.hosts.address, ("m1", "m3")))).stderr
-    assert "add --rejoin" in attempt(machines, "m2", line := run(machines, "m3", "qd token create").strip()).stderr
+    line = run(machines, "m3", "qd token create").strip()
+    assert "add --rejoin" in attempt(machines, "m2", line).stderr
     machines.stop("m2")
     machines.type_line("m2", f"{line} --rejoin")
     wait_until(lambda: starts_on(machines, "m2") == 2, PATIENCE_S)

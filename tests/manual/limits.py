@@ -148,7 +148,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         "large gRPC messages that are arriving": f"{_size(shares._ARRIVING_BYTES_MAX)}, and a reserve of the same size",
     },
     "Nodes": {
-        "revoked names; a machine has two": revocations.REVOKED_NAMES_MAX,
+        "revoked names and join tokens; a machine has two names": revocations.REVOKED_NAMES_MAX,
         "bytes of a record in `/var/log/pods`; longer lines are split": terminal_helper._LINE_BYTES_MAX,
         "`exec` and `attach`": node_exec._OPEN_MAX,
         "`port-forward` connections": node_forward._CONNECTIONS_MAX,

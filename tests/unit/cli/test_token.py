@@ -19,6 +19,7 @@ from controlplane.transport.tls import Reloader
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.cli.commands import qd
 from tests.unit.machine.api_address_support import Store
+from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
 
 
 class Cluster:
@@ -49,12 +50,13 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
         resolve_endpoints=lambda: ["192.0.2.1:7410", "192.0.2.2:7410"],
         tls_files=lambda: admin,
         folder=tmp_path,
+        admin=lambda: FakeAdmin(FakeCluster()),
         credentials=lambda: Reloader(admin),
     )
     replaced: dict[str, Any] = {
         "settings_of": lambda _: settings,
         "_client": lambda _: nullcontext(made.store),
-        "_tokens": lambda _: SimpleNamespace(create=made.join_token),
+        "join_tokens": lambda _: SimpleNamespace(create=made.join_token),
         "_kubelet_tokens": lambda _: nullcontext(SimpleNamespace(create=made.kubelet_token)),
         "uncertified": made.uncertified,
     }
