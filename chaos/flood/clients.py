@@ -7,7 +7,6 @@ when it connects. Answers are counted but not parsed, so that the generator need
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import socket
 import ssl
@@ -25,6 +24,7 @@ from chaos.flood.simulated_agent import SimulatedAgent, hold_session
 from controlplane.base import identity
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import SystemClock
+from controlplane.base.key_loading import load_key_pair
 from controlplane.base.options import split_address
 from controlplane.base.pki import Authority
 from controlplane.client.etcd_client import prefix_end
@@ -232,9 +232,7 @@ def _tls_of_node(authority: str, name: str) -> ssl.SSLContext:
     pair = issuer.issue(identity.node(name), names=[name], now_ms=SystemClock().wall_ms(), days=1)
     tls = ssl.create_default_context(cafile=authority)
     tls.set_alpn_protocols(["h2"])
-    with open(os.memfd_create(name), "wb", buffering=0) as file:
-        file.write(pair.certificate + pair.key)
-        tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    load_key_pair(tls, pair.certificate + pair.key)
     return tls
 
 

@@ -10,7 +10,7 @@ the times of all failure detectors.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,
   ``http_forwarding``, ``peer_watch``.
 - Metrics: ``exposition``, ``plain_metrics``.
-- Certificates: ``pki``, ``identity``, ``revocations``; two machines with one name: ``duplicates``.
+- Certificates: ``pki``, ``identity``, ``revocations``, ``key_loading``; two machines with one name: ``duplicates``.
 - Data: ``encoding``, ``compression``, ``text``, ``markup``, ``regex``, ``yaml_limits``, ``byte_limited_cache``.
 - Files and other programs: ``directories``, ``private_files``, ``atomic_files``, ``preallocation``, ``programs``,
   ``tether``, ``restic``.

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.key_loading import load_key_pair
 from controlplane.base.text import TextError, read_text
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 
@@ -121,9 +122,7 @@ class StoreConfig:
             context.load_verify_locations(cadata=access.ca.decode())
             problem = "--store-cert and --store-key must be a certificate and its key, without a passphrase"
             if access.cert:
-                with open(os.memfd_create("store-key"), "wb", buffering=0) as file:  # OpenSSL reads only files
-                    file.write(access.cert + access.key)
-                    context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=b"")
+                load_key_pair(context, access.cert + access.key)
         except (OSError, ValueError) as error:
             raise ConfigError(f"{problem}: {error}") from error
         return context

@@ -9,10 +9,8 @@ creates both, stores the certificate with its key, and discards the key of the a
 from __future__ import annotations
 
 import json
-import os
 import ssl
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import quote
@@ -20,6 +18,7 @@ from urllib.parse import quote
 from controlplane.api.stored.objects import ObjectStore, kv_errors, put_op
 from controlplane.base.clock import Clock
 from controlplane.base.identity import user
+from controlplane.base.key_loading import load_key_pair
 from controlplane.base.pki import CA_DAYS, Authority
 from controlplane.kube.users import UserInfo
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
@@ -54,22 +53,8 @@ class FrontProxyCertificate:
         return {f"requestheader-{name}": value for name, value in settings.items()}
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Make a TLS context present this certificate. Python loads keys only from paths, so this passes the key
-        through a pipe and keeps it off the disk."""
-        pem = self.client.encode()
-        with _piped(pem) as certificate, _piped(pem) as key:
-            context.load_cert_chain(certificate, key)
-
-
-@contextmanager
-def _piped(data: bytes) -> Iterator[str]:
-    """Yield a path from which the data can be read once. Data that does not fit into a pipe is cut off."""
-    reading, writing = os.pipe()
-    with open(reading, "rb"):
-        with open(writing, "wb", buffering=0) as pipe:
-            os.set_blocking(writing, False)
-            pipe.write(data)
-        yield f"/dev/fd/{reading}"
+        """Make a TLS context present this certificate."""
+        load_key_pair(context, self.client.encode())
 
 
 class FrontProxy:

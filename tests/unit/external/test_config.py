@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.errors import ConfigError
+from controlplane.base.pki import Authority
 from controlplane.external.config import PASSWORD_VARIABLE, StoreConfig, read_password
 
 
@@ -63,3 +64,12 @@ def test_the_password_comes_from_a_file_or_the_environment(tmp_path: Path, monke
     assert read_password(None) == "other"
     with pytest.raises(ConfigError, match="--store-password-file"):
         read_password(tmp_path / "none")
+
+
+def test_a_client_certificate_is_loaded_without_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: ``--store-cert`` raised AttributeError with conda-forge's Python."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    pair, other = (Authority.create(name, now_ms=10**12).pair for name in "ab")
+    assert StoreConfig(("a:2379",), pair.certificate, pair.certificate, pair.key).tls_context() is not None
+    with pytest.raises(ConfigError, match="a certificate and its key"):
+        StoreConfig(("a:2379",), pair.certificate, pair.certificate, other.key).tls_context()
