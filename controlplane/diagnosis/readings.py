@@ -10,7 +10,7 @@ from prometheus_client import Metric
 
 from controlplane.diagnosis.finding import ClusterFinding
 
-__all__ = ["METRICS", "PERIOD_S", "READINGS_KEPT", "Reading", "of_link", "of_readings", "reading_of"]
+__all__ = ["EXPIRY_DAYS", "METRICS", "PERIOD_S", "READINGS_KEPT", "Reading", "of_link", "of_readings", "reading_of"]
 
 #: A series, as its name and the value of its only label → its value.
 Reading = Mapping[tuple[str, str], float]
@@ -35,7 +35,7 @@ _RESERVE: Final = "quarterdeck_disk_reserve_bytes"
 METRICS: Final = (_SIZE, _QUOTA, _EXPIRY, _RELOADS, _LAG, _DROPPED, _DIFFERENCES, _BRAKE, _DISK_FULL, _RESERVE)
 
 _FULL_SHARE: Final = 0.8
-_EXPIRY_DAYS: Final = 14
+EXPIRY_DAYS: Final = 14
 #: A replica is slow if more than this share of its timers is later than a bucket of the histogram.
 _LATE_SHARE, _LATE_S = 0.2, "0.25"
 _ROUND_TRIP_S_MIN: Final = 0.1
@@ -88,7 +88,7 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         ("leaf", f"the certificate of {name}", "Run `qd certs renew`"),
         ("ca", "the certificate authority", "Run `qd certs rotate`, or without machines `qd certs init --force`"),
     ):
-        if (_EXPIRY, label) in now and (days := (now[_EXPIRY, label] - now_s) / 86_400) < _EXPIRY_DAYS:
+        if (_EXPIRY, label) in now and (days := (now[_EXPIRY, label] - now_s) / 86_400) < EXPIRY_DAYS:
             when = f"expires in {days:.0f} days" if days > 0 else "has expired"
             yield ClusterFinding("certificate_expires", f"{whose} {when}", remedy)
 

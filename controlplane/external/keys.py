@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
+from controlplane.base.errors import Code, StatusError
 from controlplane.client.fenced import LEADER_KEY, MANAGER_KEY
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.auth import OWN_PREFIXES
@@ -64,6 +65,25 @@ async def count_keys(kv: KVStore, ranges: Iterable[tuple[bytes, bytes]]) -> int:
     return sum(
         [(await kv.range(e.RangeRequest(key=low, range_end=high, count_only=True))).count for low, high in ranges]
     )
+
+
+async def check_permissions(kv: KVStore) -> None:
+    """Raise StatusError unless etcd's user may read and write every key of the cluster.
+
+    etcd checks the permissions for both branches of a transaction, and a deletion is the only write to a whole range.
+    Invariant: nothing is deleted, because a transaction without comparisons never takes the branch ``failure``.
+    """
+    for low, high in OWN_RANGES:
+        request = e.TxnRequest()
+        request.failure.add(request_range=e.RangeRequest(key=low, range_end=high))
+        request.failure.add(request_delete_range=e.DeleteRangeRequest(key=low, range_end=high))
+        try:
+            await kv.txn(request)
+        except StatusError as error:
+            if error.code is not Code.PERMISSION_DENIED:
+                raise
+            grant = f"etcdctl role grant-permission --prefix=true ROLE readwrite {low.decode()}"
+            raise StatusError(error.code, f"etcd's user lacks a permission: run `{grant}`") from error
 
 
 async def own_pages(kv: KVStore, revision: int = 0) -> AsyncIterator[e.RangeResponse]:

@@ -9,4 +9,6 @@
 
 Invariant: the two stores never both acknowledge writes, and the store in use has every acknowledged write. This holds
 whenever any process is killed. The old store's data is never deleted.
+
+A move to the etcd in use only replaces the credentials. ``expiry`` says when that is due.
 """

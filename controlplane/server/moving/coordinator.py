@@ -13,7 +13,15 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
 from controlplane.external.continuity import record_in
-from controlplane.external.keys import MEMBERS_PREFIX, MOVE_KEY, OWN_RANGES, RECORD_KEY, STORE_PREFIX, count_keys
+from controlplane.external.keys import (
+    MEMBERS_PREFIX,
+    MOVE_KEY,
+    OWN_RANGES,
+    RECORD_KEY,
+    STORE_PREFIX,
+    check_permissions,
+    count_keys,
+)
 from controlplane.external.kv import RemoteKV
 from controlplane.external.leadership import ReplicaLease
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -64,6 +72,8 @@ class StoreMove:
 
     async def run(self) -> None:
         """Raises StatusError. The cluster has moved all the same if the last step took effect."""
+        if self._to_etcd:
+            await check_permissions(self._etcd)
         answer = await self._etcd.range(e.RangeRequest(key=RECORD_KEY))
         record, written_at = record_in(answer)
         self._move.etcd_id = answer.header.cluster_id

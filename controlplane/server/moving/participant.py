@@ -24,6 +24,7 @@ from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.quarterdeck.internal.v1.peers_pb2 import RosterEntry
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess, MoveStep, PendingMove, SavedStore, StoreSeed
 from controlplane.server.backend import Backend
+from controlplane.server.moving.expiry import expiry_findings
 from controlplane.server.moving.saved import load_store, save_store, seed_folder
 from controlplane.store.kv import MOVING_CAUSE, MOVING_TEXT
 
@@ -81,6 +82,8 @@ class MoveParticipant:
         if self._is_frozen.is_set():
             remedy = f"Only etcd knows the outcome, so it must answer: {self._failure}" if self._failure else "Wait"
             yield ClusterFinding(MOVING_CAUSE, MOVING_TEXT, remedy, critical=bool(self._failure), blocks_upgrade=True)
+        if self._backend.etcd is not None:
+            yield from expiry_findings(self._config.name, self._backend.etcd, self._clock.wall_ms() / 1000)
 
     async def run(self) -> None:
         """Follow the decision of each move. Raises StoreChangedError after a commit, and ConfigError."""
