@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.failure_timings import HUNG_S
-from controlplane.kube.objects import BAD_DISK
+from controlplane.kube.objects import BAD_DISK, HUNG_DISK
 
 __all__ = ["DiskCheck"]
 
@@ -29,7 +29,9 @@ _SLOW_TESTS, _SLOW_S, _SHORT_PAUSE_S = 5, 0.3, 0.2
 _WRITE_EVERY: Final = 30
 _BLOCK: Final = bytes(4096)
 #: The errors that say something about the disk, and not about this process or the free space.
-_FAILURES: Final = frozenset({errno.EROFS, errno.EIO, errno.ENXIO, errno.ENODEV, errno.ESTALE, errno.EBADMSG})
+_FAILURES: Final = frozenset(
+    {errno.EROFS, errno.EIO, errno.ENXIO, errno.ENODEV, errno.ESTALE, errno.EBADMSG, errno.EUCLEAN}
+)
 #: The interval at which waiting connections are answered, and the time for a client to send its request.
 _ACCEPT_S: Final = 0.2
 
@@ -70,7 +72,7 @@ class DiskCheck:
                 test.join((HUNG_S - _SLOW_S) / 2)
             if test.is_alive():
                 self._is_late = True
-                self.trouble = f"{BAD_DISK}: {self._folder} has not answered for {HUNG_S:g} s"
+                self.trouble = f"{BAD_DISK}: {self._folder} {HUNG_DISK} {HUNG_S:g} s"
             while test.is_alive() and not self._stopped.wait(_ACCEPT_S):
                 self._answer(listener)
             if self._stopped.wait(_SHORT_PAUSE_S if 0 < self._slow_tests < _SLOW_TESTS else _PAUSE_S):
@@ -86,7 +88,10 @@ class DiskCheck:
                 os.pread(file.fileno(), len(_BLOCK), 0)
             self.trouble = self.trouble if self._is_late else ""
         except OSError as error:
-            self.trouble = f"{BAD_DISK}: {self._folder}: {error.strerror}" if error.errno in _FAILURES else ""
+            if error.errno in _FAILURES:
+                self.trouble = f"{BAD_DISK}: {self._folder}: {error.strerror}"
+            elif error.errno in (errno.ENOSPC, errno.EDQUOT) and not self._is_late:  # other errors prove no recovery
+                self.trouble = ""
         if self.trouble != before:
             log.warning("event=disk_tested trouble=%r", self.trouble)
 

@@ -7,7 +7,8 @@ together with the taint. A new leader starts counting again.
 
 Pods stay for 300 s on a node that is not ready but whose agent is heard, because new pods get a toleration for that
 time. Pods from earlier releases have no such toleration, but are treated in the same way. If the node's disk has
-failed, the pods that would leave a dead node at once leave after some seconds.
+failed, the pods that would leave a dead node at once leave after some seconds. But a disk that only hangs may recover,
+so it keeps the pods with an ``emptyDir``, whose files an eviction would delete.
 
 Pods also stay for 300 s on a node whose kubelet is unreachable, as in Kubernetes. The default toleration of 0 s for
 that taint is meant for agents.
@@ -27,6 +28,7 @@ from controlplane.controllers.indexes import BY_NODE
 from controlplane.controllers.nodes.nodelifecycle_decide import NOT_READY_TAINT, UNREACHABLE_TAINT, stays_s
 from controlplane.kube.node_selection import selects_node
 from controlplane.kube.objects import (
+    HUNG_DISK,
     OUT_OF_SERVICE,
     node_has_bad_disk,
     node_is_silent,
@@ -105,6 +107,9 @@ class TaintEviction(Controller):
     def _stays_s(self, pod: Pod, taint: TaintKey) -> float:
         tolerated_s, node = patient_toleration_s(pod.spec.tolerations, taint), self._nodes.get(pod.spec.nodeName)
         if node is None or (taint[0], taint[2]) != NOT_READY_TAINT or not node_has_bad_disk(node):
+            return tolerated_s
+        only_hangs = any(HUNG_DISK in one.message for one in node.status.conditions if one.type == "Ready")
+        if only_hangs and any(volume.volumeSource.HasField("emptyDir") for volume in pod.spec.volumes):
             return tolerated_s
         others = (one for one in self._nodes.list() if one is not node)
         is_stateless = not stays_s(pod, lambda _: any(selects_node(pod.spec, one) for one in others))

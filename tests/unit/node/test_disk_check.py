@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import threading
+from unittest.mock import Mock
 
 import pytest
 
@@ -76,3 +77,14 @@ def test_a_slow_disk_is_a_problem_of_the_node_while_it_lasts(check, monkeypatch)
     monkeypatch.setattr("node.disk_check._SLOW_S", 4.0)
     is_quick.set()
     wait_until(lambda: not check.is_slow, 60)
+
+
+@pytest.mark.parametrize(
+    ("codes", "has_failed"), [([errno.EUCLEAN], True), ([errno.EIO, errno.EMFILE], True), ([errno.EMFILE], False)]
+)
+def test_corruption_is_a_failure_and_an_error_of_the_process_changes_nothing(tmp_path, monkeypatch, codes, has_failed):
+    check = DiskCheck(tmp_path)
+    for code in codes:
+        monkeypatch.setattr(os, "fdatasync", Mock(side_effect=OSError(code, os.strerror(code))))
+        check._test(writes=True)
+    assert bool(check.trouble) == has_failed

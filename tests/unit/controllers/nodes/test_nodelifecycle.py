@@ -151,6 +151,24 @@ async def test_a_node_with_a_failed_disk_loses_its_stateless_pods_unless_most_no
             assert [pod.metadata.name for pod in pods if pod.metadata.HasField("deletionTimestamp")] == expected
 
 
+@pytest.mark.parametrize(("why", "at_once"), [("has not answered for 5 s", {"web"}), ("I/O error", {"web", "cache"})])
+async def test_a_pod_with_an_empty_dir_waits_five_minutes_for_a_disk_that_only_hangs(why, at_once) -> None:
+    async with ship() as s:
+        agents, eviction = await s.agents(3), TaintEviction(s.lifecycles[0].env)
+        web = await s.rig.bound_pod("web", "n0")
+        cache = Pod(metadata={"name": "cache", "namespace": "default"}, spec=web.spec)
+        cache.metadata.ownerReferences.extend(web.metadata.ownerReferences)
+        cache.spec.volumes.add(name="files", volumeSource={"emptyDir": {}})
+        await s.rig.client.create(cache)
+        agents[0].not_ready = f"{BAD_DISK}: /data {why}"
+        for seconds in (1.0, 11.0):
+            await s.pass_time(seconds, *agents)
+            next_eviction_s = await eviction.reconcile("n0")
+        pods = (await s.rig.client.list(Pod)).items
+        assert {pod.metadata.name for pod in pods if pod.metadata.HasField("deletionTimestamp")} == at_once
+        assert next_eviction_s == (None if "cache" in at_once else pytest.approx(289, abs=1))
+
+
 async def test_no_taint_drives_pods_away_that_a_replica_of_an_earlier_release_would_evict_at_once() -> None:
     async with ship() as s:
         agents = await s.agents(3)
