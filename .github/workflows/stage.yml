@@ -16,6 +16,10 @@ jobs:
       # containerd cannot mount overlays on the container's own overlay, so /tmp is a volume.
       options: --privileged --init --volume /tmp
     steps:
+      - name: Allow user namespaces without root, which the runner's AppArmor restricts even in this container
+        run: |
+          setting=/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+          if [ -e "$setting" ]; then echo 0 > "$setting"; fi
       - run: apt-get update && apt-get install -y --no-install-recommends bzip2 ca-certificates git make python3
       - uses: actions/checkout@v4
         with:
