@@ -29,11 +29,13 @@ _HELD_BYTES_MAX = 256 * 1024
 _ROTATION_S, _BURST_FACTOR = 10.0, 10
 #: A disk is nearly full if it has less room than this, and than a tenth of its size.
 _SPARE_BYTES = 64 * 1024 * 1024
+#: The interval at which the helper of a silent container checks that.
+_ROOM_CHECK_MS = 60_000
 
 
 class CriLogCopy:
     """Writes a log for collectors. A rotation renames the file to ``NAME.1``, and so deletes only the previous one.
-    On a nearly full disk, the file starts anew. The container's own log keeps these lines."""
+    On a nearly full disk, both files give their room back. The container's own log keeps these lines."""
 
     def __init__(self, path: str, bytes_max: int) -> None:
         self._path, self._bytes_max = path, bytes_max
@@ -62,14 +64,28 @@ class CriLogCopy:
         except OSError:
             return  # the disk is full or read-only; the container keeps running, and its log has these lines
 
+    def check_room(self) -> None:
+        """Give the room back if the disk is nearly full, without creating a file."""
+        try:
+            with open(os.open(self._path, os.O_WRONLY | os.O_NOFOLLOW), "wb") as file:
+                self._empty_if_disk_is_full(file.fileno())
+        except OSError:
+            return  # the copy was deleted, or the disk is read-only
+
+    def _empty_if_disk_is_full(self, file: int) -> None:
+        """``/var/log`` may be small, and the machine's own logs need it."""
+        disk = os.fstatvfs(file)
+        if disk.f_bavail < disk.f_blocks // 10 and disk.f_bavail * disk.f_frsize < _SPARE_BYTES:
+            os.ftruncate(file, 0)
+            if os.path.lexists(rotated := f"{self._path}.1"):
+                os.unlink(rotated)
+
     def _append(self, data: bytes) -> None:
         os.makedirs(os.path.dirname(self._path), exist_ok=True)  # /var/log may have been emptied
         file = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o640)
         try:
+            self._empty_if_disk_is_full(file)
             size = os.fstat(file).st_size
-            disk = os.fstatvfs(file)
-            if disk.f_bavail < disk.f_blocks // 10 and disk.f_bavail * disk.f_frsize < _SPARE_BYTES:
-                os.ftruncate(file, size := 0)  # /var/log may be small, and the machine's own logs need it
             is_due = time.monotonic() - self._rotated_s >= _ROTATION_S
             if data and size > self._bytes_max * (1 if is_due else _BURST_FACTOR):
                 os.replace(self._path, f"{self._path}.1")
@@ -94,7 +110,10 @@ def main() -> None:
             poll.register(descriptor, select.POLLIN | (select.POLLOUT if typed else 0))
         if takes_input and not typed:
             poll.register(0, select.POLLIN)
-        if 0 in dict(poll.poll()):
+        ready = dict(poll.poll(_ROOM_CHECK_MS if copy else None))
+        if copy and not ready:
+            copy.check_room()
+        if 0 in ready:
             typed = os.read(0, _INPUT_BYTES)
             takes_input = bool(typed)
         try:

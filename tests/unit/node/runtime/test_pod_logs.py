@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import shutil
+import threading
 from datetime import datetime
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ from node.runtime import procs, terminal_helper
 from node.runtime.base import ContainerConfig, SandboxConfig
 from node.runtime.process import ProcessRuntime
 from node.runtime.terminal_helper import CriLogCopy
+from tests.e2e.support import wait_until
 
 POD = Pod(metadata={"namespace": "shop", "name": "web", "uid": "u1"})
 COPY = "log/pods/shop_web_u1/main/0.log"
@@ -173,6 +175,25 @@ def test_waiting_lines_of_the_other_stream_do_not_split_a_line_of_the_log(monkey
 def test_a_copy_gives_its_room_back_on_a_nearly_full_disk(tmp_path, monkeypatch) -> None:
     copy = CriLogCopy(str(tmp_path / "0.log"), 10**6)
     copy.add(b"stdout", b"old\n")
+    (tmp_path / "0.log.1").write_text("older")
     monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_bavail=5, f_blocks=100, f_frsize=4096))
     copy.add(b"stdout", b"new\n")
     assert (tmp_path / "0.log").read_text().split()[1:] == ["stdout", "F", "new"]
+    assert not (tmp_path / "0.log.1").exists()
+
+
+def test_the_copy_of_a_silent_container_also_gives_its_room_back(tmp_path, monkeypatch) -> None:
+    reading, writing = os.pipe()
+    for name in ("0.log", "0.log.1"):
+        (tmp_path / name).write_text("old")
+    monkeypatch.setattr("sys.argv", ["helper", str(reading), str(tmp_path / "0.log"), "100"])
+    monkeypatch.setattr(terminal_helper, "_ROOM_CHECK_MS", 1)
+    monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_bavail=5, f_blocks=100, f_frsize=4096))
+    helper = threading.Thread(target=terminal_helper.main)
+    helper.start()
+    try:
+        wait_until(lambda: not (tmp_path / "0.log.1").exists() and not (tmp_path / "0.log").read_text(), 60)
+    finally:
+        os.close(writing)
+        helper.join()
+        os.close(reading)
