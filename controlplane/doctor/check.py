@@ -78,6 +78,7 @@ class MachineRole:
         is_running: whether its processes run.
         replicas: the client ports of the other replicas.
         planned_address: the address that a machine will get when it is created.
+        node_args: the further flags of its agent.
     """
 
     folder: Path
@@ -90,6 +91,7 @@ class MachineRole:
     is_running: bool = False
     replicas: Sequence[str] = ()
     planned_address: str = ""
+    node_args: Sequence[str] = ()
 
 
 def install_command(package: str, host: Host) -> str:

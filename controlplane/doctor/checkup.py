@@ -11,9 +11,10 @@ from typing import Any
 from controlplane.base.errors import ConfigError
 from controlplane.doctor import clock, firewall, network, system
 from controlplane.doctor.check import CheckReport, Host, MachineRole
+from controlplane.doctor.membership import membership
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import COMMAND, processes_of
-from controlplane.machine.settings import PORT, MachineSettings, own_address
+from controlplane.machine.settings import PORT, MachineSettings, flag_value, own_address
 
 __all__ = ["check_up", "role_of_machine", "warn_about_machine", "warnings"]
 
@@ -28,14 +29,16 @@ def role_of_machine(folder: Path, options: Mapping[str, Any]) -> MachineRole:
         address = options.get("address") or own_address()
         pods = options.get("cluster_cidr") or default_pods(address)
         role = MachineRole(
-            folder, node=options.get("node", True), port=options.get("port", PORT), pods=pods, planned_address=address
-        )
+            folder, node=options.get("node", True) and not options.get("kubelet"), port=options.get("port", PORT),
+            pods=pods, planned_address=address,
+        )  # fmt: skip
     else:
         role = MachineRole(
             folder, replica=machine.replica, node=machine.node and not machine.kubelet, address=machine.address,
             port=machine.port, pods=machine.cluster_cidr, replicas=machine.endpoints,
-            is_running=processes_of(folder).pid(COMMAND) is not None,
+            is_running=processes_of(folder).pid(COMMAND) is not None, node_args=machine.node_args,
         )  # fmt: skip
+    role = replace(role, node_args=options.get("node_args") or role.node_args)
     return replace(role, pods="") if is_loopback(role.pods) else role
 
 
@@ -46,15 +49,20 @@ def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Ite
         is_starting: leave out the checks whose problems the start solves or reports itself.
     """
     has_peers = not role.is_local and not is_loopback(role.address)
+    has_joined = not role.is_local and not role.planned_address
+    uses_cri = flag_value(role.node_args, "--runtime") == "cri"  # its CNI network may have a bridge of any name
     checks: list[tuple[str, _Check, bool]] = [
         ("user namespaces", system.user_namespaces, role.node),
         ("uidmap", system.uidmap, role.node),
         ("control groups", system.control_groups, role.node),
         ("open files", system.open_files, True),
+        ("pod logs", system.pod_logs, role.node and (has_peers or uses_cri)),
         ("forwarding", network.forwarding, not role.is_local),
         ("firewall", firewall.rules, has_peers),
         ("ports", network.ports, not role.is_local and not is_starting),
+        ("membership", membership, has_joined and not is_starting),
         ("replicas", network.replicas, bool(role.replicas) and not is_starting),
+        ("pod range", network.pod_range, has_joined and bool(role.pods) and role.node and not uses_cri),
         ("pod network", network.pod_network, bool(role.pods) and role.is_running and not is_starting),
         ("clock", clock.wall_clock, True),
         ("certificates", clock.certificates, not is_starting),
@@ -62,10 +70,14 @@ def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Ite
     ]
     if is_starting:
         role = replace(role, is_running=False, replicas=())
+    misleading: tuple[str, ...] = ()
     for name, check, applies in checks:
-        if applies:
+        if applies and name not in misleading:
             try:
-                yield name, check(role, host)
+                report = check(role, host)
+                if check is membership and report.defects:
+                    misleading = ("replicas", "certificates")  # they see only open ports and valid dates
+                yield name, report
             except (ConfigError, OSError, ValueError, subprocess.TimeoutExpired) as error:
                 yield (
                     name,

@@ -13,9 +13,11 @@ import psutil
 
 from controlplane.base.options import split_address
 from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
+from controlplane.machine.requirements import HostFacts
+from controlplane.machine.routes import OVERLAP_ADVICE
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 
-__all__ = ["TCP_PORTS", "UDP_PORTS", "forwarding", "pod_network", "ports", "replicas"]
+__all__ = ["TCP_PORTS", "UDP_PORTS", "forwarding", "pod_network", "pod_range", "ports", "replicas"]
 
 #: How many consecutive ports a machine has.
 TCP_PORTS, UDP_PORTS = 6, 2
@@ -57,6 +59,13 @@ def pod_network(role: MachineRole, host: Host) -> CheckReport:
     if problem := MachineNetwork(role.folder / "node" / STATE_FOLDER).recorded_problem():
         return CheckReport.bad(problem, "qd status  # shows which other machines have the problem")
     return CheckReport("the probes of other nodes have found no problem")
+
+
+def pod_range(role: MachineRole, host: Host) -> CheckReport:
+    """Check that the machine has not gained a network in the range of the pods since it joined."""
+    if taken := HostFacts.inspect().overlap(role.pods):
+        return CheckReport.bad(f"this machine's network {taken} overlaps the pods' range {role.pods}", OVERLAP_ADVICE)
+    return CheckReport(f"no other network of this machine uses {role.pods}")
 
 
 # -- ports ------------------------------------------------------------------------------------------------------------

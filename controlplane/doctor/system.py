@@ -18,9 +18,10 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.limits import MIB
 from controlplane.base.user_namespaces import find_obstacle
 from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, install_command
+from controlplane.machine.settings import flag_value
 from controlplane.network.commands import NetworkError
 
-__all__ = ["control_groups", "disk", "open_files", "sync_times_s", "uidmap", "user_namespaces"]
+__all__ = ["control_groups", "disk", "open_files", "pod_logs", "sync_times_s", "uidmap", "user_namespaces"]
 
 _OPEN_FILES_MIN: Final = 16_384
 _FIRST_SUBORDINATE_ID: Final = 100_000
@@ -29,6 +30,7 @@ _CONTROLLERS: Final = ("memory", "cpu")
 _SYNC_S_MAX: Final = 0.010
 _SYNCS_MAX, _SYNCS_S_MAX = 25, 0.5
 _FREE_BYTES_MIN: Final = 1024 * MIB
+_KUBELET_LOGS: Final = Path("/var/log/pods")
 
 
 def user_namespaces(role: MachineRole, host: Host) -> CheckReport:
@@ -62,6 +64,17 @@ def uidmap(role: MachineRole, host: Host) -> CheckReport:
     span = f"{first}-{first + subordinate_ids.ID_MAX}"
     fix = f'sudo usermod --add-subuids {span} --add-subgids {span} "$(id -un)"'
     return CheckReport.bad(f"this user has no subordinate IDs: {effect}", fix)
+
+
+def pod_logs(role: MachineRole, host: Host) -> CheckReport:
+    """Check that no kubelet shares the directory of container logs. Its socket shows it even inside k3s."""
+    directory = Path(flag_value(role.node_args, "--pod-logs-dir") or _KUBELET_LOGS)
+    if directory == _KUBELET_LOGS and "/device-plugins/kubelet.sock" in host.read("/proc/net/unix"):
+        return CheckReport.bad(
+            f"a kubelet runs on this machine, and deletes the logs of this cluster's pods in {directory}",
+            "add --node-arg=--pod-logs-dir=/var/log/quarterdeck/pods to `qd server` or `qd join`, or stop that kubelet",
+        )
+    return CheckReport("no kubelet deletes them")
 
 
 def control_groups(role: MachineRole, host: Host) -> CheckReport:

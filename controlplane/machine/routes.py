@@ -35,6 +35,7 @@ from controlplane.transport.tls import Reloader
 
 __all__ = [
     "LOOPBACK_PODS",
+    "OVERLAP_ADVICE",
     "call_stand_in",
     "check_tunnel",
     "default_pods",
@@ -51,6 +52,12 @@ __all__ = [
 #: have private addresses. No network uses the last range.
 _POD_RANGES: Final = ("10.42.0.0/16", "172.29.0.0/16", "240.42.0.0/16")
 LOOPBACK_PODS: Final = "127.128.0.0/16"
+#: NetworkManager's shared connections and k3s also use the first range by default.
+OVERLAP_ADVICE: Final = (
+    "move that network, or create the cluster with another --cluster-cidr. For a hotspot or shared connection of "
+    "NetworkManager, run `nmcli connection modify NAME ipv4.addresses 192.168.142.1/24` and `nmcli connection up "
+    "NAME` on the machine that shares it. If the network belongs to k3s, disable k3s and reboot"
+)
 _TIMEOUT_S: Final = 5.0
 _LOOK_S: Final = 1.0
 _CAP_NET_ADMIN: Final = 1 << 12

@@ -4,8 +4,9 @@ The pod's directory in the agent's state directory contains a link to the logs. 
 ``/var/log``, the logs are only in the state directory. This is also the case for pods that an earlier release has
 started. The default runtime always has its logs there, and ``terminal_helper`` writes a copy for collectors.
 
-A kubelet or another agent may use the same directories. So this module deletes only a directory to which the state
-directory has a link, and the links that lead into that directory.
+Another agent may use the same directories. So this module deletes only a directory to which the state directory has a
+link, and the links that lead into that directory. A kubelet deletes the directories of all pods that it does not know,
+so ``qd doctor`` warns of one.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ import socket
 import threading
 from collections.abc import Mapping
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from ipaddress import IPv4Network
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from controlplane.base.user_namespaces import explain
 from controlplane.doctor import checkup, clock, firewall, network, system
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.local.pki import Pki
+from controlplane.machine.requirements import HostFacts
+from controlplane.machine.settings import MachineSettings
 from controlplane.network.commands import NetworkError
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 
@@ -249,3 +252,29 @@ def test_a_closed_kubelet_port_gets_advice_and_passes_the_check(tmp_path: Path, 
     report = firewall.rules(MachineRole(tmp_path, address="10.0.0.5"), machine)
     assert not report.defects
     assert ("ufw allow from 10.0.0.0/24 to any port 10250 proto tcp" in report.note) == ("10250" not in ports)
+
+
+@pytest.mark.parametrize(
+    ("listener", "options", "warns"),
+    [
+        ("/var/lib/kubelet/device-plugins/kubelet.sock", {}, True),
+        ("/var/lib/kubelet/device-plugins/kubelet.sock", {"node_args": ["--pod-logs-dir=/var/log/qd/pods"]}, False),
+        ("/var/lib/kubelet/device-plugins/kubelet.sock", {"kubelet": True}, False),
+        ("/run/containerd/containerd.sock", {}, False),
+    ],
+)
+def test_a_start_warns_of_a_kubelet_that_deletes_the_logs_of_pods(tmp_path, listener, options, warns) -> None:
+    role = checkup.role_of_machine(tmp_path, {"address": "127.0.0.1", **options})
+    machine = host(tmp_path, {"proc/net/unix": f"0: 2 0 10000 1 1 7 {listener}"}, {"unshare": ""})
+    assert any("--pod-logs-dir" in one for one in checkup.warnings(role, machine)) == warns
+
+
+@pytest.mark.parametrize(
+    ("gained", "flags", "warns"),
+    [("10.42.0.0/24", (), True), ("10.41.0.0/24", (), False), ("10.42.0.0/24", ("--runtime=cri",), False)],
+)
+def test_a_start_warns_of_a_hotspot_in_the_range_of_pods(tmp_path, monkeypatch, gained, flags, warns) -> None:
+    monkeypatch.setattr(HostFacts, "inspect", lambda: HostFacts(root=True, networks=[IPv4Network(gained)]))
+    MachineSettings("m1", "127.0.0.1", cluster_cidr="10.42.0.0/16", node_args=flags).save(tmp_path)
+    said = checkup.warnings(checkup.role_of_machine(tmp_path, {}), host(tmp_path, outputs={"unshare": ""}))
+    assert any("nmcli connection modify" in one for one in said) == warns
