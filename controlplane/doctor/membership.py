@@ -1,4 +1,8 @@
-"""Checks that the cluster still accepts a machine. Open ports and unexpired certificates do not show that."""
+"""Checks that the cluster still accepts a machine. Open ports and unexpired certificates do not show that.
+
+``own_certificates.expulsion_of`` stops pods, so it needs the proof of a rotation, which 0.7.0 does not make. This check
+only advises, and needs none.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +17,26 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.pki import issuers_of, read_certificate, split_certificates
 from controlplane.doctor.check import CheckReport, Host, MachineRole
-from controlplane.machine.removed import is_removed
+from controlplane.machine.removed import is_removed, return_advice
 from controlplane.machine.settings import MachineSettings, pki_of
 
 __all__ = ["membership"]
 
-_REJOIN: Final = (
-    "run `qd token create` on another machine, then here `qd join ADDRESS --token TOKEN`, which keeps the volumes"
-)
 _TIMEOUT_S: Final = 2.0
 _ANSWER_BYTES_MAX: Final = 1024 * 1024
 
 
 def membership(role: MachineRole, host: Host) -> CheckReport:
     """Check that the machine was neither removed nor revoked, and has not missed a rotation. Raises ConfigError."""
+    advice = return_advice(replica=role.replica)
     if is_removed(role.folder):
-        return CheckReport.bad("the cluster has removed this machine", _REJOIN)
+        return CheckReport.bad("the cluster has removed this machine", advice)
     machine, pki = MachineSettings.load(role.folder), pki_of(role.folder)
     if machine is None or not (path := pki.files(machine.identities[0]).cert).is_file():
         return CheckReport("this machine has no certificate of a cluster yet")
     own, accepting = read_certificate(path.read_bytes()), []
     if own.is_revoked_by(pki.revocations()):
-        return CheckReport.bad("the cluster has revoked this machine", _REJOIN)
+        return CheckReport.bad("the cluster has revoked this machine", advice)
     for entrance in machine.entrances:
         # A machine that is off, or another program at its address, says nothing about this machine.
         with suppress(OSError, HTTPException, ValueError, LookupError, TypeError, ConfigError):
@@ -42,9 +44,9 @@ def membership(role: MachineRole, host: Host) -> CheckReport:
             if public["cluster"] != machine.cluster_digest:
                 continue
             if _is_left_behind(path.read_bytes(), pki.ca.read_bytes(), str(public["ca"]).encode()):
-                return CheckReport.bad(f"this machine missed a rotation of the CA, so {entrance} refuses it", _REJOIN)
+                return CheckReport.bad(f"this machine missed a rotation of the CA, so {entrance} refuses it", advice)
             if own.generation < _ask(entrance, "/v1/machine", json.dumps({"name": machine.name}), pki.ca)["generation"]:
-                return CheckReport.bad(f"this machine was revoked or removed, so {entrance} refuses it", _REJOIN)
+                return CheckReport.bad(f"this machine was revoked or removed, so {entrance} refuses it", advice)
             accepting.append(entrance)
     if not machine.entrances:
         return CheckReport("there is no other replica")

@@ -61,7 +61,7 @@ async def rotate(root, **last_steps):
 def assert_locked_out(reports, why):
     (defect,) = reports["membership"].defects
     assert why in defect.what
-    assert "`qd join ADDRESS --token TOKEN`, which keeps the volumes" in defect.fix
+    assert "`qd join ADDRESS --token TOKEN` here, which keeps this machine's volumes" in defect.fix
     assert not reports.keys() & {"certificates", "replicas"}
 
 
