@@ -128,7 +128,7 @@ async def join(
             folder, words, partial(continue_as, folder=folder, where=where, token=shown), installs=installs
         ):
             return
-    warn_about_machine(folder, words, err.print)
+    warn_about_machine(folder, {**words, "kubelet": kubelet}, err.print)
     with MachineProcesses(folder, say=err.print) as running:
         machine = MachineSettings.load(folder)
         if machine is not None:

@@ -306,7 +306,7 @@ async def server(
     is_new_access = machine is not None and machine.replica and any(take_store_options(options).values())
     if await update_running(folder, words, installs=installs):
         if is_new_access and access_of(store) != etcd_of(folder):
-            err.print("warning: --store is ignored while the machine runs; see `qd store move --help`")
+            err.print("warning: --store is ignored while the machine runs: stop it first, or use `qd store move`")
         return
     warn_about_machine(folder, words, err.print)
     missing: list[str] = []

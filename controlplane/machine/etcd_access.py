@@ -9,7 +9,7 @@ from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.rand import SystemRand
 from controlplane.external.config import StoreConfig
 from controlplane.external.connection import EtcdConnection
-from controlplane.external.keys import OWN_RANGES, count_keys
+from controlplane.external.keys import OWN_RANGES, check_permissions, count_keys
 from controlplane.external.kv import RemoteKV
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
 from controlplane.server.moving.saved import STORE_FILE, load_store, save_access
@@ -31,7 +31,9 @@ async def choose_store(folder: Path, access: EtcdAccess | None, *, is_new_cluste
     connection = EtcdConnection(StoreConfig.of_access(access), clock=SystemClock(), rand=SystemRand())
     where = f"the etcd at {', '.join(access.endpoints)}"
     try:
-        count = await count_keys(RemoteKV(connection, clock=SystemClock(), rand=SystemRand()), OWN_RANGES)
+        etcd = RemoteKV(connection, clock=SystemClock(), rand=SystemRand())
+        count = await count_keys(etcd, OWN_RANGES)
+        await check_permissions(etcd)
     except StatusError as error:
         raise ConfigError(
             f"this machine cannot use {where}: {error.message}. Check the addresses and the credentials; "

@@ -14,7 +14,7 @@ import psutil
 
 from controlplane.base.errors import ConfigError
 from controlplane.machine.cluster_settings import NFTABLES
-from controlplane.machine.routes import is_loopback, may_configure_network
+from controlplane.machine.routes import OVERLAP_ADVICE, is_loopback, may_configure_network
 from controlplane.machine.settings import MachineSettings, flag_value
 from controlplane.network.commands import NetworkError, run_command
 
@@ -90,7 +90,7 @@ def check_pod_range(machine: MachineSettings, host: HostFacts) -> None:
     if machine.cluster_cidr and (network := host.overlap(machine.cluster_cidr)):
         raise ConfigError(
             f"the cluster's pods have addresses in {machine.cluster_cidr}, which overlaps this machine's network "
-            f"{network}: move that network, or create the cluster with another --cluster-cidr"
+            f"{network}: {OVERLAP_ADVICE}"
         )
 
 
