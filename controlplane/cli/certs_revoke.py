@@ -15,7 +15,7 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.kube.objects import is_before_0_7
 from controlplane.local.pki import ADMIN, Pki
 from controlplane.machine.admin import ClusterAdmin
-from controlplane.machine.cluster import JoinedReplica, old_replicas, replica_statuses
+from controlplane.machine.cluster import JoinedReplica, has_majority_without, old_replicas, replica_statuses
 from controlplane.machine.newcomer import ask_member, identify
 from controlplane.machine.own_certificates import if_answered
 from controlplane.machine.removal import revoke_absent, revoke_machines
@@ -96,9 +96,7 @@ async def _known_names(admin: ClusterAdmin, tls: Reloader, members: Collection[J
 
 def _check_majority(name: str, statuses: dict[JoinedReplica, StatusResponse | None]) -> None:
     """A revocation cannot be undone, so it must leave a majority."""
-    voters = [one for one in statuses if one.votes]
-    left = [one for one in voters if one.name != name and (status := statuses[one]) is not None and status.ready]
-    if 2 * len(left) <= len(voters):
+    if not has_majority_without(name, statuses):
         raise ConfigError(
             f"the other replicas have no majority without {name}, so nothing was revoked. `qd member remove {name}` "
             "removes and revokes it"

@@ -47,7 +47,7 @@ from controlplane.machine.routes import check_tunnel, enable_forwarding
 from controlplane.machine.running import MachineProcesses
 from controlplane.machine.settings import MachineSettings, own_name, pki_of, split_options
 from controlplane.machine.tokens import JoinToken
-from controlplane.machine.unit import check_unit, install, is_installed
+from controlplane.machine.unit import check_unit, install, is_installed, is_run_by_systemd
 
 __all__ = ["continue_as", "join", "survives"]
 
@@ -123,7 +123,10 @@ async def join(
                 raise ConfigError(f"{machine.name} has joined without {option}: to change that, add --rejoin")
         if where is not None and shown is not None:
             roles = {"kubelet": kubelet or machine.kubelet, "non_voting": non_voting or machine.non_voting}
-            await readmit(folder, machine.changed(words | roles), where, shown, err.print, is_forced=rejoin)
+            if rejoin and (kubelet or only is not None):
+                roles |= {"replica": only is False, "node": only is not False}
+            if await readmit(folder, machine.changed(words | roles), where, shown, err.print, is_forced=rejoin):
+                installs |= is_run_by_systemd(folder)
         if await update_running(
             folder, words, partial(continue_as, folder=folder, where=where, token=shown), installs=installs
         ):

@@ -53,7 +53,15 @@ from controlplane.machine.settings import (
     read_file,
 )
 from controlplane.machine.tokens import NODE, REPLICA
-from controlplane.machine.unit import EXIT_REMOVED, check_mounted, check_unit, install, is_installed, speaks_to_journal
+from controlplane.machine.unit import (
+    EXIT_REMOVED,
+    check_mounted,
+    check_unit,
+    install,
+    is_installed,
+    is_the_service,
+    speaks_to_journal,
+)
 from controlplane.server.moving.saved import save_access
 from controlplane.transport.tls import Reloader
 
@@ -165,6 +173,8 @@ async def run(running: MachineProcesses, machine: MachineSettings, serving: life
             life.live(running, machine, serving=serving), anew=running.upgrade, on_stop=running.announce_stop
         )
     except (MachineRemovedError, DuplicateMachineError) as error:
+        running.announce_stop()
+        running.stop_all(machine)
         fail(str(error), EXIT_REMOVED)
 
 
@@ -181,6 +191,8 @@ async def update_running(
         locate: adds the replicas that the command line names to the settings.
     """
     if (before := MachineSettings.load(folder)) is None or not await is_running(folder, before, SystemClock()):
+        return False
+    if is_the_service():  # it must fail and be restarted, so that it takes over from the command in a terminal
         return False
     wanted = before.changed(words)
     if wanted.cluster != before.cluster:
@@ -299,8 +311,7 @@ async def server(
     await end_if_duplicate(folder)
     origin = hashlib.sha256(json.dumps([source, to_time, old_cluster, new_authority]).encode()).hexdigest()
     if (machine := MachineSettings.load(folder)) is None:
-        if source is None:
-            check_mounted(folder)
+        check_mounted(folder)
     elif source is not None:
         _check_restored(folder, machine, origin)
     is_new_access = machine is not None and machine.replica and any(take_store_options(options).values())

@@ -18,7 +18,6 @@ from controlplane.cli.options import Seconds, destructive_options, may_proceed, 
 from controlplane.cli.server import join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
-from controlplane.diagnosis.finding import listed
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.machine.api_address import host_of, load_address, uncertified
 from controlplane.machine.kubeadm import KubeletTokens, kubeadm_command
@@ -103,7 +102,7 @@ async def _qd_join(settings: CliSettings, authorities: bytes, role: str, ttl_s: 
         if lost := await silent_machines(admin, role):
             for name in lost:
                 await note_loss(admin.store, name, made.id)
-            err.print(f"no answer from {listed(lost)}: with this token, an empty disk can replace such a machine")
+            err.print(f"no answer from {', '.join(lost)}: with this token, an empty disk can replace such a machine")
         if (rotation := (await read_maintenance(admin.store)).unfinished_work(MaintenanceKind.ROTATION)) is not None:
             err.print(
                 f"warning: no machine can join before the rotation ends, which revokes this token: {rotation.remedy}"

@@ -34,7 +34,7 @@ class MaintenanceRecord(JsonRecord):
     """One run of a maintenance command. In a lock of release 0.7.0, only ``machine`` is set.
 
     Attributes:
-        subject: the machine that is upgraded, removed or restarted.
+        subject: the machines that are upgraded, removed or restarted.
         command: the command line that continues the work, on ``continued_on`` or else on ``host``.
         options: the options that a later run takes over, as JSON.
         process: see ``local.procfs.own_process``.
@@ -61,6 +61,10 @@ class MaintenanceRecord(JsonRecord):
     def key(self) -> bytes:
         """The key of this record while its work is unfinished."""
         return LOCK_KEY + f"/unfinished/{self.kind}/{self.subject}".encode()
+
+    @property
+    def machines(self) -> list[str]:
+        return self.subject.split(", ")
 
     @property
     def owner(self) -> str:

@@ -206,7 +206,7 @@ class ExternalGroup:
         if entry.is_removed and entry.instance == self._me.instance:
             raise RemovedError(
                 f"member {name} ({id_of(name):x}) was removed from the cluster for good. To use this machine again, "
-                "empty its data directory"
+                "run `qd join` with a new token. A replica that you start yourself needs an empty data directory"
             )
 
     async def _follow_leaders(self) -> None:

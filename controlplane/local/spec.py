@@ -287,7 +287,7 @@ class ClusterSpec:
             raise ConfigError(f"no local cluster here ({path} is missing); start one with: {hints.start()}") from error
         except (KeyError, TypeError, ValueError) as error:
             raise ConfigError(
-                f"{path} is damaged ({error}); to start again, remove the folder {path.parent}"
+                f"{path} is damaged ({error}); to start again, rename the folder {path.parent}, which has the volumes"
             ) from error
 
 

@@ -27,7 +27,7 @@ from controlplane.machine.address_watch import AddressWatch
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.api_address import load_address
 from controlplane.machine.lost_machines import forget_loss, note_loss, was_lost
-from controlplane.machine.maintenance_lock import read_maintenance
+from controlplane.machine.maintenance_lock import LockHeldError, MaintenanceError, read_maintenance
 from controlplane.machine.movable.stored import load_addresses
 from controlplane.machine.names import claim, release
 from controlplane.machine.revoking import join_tokens, load_revocations, names_of_machine, revoke_names
@@ -39,7 +39,15 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.transport.tls import Reloader
 
-__all__ = ["TOO_MANY_LEARNERS", "ClusterClient", "JoinableCluster", "JoinedReplica", "old_replicas", "replica_statuses"]
+__all__ = [
+    "TOO_MANY_LEARNERS",
+    "ClusterClient",
+    "JoinableCluster",
+    "JoinedReplica",
+    "has_majority_without",
+    "old_replicas",
+    "replica_statuses",
+]
 
 log = logging.getLogger("quarterdeck.machine")
 
@@ -86,6 +94,10 @@ class JoinableCluster(Protocol):
     async def remove_machine(self, name: str, token_id: str = "", *, keeps_node: bool = False) -> None:
         """Remove the member and the node with this name, and revoke their certificates. The token may repeat this until
         the successor runs. Raises MaintenanceError too."""
+        ...
+
+    async def check_removable(self, name: str) -> None:
+        """Raise MaintenanceError if :meth:`remove_machine` would fail once that machine has stopped."""
         ...
 
     async def is_being_removed(self, name: str) -> bool:
@@ -159,21 +171,34 @@ class ClusterClient:
 
     async def remove_machine(self, name: str, token_id: str = "", *, keeps_node: bool = False) -> None:
         members = [one for one in await self._members.members() if one.name == name]
-        command = f"qd member remove {name}" if members else f"qd delete node {name}"
+        command = f"qd member remove {name}" if members else f"qd delete node {name} --ignore-not-found"
         lock = self._clients.lock(MaintenanceKind.REMOVAL, command, name, user=f"token-{token_id}")
         lock.queue_s = _CHANGE_S
         async with lock:
             await lock.step("make room for a machine that joins")
             await note_loss(self._etcd, name, token_id)
             for member in members:
-                await self._members.remove(member.ID)
+                await lock.first_change(self._members.remove(member.ID))
             await revoke_names(self._etcd, self._admin, names_of_machine(name), self._clock.wall_ms())
             if not keeps_node:
                 with suppress(NotFoundError):
                     await self.api.delete(Node, name)
 
+    async def check_removable(self, name: str) -> None:
+        holder = (await read_maintenance(self._etcd)).holder
+        if holder is not None and holder.kind != MaintenanceKind.REMOVAL:
+            raise LockHeldError(holder)
+        statuses = await replica_statuses([self._endpoint], self._admin)
+        is_on_etcd = any(status.store_members for status in statuses.values() if status is not None)
+        if not is_on_etcd and not has_majority_without(name, statuses):
+            raise MaintenanceError(
+                f"the other replicas have no majority without {name}, so nothing was changed. Start them, or first run "
+                f"`qd member remove {name}`"
+            )
+
     async def is_being_removed(self, name: str) -> bool:
-        return (await read_maintenance(self._etcd)).unfinished_work(MaintenanceKind.REMOVAL, name) is not None
+        unfinished = (await read_maintenance(self._etcd)).unfinished
+        return any(one.kind == MaintenanceKind.REMOVAL and name in one.machines for one in unfinished)
 
     async def was_lost(self, name: str, token_id: str) -> bool:
         return await was_lost(self._etcd, name, token_id)
@@ -273,6 +298,12 @@ async def replica_statuses(
     async with MembersClient(endpoints, credentials=tls) as client:
         members = [JoinedReplica.of(one) for one in await client.members() if one.clientURLs]
     return dict(zip(members, await asyncio.gather(*map(status_of, members)), strict=True))
+
+
+def has_majority_without(name: str, statuses: Mapping[JoinedReplica, StatusResponse | None]) -> bool:
+    voters = [one for one in statuses if one.votes]
+    left = [one for one in voters if one.name != name and (status := statuses[one]) is not None and status.ready]
+    return 2 * len(left) > len(voters)
 
 
 def old_replicas(statuses: Mapping[JoinedReplica, StatusResponse | None]) -> list[str]:

@@ -78,7 +78,8 @@ class CertificateIssuer:
     async def check_newer_than_revocation(self, token: StoredToken, name: str, role: str) -> None:
         """Otherwise a revoked machine would return as soon as its first set-up line is repeated."""
         revoked = (await self._cluster.revocations()).generation_of(identity.NODE_PREFIX + name)
-        if token.generation < revoked and not await self._cluster.was_lost(name, token.id):
+        generation = 0 if token.is_estimated else token.generation
+        if generation < revoked and not await self._cluster.was_lost(name, token.id):
             advice = return_advice(replica=role != NODE)
             raise RefusedError(f"{name} was revoked after this token was made. To admit it again, {advice}")
 

@@ -49,6 +49,7 @@ from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.issuer import CertificateIssuer
 from controlplane.machine.maintenance_lock import MaintenanceError
 from controlplane.machine.newcomer import MOUNT_ADVICE, JoinError, JoinIntent
+from controlplane.machine.removed import return_advice
 from controlplane.machine.requests import RefusedError, json_body, machine_certificate
 from controlplane.machine.routes import is_loopback
 from controlplane.machine.running import served_names
@@ -100,10 +101,6 @@ class JoinRequest:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
         knows = bool(raw.get("knows_etcd")), bool(raw.get("knows_revocations"))
         return cls(machine, token, word, raw.get("follows"), *knows, intent)
-
-    @property
-    def has_data(self) -> bool:
-        return self.intent in (JoinIntent.RETURN, JoinIntent.REJOIN)
 
     @property
     def role(self) -> str:
@@ -210,7 +207,7 @@ class JoinServer:
                 await self._check_release(newcomer, replaces=replaces)
             if replaces or await self._cluster.is_being_removed(machine.name):
                 log.warning("event=machine_replaced machine=%s token=%s", machine.name, newcomer.token.id)
-                await self._cluster.remove_machine(machine.name, token.id, keeps_node=newcomer.has_data)
+                await self._cluster.remove_machine(machine.name, token.id, keeps_node=newcomer.intent.has_data)
             revocations = await self._cluster.revocations()
             if machine.replica:
                 granted = await self._as_replica(machine)
@@ -251,19 +248,27 @@ class JoinServer:
     async def _check_consent(self, newcomer: JoinRequest, token: StoredToken) -> bool:
         """Like :meth:`_check_name`. A silent machine may only lack its disk, so its replacement needs the owner's word:
         an option, or a token that is newer than its loss."""
-        name, replaces = newcomer.machine.name, await self._check_name(newcomer.machine)
-        if newcomer.intent is JoinIntent.RETURN:
+        name, intent, replaces = newcomer.machine.name, newcomer.intent, await self._check_name(newcomer.machine)
+        if intent in (JoinIntent.RETURN, JoinIntent.REPAIR) or (intent is JoinIntent.UNMOUNTED and not replaces):
             await self._issuer.check_newer_than_revocation(token, name, newcomer.role)
-        if not replaces or newcomer.has_data or newcomer.intent is JoinIntent.REPLACE:
-            return replaces
-        if newcomer.intent is JoinIntent.NEW and await self._cluster.was_lost(name, token.id):
-            return True
-        volumes = "".join(f"\n{line}" for line in await self._cluster.volumes_on(name))
-        raise RefusedError(
-            f"machine {name} is part of the cluster, but the data folder here is empty, so nothing was changed. "
-            f"{MOUNT_ADVICE}{volumes}",
-            409,
-        )
+        if not replaces:
+            return False
+        if intent is JoinIntent.REPAIR and not await self._cluster.was_lost(name, token.id):
+            advice = f"Mount its disk, or {return_advice(replica=True)}"
+            raise RefusedError(f"the replica's data is missing, and the token is older than that loss. {advice}", 409)
+        if intent is JoinIntent.UNMOUNTED or (
+            intent is JoinIntent.NEW and not await self._cluster.was_lost(name, token.id)
+        ):
+            volumes = "".join(f"\n{line}" for line in await self._cluster.volumes_on(name))
+            raise RefusedError(
+                f"machine {name} is part of the cluster, but the data folder here is empty, so nothing was changed. "
+                f"{MOUNT_ADVICE}{volumes}",
+                409,
+            )
+        if name == self._machine.name:
+            raise RefusedError(f"{name} cannot admit itself: use the address of another machine", 409)
+        await self._cluster.check_removable(name)
+        return True
 
     async def _check_name(self, machine: MachineSettings) -> bool:
         """Return whether a reinstalled machine takes the place of its former self, which must then be removed.

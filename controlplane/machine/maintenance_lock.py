@@ -160,6 +160,14 @@ class MaintenanceLock:
             if await self._commit(state, [self._put(LOCK_KEY, lease), *[self._put(self.record.key)] * must_finish]):
                 return
 
+    async def first_change(self, change: Awaitable[None]) -> None:
+        """Await the request with which the work begins. If the cluster refuses it, nothing is left to continue."""
+        try:
+            await change
+        except StatusError as error:
+            self.is_finished = not error.unknown_outcome
+            raise
+
     async def _renew(self) -> None:
         """Read the lease's id each time, because a move of the store changes it."""
         while True:
@@ -173,7 +181,7 @@ class MaintenanceLock:
         if self._renewing is not None:
             self._renewing.cancel()
             try:
-                await self._release()
+                await self._release(has_succeeded=kind is None)
             except StatusError as error:
                 self._say(
                     f"the maintenance lock expires in {LOCK_TTL_S} s, because its release failed: {error.message}"
@@ -182,13 +190,19 @@ class MaintenanceLock:
             command = f"`{self.record.command}`"
             await self._report(f"finished {command}" if kind is None else f"stopped {command} at: {self.record.step}")
 
-    async def _release(self) -> None:
+    async def _release(self, *, has_succeeded: bool) -> None:
         state = await read_maintenance(self._store)
         is_own = self._own_lease(state) is not None
         keys = [LOCK_KEY] if is_own and not self.must_expire else []
         left = state.unfinished_work(self.record.kind, self.record.subject)
         if self.is_finished and left is not None and (is_own or left.id == self.record.id):
             keys.append(left.key)
+        if has_succeeded and is_own and self.record.kind == MaintenanceKind.REMOVAL:  # nobody can finish their upgrades
+            keys += [
+                one.key
+                for one in state.unfinished
+                if one.kind == MaintenanceKind.UPGRADE and one.subject in self.record.machines
+            ]
         if keys:
             await self._commit(state, [RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys])
 

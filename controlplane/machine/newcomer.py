@@ -98,8 +98,14 @@ class JoinIntent(StrEnum):
     REPLACE = "replace"
     #: It has its data, but the cluster no longer accepts it.
     RETURN = "return"
+    #: Only the data of its replica is missing, which may be a disk of its own.
+    REPAIR = "repair"
     #: It has its data, and the owner has given ``--rejoin``.
     REJOIN = "rejoin"
+
+    @property
+    def has_data(self) -> bool:
+        return self in (JoinIntent.RETURN, JoinIntent.REPAIR, JoinIntent.REJOIN)
 
 
 class TrustedMachine:
@@ -167,6 +173,8 @@ def _check_settings(
         raise JoinError(f"the release of {met.entrance} has no non-voting replicas: upgrade the cluster first")
     if intent is JoinIntent.UNMOUNTED and not answer.get("knows_intent"):  # that release would replace the machine
         raise JoinError(f"this machine is installed, but its data folder is empty. {MOUNT_ADVICE}")
+    if intent in (JoinIntent.RETURN, JoinIntent.REPAIR) and not answer.get("knows_intent"):
+        raise JoinError(f"the release of {met.entrance} cannot tell whether the token is new: add --rejoin")
     following = _with_settings(machine, answer["settings"])
     check_machine(following, host)
     if following.cluster_cidr != machine.cluster_cidr:  # a machine that returns has routes to these pods
@@ -207,7 +215,7 @@ async def join(
         if "settings" in answer:  # an older release admits the machine at once
             _check_settings(met, machine, answer, intent, host or HostFacts.inspect())
             answer = await ask({**request, "follows": answer["settings"]})
-    if answer.get("replaces") and intent not in (JoinIntent.RETURN, JoinIntent.REJOIN):
+    if answer.get("replaces") and not intent.has_data:
         log.warning("event=former_machine_removed name=%s reason=this machine has its name and address", machine.name)
     before_saving()
     pki = pki_of(folder)

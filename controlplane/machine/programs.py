@@ -74,7 +74,9 @@ async def try_programs(folder: Path, machine: MachineSettings) -> None:
             if done.returncode == 0:
                 continue
             said = (done.stderr.strip().splitlines() or ["no output"])[-1]
-        raise ConfigError(f"the installed release does not start (python -m {module}): {said}. Nothing was changed")
+        raise ConfigError(
+            f"the installed release does not start with these options (python -m {module}): {said}. Nothing was changed"
+        )
 
 
 async def build_at(address: str) -> str:

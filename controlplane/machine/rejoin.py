@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base import identity
+from controlplane.base.atomic_files import write_public
 from controlplane.base.clock import SystemClock
 from controlplane.base.duplicates import forget_duplicate
 from controlplane.base.errors import ConfigError, StatusError
@@ -48,6 +49,8 @@ from controlplane.transport.tls import Reloader
 
 __all__ = ["is_own_token", "readmit"]
 
+#: The id of the token with which the machine last joined anew.
+_REJOINED_FILE: Final = "rejoined-with"
 _KEPT: Final = "before-rejoin-"
 
 
@@ -63,47 +66,67 @@ def is_own_token(folder: Path, token: JoinToken) -> bool:
 
 async def readmit(
     folder: Path, machine: MachineSettings, where: str, token: JoinToken, say: Callable[[str], None], *, is_forced: bool
-) -> None:
-    """Admit the machine in a folder again, if the cluster at ``where`` is its own and no longer accepts it.
+) -> bool:
+    """Admit the machine in a folder again, if the cluster at ``where`` is its own and no longer accepts it. Return
+    whether it has joined anew, and must be started.
 
     Args:
-        is_forced: join as a new member in any case, also in another cluster.
+        is_forced: join as a new member in any case, also in another cluster, but only once with each token.
 
     Raises:
         JoinError, ConfigError
     """
+    used = pki_of(folder).folder / _REJOINED_FILE
+    is_forced = is_forced and not (used.exists() and used.read_text() == token.id)
     try:
         met = await verify_machine(where, token, SystemClock())
         _, digest = await identify(met.entrance, met.authorities, check_address=False)
     except JoinError:
         if is_forced or is_removed(folder):
             raise
-        return  # an old set-up line must still start the machine
+        return False  # an old set-up line must still start the machine
     is_own = digest == machine.cluster_digest
-    if is_forced or (is_own and (is_removed(folder) or (machine.replica and await _is_refused(folder, machine, met)))):
-        intent = JoinIntent.REJOIN if is_forced else JoinIntent.RETURN
-        await check_admission(met, token, machine, intent)
-        say(f"{machine.name} stops with its pods, and joins again")
-        stop_command(folder, machine)
-        with MachineProcesses(folder, say=say) as running:
-            running.stop_all(machine)
-            set_aside = partial(_set_aside, folder, machine, met, say, is_own=is_own)
-            fresh = replace(machine, started=False)
-            await join(met, token, fresh, folder, rand=SystemRand(), intent=intent, before_saving=set_aside)
-            forget_duplicate(folder / "node")
-            forget_removal(folder)
-        say(f"{met.entrance} accepted this machine as {machine.name} again")
-        for note in volumes_in(folder / "node"):
-            say(f"it keeps {note}")
-    elif not machine.replica and not is_removed(folder) and (is_own or is_own_token(folder, token)):
-        await _renew_node(folder, machine, met, token, say)
+    intent = JoinIntent.REJOIN if is_forced else await _intent_of(folder, machine, met) if is_own else None
+    if intent is None:
+        if not machine.replica and not is_removed(folder) and (is_own or is_own_token(folder, token)):
+            await _renew_node(folder, machine, met, token, say)
+        return False
+    await check_admission(met, token, machine, intent)
+    say(f"{machine.name} stops with its pods, and joins again; if that fails, repeat this command")
+    stop_command(folder, machine)
+    with MachineProcesses(folder, say=say) as running:
+        running.stop_all(MachineSettings.load(folder) or machine)
+        set_aside = partial(_set_aside, folder, machine, met, say, is_own=is_own)
+        await join(
+            met,
+            token,
+            replace(machine, started=False),
+            folder,
+            rand=SystemRand(),
+            intent=intent,
+            before_saving=set_aside,
+        )
+        forget_duplicate(folder / "node")
+        forget_removal(folder)
+        write_public(used, token.id.encode())
+    say(f"{met.entrance} accepted this machine as {machine.name} again")
+    for note in volumes_in(folder / "node"):
+        say(f"it keeps {note}")
+    return True
+
+
+async def _intent_of(folder: Path, machine: MachineSettings, met: TrustedMachine) -> JoinIntent | None:
+    """Return why a machine must join its own cluster anew, or None."""
+    if is_removed(folder) or (machine.replica and await _is_refused(folder, machine, met)):
+        return JoinIntent.RETURN
+    return JoinIntent.REPAIR if machine.replica and has_lost_store(folder, machine) else None
 
 
 async def _is_refused(folder: Path, machine: MachineSettings, met: TrustedMachine) -> bool:
     """Whether a replica can return only as a new member. Silence of the cluster proves nothing."""
     pki = pki_of(folder)
     own = pki.files(identity.member(machine.name)).cert
-    if has_lost_store(folder, machine) or not issuers_of(met.authorities.encode(), pki.admin.cert.read_bytes()):
+    if not issuers_of(met.authorities.encode(), pki.admin.cert.read_bytes()):
         return True
     request = {"name": machine.name}
     answer = await if_answered(ask_anonymously(met.entrance, met.authorities, Revocations(), "/v1/machine", request))

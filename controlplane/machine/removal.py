@@ -72,29 +72,21 @@ async def remove_member(admin: ClusterAdmin, name: str, member_id: int, qd: str 
         members = await admin.members.members()
         if any(one.name == name and member_id != one.ID for one in members):
             raise MaintenanceError(f"{name} has joined again meanwhile, so nothing was removed")
-        _hand_over(lock, members)
+        _continue_elsewhere(lock, members)
         await lock.step("remove the member", must_finish=revokes)
         if any(member_id == one.ID for one in members):
-            await _remove(admin, lock, member_id)
+            await lock.first_change(admin.members.remove(member_id))
             admin.say(f"member {name} ({member_id:x}) removed")
         if revokes:
             await lock.step("revoke its certificates")
             await revoke_machines(admin, [name])
 
 
-def _hand_over(lock: MaintenanceLock, members: Sequence[Member]) -> None:
+def _continue_elsewhere(lock: MaintenanceLock, members: Sequence[Member]) -> None:
     """A machine that removes itself loses its keys, so another one must finish an interrupted removal."""
     if (host := lock.record.host) == lock.record.subject:
         other = min((one.name for one in members if one.name not in ("", host)), default="")
         lock.record = replace(lock.record, continued_on=other)
-
-
-async def _remove(admin: ClusterAdmin, lock: MaintenanceLock, member_id: int) -> None:
-    try:
-        await admin.members.remove(member_id)
-    except StatusError as error:
-        lock.is_finished = not error.unknown_outcome
-        raise
 
 
 async def delete_nodes(
@@ -104,11 +96,7 @@ async def delete_nodes(
     command = f"{qd} delete node {' '.join(names)} --ignore-not-found"
     async with admin.lock(MaintenanceKind.REMOVAL, command, _subject(names)) as lock:
         await lock.step("delete the node")
-        try:
-            await delete()
-        except StatusError as error:
-            lock.is_finished = len(names) == 1 and not error.unknown_outcome and lock.earlier_run is None
-            raise
+        await (lock.first_change(delete()) if len(names) == 1 and lock.earlier_run is None else delete())
         await lock.step("revoke its certificates")
         await revoke_absent(admin, names)
 
@@ -174,10 +162,10 @@ async def _leave(admin: ClusterAdmin, folder: Path, machine: MachineSettings) ->
         elif ours is not None and len(members) == 1:
             return True
         else:
-            _hand_over(lock, members)
+            _continue_elsewhere(lock, members)
             await lock.step("remove the member for `qd uninstall`")
             if ours is not None:
-                await _remove(admin, lock, ours.ID)
+                await lock.first_change(admin.members.remove(ours.ID))
                 admin.say(f"member {name} has left the cluster")
             with suppress(ConfigError):  # a full disk must not prevent the removal
                 mark_removed(folder)

@@ -237,12 +237,6 @@ class MachineProcesses:
         )
         try:
             self.announce_stop()
-            if (
-                kind is not None
-                and issubclass(kind, MachineRemovedError)
-                and (saved := MachineSettings.load(self.folder))
-            ):
-                self.stop_all(saved)
             self.stop(started_only=failed)
             if self._removed:
                 delete_keys(self.folder)

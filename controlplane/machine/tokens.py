@@ -105,7 +105,7 @@ class StoredToken:
 
     Attributes:
         generation: the newest revocation when the token was made. Release 0.7.0 did not record it, so its tokens get
-            the time at which a token with the default lifetime was made.
+            the time at which a token with the default lifetime was made, and ``is_estimated``.
     """
 
     id: str
@@ -113,6 +113,7 @@ class StoredToken:
     allows: tuple[str, ...]
     until_ms: int
     generation: int = 0
+    is_estimated: bool = False
 
     def encode(self) -> bytes:
         """Return the value of the token's key."""
@@ -137,7 +138,14 @@ class StoredToken:
             allows = tuple(str(one) for one in raw["allows"])
             until_ms = int(raw["until_ms"])
             generation = int(raw.get("generation", until_ms - TTL_S * 1000))
-            return cls(key.removeprefix(PREFIX).decode(), str(raw["sha256"]), allows, until_ms, generation)
+            return cls(
+                key.removeprefix(PREFIX).decode(),
+                str(raw["sha256"]),
+                allows,
+                until_ms,
+                generation,
+                "generation" not in raw,
+            )
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
 

@@ -25,7 +25,9 @@ __all__ = [
     "check_unit",
     "install",
     "is_installed",
+    "is_run_by_systemd",
     "is_shutting_down",
+    "is_the_service",
     "remove_unit",
     "renew",
     "speaks_to_journal",
@@ -159,13 +161,24 @@ def is_installed(folder: Path, *, units: Path = _UNITS) -> bool:
     return (units / NAME).exists()
 
 
+def is_run_by_systemd(folder: Path) -> bool:
+    return _BOOTED.is_dir() and is_installed(folder)
+
+
+def is_the_service() -> bool:
+    """Whether systemd has started this process as the machine's service."""
+    return "INVOCATION_ID" in os.environ and _said("systemctl", "show", "--value", "--property=MainPID", NAME) == str(
+        os.getpid()
+    )
+
+
 def check_mounted(folder: Path, *, units: Path = _UNITS) -> None:
     """Raise ConfigError if a unit expects a machine in this empty folder. Call this before founding a cluster."""
     if is_installed(folder, units=units):
         raise ConfigError(
             f"{units / NAME} runs a machine in {folder}, but that folder has none, so no second cluster was founded. "
-            "Is its disk mounted? Mount it, and run `qd server`. If its data is lost, use `qd join --replace` or "
-            "--restore; for a new, empty cluster, first remove the unit's file"
+            "Is its disk mounted? Mount it, and run `qd server`. If its data is lost, use `qd join --replace`; to "
+            "found or restore a cluster here, first remove the unit's file"
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from controlplane.base.revocations import Revocations
 from controlplane.machine.cluster import JoinedReplica
+from controlplane.machine.maintenance_lock import MaintenanceError
 from controlplane.machine.revoking import names_of_machine
 from controlplane.machine.settings import PORT
 from controlplane.machine.tokens import REPLICA, JoinToken, StoredToken
@@ -32,6 +33,7 @@ class Cluster:
         self.node_status = {}
         self.revoked = Revocations()
         self.token_generation = 0
+        self.is_locked = False
         self.lost = set()
         self.half_removed = set()
 
@@ -57,6 +59,10 @@ class Cluster:
         if not keeps_node:
             self.nodes.discard(name)
         self.revoked = self.revoked.revoking(names_of_machine(name), 1)
+
+    async def check_removable(self, name):
+        if self.is_locked:
+            raise MaintenanceError("an upgrade holds the lock")
 
     async def is_being_removed(self, name):
         return name in self.half_removed

@@ -11,9 +11,11 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -622,3 +624,34 @@ async def test_a_left_out_replica_returns_with_its_volumes_through_any_crashes(
     assert Reloader(pki_of(second).admin).authorities == pki_of(first).ca.read_bytes()
     assert [one.name for one in cluster.members] == ["m1", ""]
     assert is_own_token(second, token), "its first set-up line still starts it"
+
+
+async def test_an_unmounted_disk_of_the_replica_costs_no_membership(second, cluster, token):
+    (second / "replica").rename(second / "unmounted")
+    with pytest.raises(JoinError, match="Mount its disk"):
+        await return_with(token, second)
+    assert not cluster.revoked
+    cluster.lost.add("m2")
+    await return_with(token, second)
+    assert cluster.revoked
+
+
+async def test_a_forced_rejoin_stops_the_machine_only_if_it_can_succeed_and_only_once(
+    second, cluster, token, monkeypatch
+):
+    monkeypatch.setattr("controlplane.machine.rejoin.stop_command", stop := Mock())
+    rejoin = partial(readmit, second, MachineSettings.load(second), FIRST, token, print, is_forced=True)
+    cluster.is_locked = True
+    with pytest.raises(JoinError, match="holds the lock"):
+        await rejoin()
+    cluster.is_locked = False
+    assert await rejoin()
+    assert not await readmit(second, MachineSettings.load(second), FIRST, token, print, is_forced=True)
+    assert stop.call_count == 1
+
+
+@pytest.mark.usefixtures("entrance")
+async def test_a_join_revokes_the_half_removed_machine_of_its_name(cluster, token, tmp_path):
+    cluster.half_removed.add("m2")
+    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
+    assert [*cluster.revoked.generations] == names_of_machine("m2")

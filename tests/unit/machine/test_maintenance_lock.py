@@ -80,3 +80,13 @@ def test_only_an_exited_process_of_this_host_has_ended():
     program = "from controlplane.local.procfs import own_process; print(own_process())"
     exited = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert [has_ended(one) for one in (exited, own_process(), f"other{exited}", "")] == [True, False, False, False]
+
+
+async def test_the_removal_of_a_machine_ends_its_unfinished_upgrade(admin):
+    for name in ("m2", "m3"):
+        lock = await admin.lock(MaintenanceKind.UPGRADE, "qd upgrade", name).__aenter__()
+        await lock.step("replace")
+        await lock.__aexit__(MaintenanceError)
+    async with admin.lock(MaintenanceKind.REMOVAL, "qd member remove m3", "m3"):
+        pass
+    assert [one.subject for one in (await read_maintenance(admin.store)).unfinished] == ["m2"]

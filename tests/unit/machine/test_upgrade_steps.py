@@ -280,7 +280,7 @@ async def test_a_release_that_hangs_is_told_as_one_that_does_not_start(
     """Regression: the command ended with a traceback."""
     monkeypatch.setattr(sys, "executable", executable(tmp_path / "python", "exec sleep 60"))
     monkeypatch.setattr(programs, "_TRY_S", 0.01)
-    with pytest.raises(ConfigError, match=r"does not start .python -m node.: no answer within"):
+    with pytest.raises(ConfigError, match=r"does not start with these options .python -m node.: no answer within"):
         await try_programs(tmp_path, MachineSettings("n4", "10.0.0.4", replica=False))
 
 
