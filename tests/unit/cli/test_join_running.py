@@ -1,43 +1,79 @@
-"""`qd join ADDRESS` on a machine that runs, and the printed commands of a machine that systemd runs."""
+"""Set-up lines on a machine that runs, and on a machine that has a systemd unit."""
 
 from __future__ import annotations
 
-import signal
-import subprocess
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
-from controlplane.cli import join
-from controlplane.machine import unit
-from controlplane.machine.running import COMMAND, MachineProcesses
+from controlplane.base.errors import ConfigError
+from controlplane.base.process import version
+from controlplane.cli import join, server
+from controlplane.machine import reconfigure, unit
+from controlplane.machine.running import AGENT, COMMAND
 from controlplane.machine.settings import MachineSettings
 from tests.unit.cli.commands import qd
 
-NODE = MachineSettings("k1", "192.0.2.7", replica=False, cluster_cidr="240.42.0.0/16", endpoints=("192.0.2.1:7410",))
+NODE = MachineSettings("k1", "127.0.0.7", replica=False, cluster_cidr="240.42.0.0/16", endpoints=("127.0.0.1:2",))
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    """The command that runs the machine. At a signal, it replaces the agent, or ends if ``starts`` is False."""
+    made, pids = SimpleNamespace(restarts=0, starts=True), {COMMAND: 1, AGENT: 2}
+
+    def restart(*_):
+        made.restarts += 1
+        pids.update({AGENT: 3} if made.starts else {COMMAND: None})
+
+    async def found(before, *, where, **_):
+        return before if where == "127.0.0.1" else replace(before, cluster_token="restored", endpoints=(f"{where}:2",))
+
+    NODE.save(tmp_path)
+    monkeypatch.setattr(join, "continue_as", found)
+    monkeypatch.setattr(server, "is_running", AsyncMock(return_value=True))
+    for module in (join, server):
+        monkeypatch.setattr(module, "log_what_matters", lambda: None)
+    for name, value in {
+        "processes_of": lambda _: SimpleNamespace(pid=pids.get, log_tail=lambda *_: "invalid capacity"),
+        "command_of": lambda _: 1,
+        "os": SimpleNamespace(kill=restart),
+        "build_at": AsyncMock(return_value=version()),
+        "is_serving": AsyncMock(return_value=True),
+        "try_programs": AsyncMock(),
+    }.items():
+        monkeypatch.setattr(reconfigure, name, value)
+    return made
 
 
 @pytest.mark.parametrize(
-    ("machine", "where", "follows"),
-    [(NODE, "192.0.2.9", True), (NODE, "192.0.2.1", False), (replace(NODE, replica=True), "192.0.2.9", False)],
+    ("line", "changes"),
+    [
+        ("server", {}),
+        ("join 127.0.0.1 --name k1", {}),
+        ("join 127.0.0.9", {"cluster_token": "restored", "endpoints": ("127.0.0.9:2",)}),
+        ("server --node-arg=--label=a=b", {"node_args": ("--label=a=b",)}),
+    ],
 )
-def test_a_running_node_follows_its_restored_cluster(tmp_path: Path, monkeypatch, machine, where, follows) -> None:
-    """Regression: the documented command was refused, because the machine was running."""
+def test_a_repeated_line_succeeds_and_restarts_the_machine_only_for_a_change(tmp_path, command, line, changes):
+    for _ in range(2):
+        assert qd(*line.split(), "--data-dir", str(tmp_path)).exit_code == 0
+    assert (MachineSettings.load(tmp_path), command.restarts) == (replace(NODE, **changes), bool(changes))
 
-    async def found(before: MachineSettings, *_: object) -> MachineSettings:
-        return replace(before, endpoints=(f"{where}:7410",))
 
-    monkeypatch.setattr(join, "continue_as", found)
-    machine.save(tmp_path)
-    with MachineProcesses(tmp_path, say=print) as running, subprocess.Popen(["sleep", "600"]) as command:
-        running.processes.enlist(COMMAND, command.pid, ["qd"])
-        done = qd("join", where, "--data-dir", str(tmp_path))
-        if not follows:
-            command.kill()
-    assert command.returncode == (-signal.SIGUSR1 if follows else -signal.SIGKILL)
-    assert (done.exit_code == 0, "running already" in done.output) == (follows, not follows)
-    assert MachineSettings.load(tmp_path) == (replace(machine, endpoints=(f"{where}:7410",)) if follows else machine)
+def test_settings_with_which_the_machine_does_not_start_are_taken_back(tmp_path, command):
+    command.starts = False
+    assert "invalid capacity" in qd("server", "--node-arg=--capacity=x", "--data-dir", str(tmp_path)).stderr
+    assert MachineSettings.load(tmp_path) == NODE
+
+
+def test_a_changed_setting_does_not_bypass_the_checks_of_an_upgrade(tmp_path, command):
+    reconfigure.build_at.return_value = "0.7.0+8dcc60d7c2"
+    assert "run `qd upgrade`" in qd("server", "--leave-pods", "--data-dir", str(tmp_path)).stderr
+    assert command.restarts == 0
 
 
 def test_only_the_machine_of_the_unit_counts_as_installed(tmp_path: Path) -> None:
@@ -45,3 +81,6 @@ def test_only_the_machine_of_the_unit_counts_as_installed(tmp_path: Path) -> Non
     assert not unit.is_installed(own, units=tmp_path)
     (tmp_path / unit.NAME).write_text(unit.unit_text(Path("/usr/bin/qd"), own, agent_stop_s=10))
     assert (unit.is_installed(own, units=tmp_path), unit.is_installed(other, units=tmp_path)) == (True, False)
+    unit.check_mounted(other, units=tmp_path)
+    with pytest.raises(ConfigError, match="Is its disk mounted"):
+        unit.check_mounted(own, units=tmp_path)
