@@ -15,6 +15,7 @@ import contextlib
 import json
 import os
 import re
+import stat
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -139,7 +140,10 @@ class PodVolumes:
             if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
                 give_to_group(directory, gid)
         elif source.HasField("hostPath"):
-            await in_own_thread(lambda: _check_host_path(source.hostPath))
+            used = {
+                mount.name for one in (*pod.spec.initContainers, *pod.spec.containers) for mount in one.volumeMounts
+            }
+            await in_own_thread(lambda: _check_host_path(source.hostPath, is_used=volume.name in used))
         elif source.HasField("nfs"):
             export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
             _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
@@ -402,7 +406,7 @@ def _replace(directory: Path, files: Mapping[str, _File], gid: int | None) -> No
         if entry.name in (_DATA, version.name) or entry.name in names:
             continue
         if not (of_earlier_release or entry.is_symlink() or entry.name.startswith("..")):
-            continue  # this is the mount point of another volume
+            continue  # this is the mount point of another volume, or the subPath of a missing key
         if entry.is_dir(follow_symlinks=False):
             remove_tree(Path(entry.path))
         else:
@@ -482,7 +486,7 @@ def _put_link(link: Path, place: Path) -> None:
         link.symlink_to(place)
 
 
-def _check_host_path(source: HostPathVolumeSource) -> None:
+def _check_host_path(source: HostPathVolumeSource, *, is_used: bool = False) -> None:
     path = Path(source.path)
     if not path.is_absolute():  # it would depend on the agent's working directory
         raise ContainerConfigError(f"hostPath {source.path!r}: want an absolute path")
@@ -490,11 +494,13 @@ def _check_host_path(source: HostPathVolumeSource) -> None:
         path.mkdir(parents=True, exist_ok=True)
     elif source.type == "FileOrCreate" and not path.exists():
         path.touch(0o644)
-    elif not source.type and not os.path.lexists(path):
-        # Create the path, as container runtimes do. If the agent may not do that, the container starts without it, or
-        # reports that it is missing.
-        with contextlib.suppress(OSError):
-            path.mkdir(parents=True)
+    elif not source.type and not os.path.exists(path):
+        try:
+            path.mkdir(parents=True, exist_ok=True)  # as container runtimes do
+        except OSError as error:
+            if is_used:
+                why = f"hostPath {path} does not exist, and the agent cannot create it: {error.strerror}"
+                raise ContainerConfigError(why) from error
     is_type = {
         "DirectoryOrCreate": path.is_dir, "Directory": path.is_dir, "FileOrCreate": path.is_file, "File": path.is_file,
         "Socket": path.is_socket, "CharDevice": path.is_char_device, "BlockDevice": path.is_block_device,
@@ -521,7 +527,7 @@ def oversized(layout: Layout, pod: Pod) -> str:
 
 
 def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, str]) -> list[Mount]:
-    """Return the mounts of a container. Create a missing subPath of an emptyDir or a claim.
+    """Return the mounts of a container. A missing subPath becomes a directory, except in an image.
 
     Raises:
         ContainerConfigError: a volume or path is invalid.
@@ -534,15 +540,10 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
             raise ContainerConfigError(f"volumeMount {mount.name!r}: the pod has no such volume")
         volume, inside = volumes[mount.name], ""
         source = _directory(layout, pod, volume)
-        if sub_path := mount.subPath or _expanded(mount.subPathExpr, env):
+        if PurePosixPath(sub_path := mount.subPath or _expanded(mount.subPathExpr, env)).parts:  # "." has no parts
             inside = _inside(sub_path, "subPath")
-            if is_nfs_mount_point(layout, source):
-                os.statvfs(source)  # no cache answers this, so the wait is here, and not later in the runtime
-            if not Path(os.path.realpath(source / inside)).is_relative_to(os.path.realpath(source)):
-                raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {mount.name!r}")
-            is_ours = volume.volumeSource.HasField("emptyDir") or _is_linked(pod, volume)
-            if is_ours and not (source / inside).exists():
-                make_directory(source, Path(inside), 0o777)
+            if not volume.volumeSource.HasField("image"):
+                _make_sub_path(layout, pod, volume, inside)
         read_only = mount.readOnly or _is_made_of_objects(volume) or volume.volumeSource.persistentVolumeClaim.readOnly
         relabel = source.is_relative_to(layout.root) and not is_nfs_mount_point(layout, source)
         path = "/" + _inside(mount.mountPath, "mountPath")
@@ -551,6 +552,26 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
         else:
             mounts.append(Mount(path, source, inside, read_only, relabel))
     return mounts
+
+
+def _make_sub_path(layout: Layout, pod: Pod, volume: Volume, inside: str) -> None:
+    """Create a subPath unless it exists. It is open to all users in an emptyDir, a claim or an NFS export, and
+    otherwise has the mode of its volume."""
+    source = _directory(layout, pod, volume)
+    if is_nfs_mount_point(layout, source):
+        os.statvfs(source)  # no cache answers this, so the wait is here, and not later in the runtime
+    top, part = Path(os.path.realpath(source)), Path(os.path.realpath(source / inside))
+    if not part.is_relative_to(top):
+        raise ContainerConfigError(f"subPath {inside!r}: a symbolic link leads out of volume {volume.name!r}")
+    if not part.exists():
+        mode = stat.S_IMODE(top.stat().st_mode)
+        is_for_all = volume.volumeSource.HasField("emptyDir") or _is_linked(pod, volume)
+        try:
+            make_directory(top, part.relative_to(top), mode | 0o777 if is_for_all else mode)
+        except OSError as error:
+            raise VolumeError(
+                f"cannot create the subPath {part} of volume {volume.name!r}: {error.strerror}"
+            ) from error
 
 
 def _expanded(expression: str, env: Mapping[str, str]) -> str:

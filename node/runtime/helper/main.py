@@ -108,13 +108,8 @@ def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None
     """Build the root directory, and change to it."""
     volumes, of_pod = [], os.path.dirname(spec.top) + "/"
     for path, volume, inside, read_only in spec.mounts:
-        try:
-            # Open all sources before a mount covers them. A source from another mount namespace cannot be mounted.
-            source = linux.open_beneath(volume, inside)
-        except FileNotFoundError:
-            if spec.image and not inside:
-                raise  # without the volume, the container's data would be lost at the end of the run
-            continue  # a hostPath or a key that does not exist
+        # Open all sources before a mount covers them. A source from another mount namespace cannot be mounted.
+        source = linux.open_beneath(volume, inside)
         # Resolve links of the host: /var/run may be /run. For an image, the agent has already resolved the links.
         volumes.append((path if spec.image else os.path.realpath(path), source, bool(read_only), volume))
     # The agent cannot read the environment of every process, so it also finds processes by the name of one mount.

@@ -159,9 +159,10 @@ async def test_a_link_in_a_volume_leads_nowhere_else(host: Host, tmp_path: Path)
     assert "cross-device" in await host.prints("true", Mount("/qd-data", host.volume, "out"))
 
 
-async def test_what_is_not_on_the_host_is_not_mounted(host: Host, tmp_path: Path) -> None:
-    """A container whose hostPath is missing starts nevertheless, as in earlier releases."""
-    assert "No such file" in await host.prints("ls /qd-data 2>&1", Mount("/qd-data", tmp_path / "gone"))
+async def test_no_container_starts_without_one_of_its_mounts(host: Host) -> None:
+    """Regression: the mount was skipped, and the container's data was lost at its end."""
+    for mount in (Mount("/qd-data", host.volume / "gone"), Mount("/qd-data", host.volume, "gone")):
+        assert "volume/gone: No such file" in await host.prints("echo started", mount)
 
 
 async def test_where_there_are_no_namespaces_links_lead_to_volumes(

@@ -327,6 +327,45 @@ async def test_variables_lead_to_no_place_outside_a_volume_or_to_all_of_it(
         mounts_of(volumes.layout, volumes.pod, container, {"PLACE": value})
 
 
+async def mounted_part(volumes: Volumes, source: dict[str, object], sub_path: str) -> Path:
+    volumes.pod.spec.volumes.add(name="v", volumeSource=source)
+    volumes.pod.spec.containers[0].volumeMounts.add(name="v", mountPath="/data", subPath=sub_path)
+    await volumes.make()
+    (mount,) = mounts_of(volumes.layout, volumes.pod, volumes.pod.spec.containers[0], {})
+    return mount.source / mount.inside
+
+
+@pytest.mark.parametrize("sub_path", ["db", "a/b/", "link/db"])
+async def test_a_missing_sub_path_gets_the_mode_of_its_host_path(
+    volumes: Volumes, tmp_path: Path, sub_path: str
+) -> None:
+    (tmp_path / "host/real").mkdir(parents=True)
+    (tmp_path / "host/link").symlink_to("real")
+    (tmp_path / "host").chmod(0o2770)
+    part = await mounted_part(volumes, {"hostPath": {"path": str(tmp_path / "host")}}, sub_path)
+    assert part.stat().st_mode == 0o42770
+
+
+async def test_a_missing_key_is_a_directory_until_the_key_exists(volumes: Volumes) -> None:
+    part = await mounted_part(volumes, {"configMap": {"localObjectReference": {"name": "cm"}, "optional": True}}, "key")
+    assert part.is_dir()
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"key": "text"})
+    await volumes.refresh()
+    assert part.read_text() == "text"
+
+
+@pytest.mark.parametrize("sub_path", [".", "./"])
+async def test_a_dot_as_sub_path_is_the_whole_volume(volumes: Volumes, sub_path: str) -> None:
+    assert await mounted_part(volumes, {"emptyDir": {}}, sub_path) == volumes.path("v")
+
+
+async def test_a_host_path_that_cannot_be_created_blocks_the_pod_only_if_it_is_mounted(volumes: Volumes) -> None:
+    source = {"hostPath": {"path": "/dev/null/data"}}
+    volumes.pod.spec.volumes.add(name="unused", volumeSource=source)
+    with pytest.raises(VolumeError, match='volume "v": hostPath /dev/null/data does not exist'):
+        await mounted_part(volumes, source, "")
+
+
 async def test_a_sub_path_through_a_link_makes_nothing_elsewhere(volumes: Volumes, tmp_path: Path) -> None:
     """Regression: a container of another user could make the agent create directories that everybody can write to."""
     volumes.pod.spec.volumes.add(name="v").volumeSource.emptyDir.SetInParent()
