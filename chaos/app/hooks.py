@@ -7,7 +7,16 @@ from typing import Any, Final
 
 from controlplane.kube.encoding.values import at
 
-__all__ = ["AFTER", "BEFORE", "MAIN", "events_of", "hook_order", "is_deleted_after_success", "stages_of"]
+__all__ = [
+    "AFTER",
+    "BEFORE",
+    "MAIN",
+    "events_of",
+    "hook_order",
+    "is_deleted_after_success",
+    "is_recreated",
+    "stages_of",
+]
 
 BEFORE, MAIN, AFTER = "pre-install", "install", "post-install"
 _STAGES: Final = {BEFORE: BEFORE, "presync": BEFORE, "sync": MAIN, "crd-install": MAIN, AFTER: AFTER, "postsync": AFTER}
@@ -41,3 +50,10 @@ def is_deleted_after_success(manifest: Any) -> bool:
     policies = _words(manifest, "hook-delete-policy", "hook-delete-policy")
     may_go = MAIN not in stages_of(manifest) and manifest["kind"] != "CustomResourceDefinition"
     return may_go and not {"hook-succeeded", "hooksucceeded"}.isdisjoint(policies)
+
+
+def is_recreated(manifest: Any) -> bool:
+    """Report whether a hook replaces its copy from an earlier stage, and so runs again. That is the default policy."""
+    policies = _words(manifest, "hook-delete-policy", "hook-delete-policy") or ["before-hook-creation"]
+    may_go = manifest["kind"] not in ("CustomResourceDefinition", "Namespace")
+    return may_go and not {"before-hook-creation", "beforehookcreation"}.isdisjoint(policies)

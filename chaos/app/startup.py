@@ -6,13 +6,13 @@ import asyncio
 import dataclasses
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from chaos.app.hooks import AFTER, BEFORE, MAIN, hook_order, is_deleted_after_success, stages_of
+from chaos.app.hooks import AFTER, BEFORE, MAIN, hook_order, is_deleted_after_success, is_recreated, stages_of
 from chaos.app.manifests import DEFINITION, Application, Manifest, key_of, namespace_of, some
 from chaos.app.obstacles import NotWorkingError, StartObstacle, is_final, obstacle_of
 from chaos.app.operated import generated_workloads, is_live, path_of, unready_resources
@@ -122,7 +122,7 @@ class Startup:
             with suppress(NotWorkingError):
                 await self.wait_for_pods(installed, min(self._wait_s, _JOBS_S))
         start_s = time.monotonic() - began_s
-        await self._run_hooks(after)
+        await self._run_hooks(after, earlier={key_of(one) for _, one in (*before, *main)})
         start_s += await self.wait_for_pods(application.lasting, self._wait_s, needs_pods=not is_prerequisite)
         if is_prerequisite:
             self.earlier |= {workload_of(pod) for pod in (await self._client.list(Pod)).items}
@@ -149,16 +149,28 @@ class Startup:
             return refusal_text(error, file, one)
         return ""
 
-    async def _run_hooks(self, hooks: Sequence[tuple[str, Manifest]]) -> None:
-        """Apply hooks one after the other, and wait until each Job or Pod among them has succeeded."""
+    async def _run_hooks(self, hooks: Sequence[tuple[str, Manifest]], earlier: Collection[str] = ()) -> None:
+        """Apply hooks one after the other, and wait until each Job or Pod among them has succeeded. ``earlier`` has the
+        keys of the objects that were applied before."""
         for file, hook in sorted(hooks, key=lambda each: hook_order(each[1])):
+            if key_of(hook) in earlier and (is_recreated(hook) or is_deleted_after_success(hook)):
+                await self._delete_hook(hook, waits=True)
             await self.apply([(file, hook)])
             if hook["kind"] in ("Job", "Pod"):
                 await self._until_clear(partial(self._open_hook, hook), self._wait_s)
         for hook in (one for _, one in hooks if is_deleted_after_success(one)):
-            path = path_of(hook, await discover(self._http))
-            with suppress(NotFoundError):  # a Job may have expired
-                await self._http.ask("DELETE", path, {"propagationPolicy": "Background"}, is_repeatable=True)
+            await self._delete_hook(hook)
+
+    async def _delete_hook(self, hook: Manifest, *, waits: bool = False) -> None:
+        """Delete a hook from the temporary cluster. With ``waits``, return only when it is gone."""
+        path, deadline_s = path_of(hook, await discover(self._http)), time.monotonic() + self._wait_s
+        with suppress(NotFoundError):
+            await self._http.ask("DELETE", path, {"propagationPolicy": "Background"}, is_repeatable=True)
+            while waits:
+                await self._http.ask("GET", path)
+                if time.monotonic() > deadline_s:
+                    raise NotWorkingError(f"the hook {key_of(hook)} was deleted, but still exists after --wait")
+                await asyncio.sleep(_POLL_S)
 
     # -- pods --------------------------------------------------------------------------------------------------------
 

@@ -33,3 +33,34 @@ async def test_hooks_run_one_after_the_other_by_weight_around_the_workloads(monk
     hooks = hook("seed", "post-install", "-9"), hook("a", "pre-install", "10"), hook("b", "pre-install", "9")
     await startup.Startup(Mock(), client, Mock(), Mock(), 1.0, print).install(app(workload("web"), *hooks))
     assert " ".join(steps) == "default shop b wait a wait web wait seed wait wait"
+
+
+@pytest.mark.parametrize(
+    ("kind", "policy", "wanted"),
+    [
+        ("Job", "", "hook web DELETE GET GET hook"),
+        ("Job", "hook-succeeded", "hook DELETE web DELETE GET GET hook DELETE"),
+        ("ConfigMap", "before-hook-creation", "hook web DELETE GET GET hook"),
+        ("PersistentVolumeClaim", "hook-failed", "hook web hook"),
+    ],
+)
+async def test_a_hook_of_two_stages_is_created_again_when_its_first_copy_is_gone(
+    monkeypatch, kind, policy, wanted
+) -> None:
+    """Regression: a Job for both stages ran once."""
+
+    async def ask(method, *_, **__):
+        steps.append(method)
+        if steps[-2:] == ["GET", "GET"]:
+            raise NotFoundError(Code.NOT_FOUND, "gone")
+
+    steps = []
+    annotations = {"helm.sh/hook": "pre-install,post-install", "helm.sh/hook-delete-policy": policy}
+    metadata = {"name": "hook", "annotations": annotations}
+    hook = {"apiVersion": "batch/v1" if kind == "Job" else "v1", "kind": kind, "metadata": metadata}
+    monkeypatch.setattr(startup.Startup, "_until_clear", AsyncMock(return_value=0))
+    for name, value in {"_POLL_S": 0.0, "discover": AsyncMock(), "path_of": Mock()}.items():
+        monkeypatch.setattr(startup, name, value)
+    client = Mock(apply=AsyncMock(side_effect=lambda one, **_: steps.append(one["metadata"]["name"])))
+    await startup.Startup(Mock(), client, Mock(ask=ask), Mock(), 60.0, print).install(app(workload("web"), hook))
+    assert " ".join(steps) == f"default shop {wanted}"
