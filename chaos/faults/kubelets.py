@@ -13,7 +13,8 @@ from typing import Final
 from chaos.cluster import kubelet_machine
 from chaos.cluster.cluster import NAMESPACE, TestCluster, run_in_thread
 from chaos.cluster.kubelet_machine import KubeletMachine
-from chaos.cluster.undo import JSON, DeviationError, Injection, Undo
+from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
+from chaos.faults.added_nodes import _set_cordon, _user_of
 from chaos.faults.fault import Fault, known
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
@@ -54,7 +55,7 @@ class KubeletAdd(KubeletFault):
     """Two machines join with ``kubeadm join``."""
 
     name = "kubelet-add"
-    doc = "two machines join with kubeadm, and the first runs a pod; healing removes them with all their files"
+    doc = "two machines join with kubeadm, and the first runs a pod; healing removes them unless one has a volume"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
@@ -74,6 +75,14 @@ class KubeletAdd(KubeletFault):
         return {}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
+        # Invariant: the files of a machine are deleted only if no volume needs it after its node was cordoned.
+        for name in _HOSTS:
+            await _set_cordon(cluster, name, wanted=True)
+        for name in _HOSTS:
+            if user := await _user_of(cluster, name, _has_host_path):
+                raise FaultError(
+                    f"{name} stays, because {user} needs it; save its data, delete it, and run: qd chaos heal"
+                )
         for name in _HOSTS:
             await run_in_thread(_machine(cluster, name).halt)
 
@@ -132,6 +141,12 @@ async def is_given_up(client: ApiClient) -> bool:
 async def is_replaced(client: ApiClient) -> bool:
     """Report whether a pod is Ready on the second node. Raises ApiError."""
     return any(pod.spec.nodeName == _SECOND and pod_is_ready(pod) for pod in await _pods(client))
+
+
+def _has_host_path(pod: Pod) -> bool:
+    """Whether a pod may keep files on its machine. The files of a DaemonSet belong to the node, and go with it."""
+    is_daemon = any(owner.kind == "DaemonSet" for owner in pod.metadata.ownerReferences)
+    return not is_daemon and any(volume.volumeSource.HasField("hostPath") for volume in pod.spec.volumes)
 
 
 def _hosts(cluster: TestCluster) -> Hosts:

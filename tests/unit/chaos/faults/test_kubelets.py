@@ -5,17 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from chaos.cluster import kubelet_machine
-from chaos.cluster.undo import DeviationError
-from chaos.faults import fault_named
+from chaos.cluster.undo import DeviationError, FaultError, Undo
+from chaos.faults import fault_named, kubelets
 from chaos.faults.kubelets import has_moved
 from chaos.run.probes import PROBES
 from chaos.run.trial import Trial
 from controlplane.base.rand import SeededRand
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.kube.kinds import info_of
+from controlplane.kube.volumes import SELECTED_NODE
+from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolumeClaim, Pod
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.chaos.faults.objects_support import rig
 
@@ -85,3 +88,35 @@ async def test_a_pod_must_be_replaced_neither_early_nor_never(given_up_s: int, r
     else:
         await PROBES["kubelet_pod_replaced"].ask(trial)
         assert trial.observed["replaced_s"] == pytest.approx(replaced_s, abs=1)
+
+
+HOST_PATH = {"nodeName": "kubelet-2", "volumes": [{"volumeSource": {"hostPath": {"path": "/var/db"}}}]}
+
+
+@pytest.mark.parametrize(
+    ("found", "stays"),
+    [
+        (PersistentVolumeClaim(metadata={"name": "db", "annotations": {SELECTED_NODE: "kubelet-2"}}), True),
+        (Pod(metadata={"name": "db"}, spec=HOST_PATH), True),
+        (Pod(metadata={"ownerReferences": [{"kind": "DaemonSet"}]}, spec=HOST_PATH), False),
+        (Pod(spec={"nodeName": "kubelet-2"}), False),
+    ],
+)
+async def test_healing_keeps_a_machine_until_it_has_no_volume(tmp_path: Path, monkeypatch, found, stays) -> None:
+    """Regression: the files of the user's pods were deleted with the machine."""
+
+    async def listed(kind: Any, field_selector: str = "", **selectors: str) -> Any:
+        is_wanted = kind == info_of(type(found)).as_type and "kubelet-1" not in field_selector and not selectors
+        return SimpleNamespace(items=objects if is_wanted else [])
+
+    (cluster, _, api), objects, halted = rig(tmp_path), [found], set()
+    monkeypatch.setattr(api, "list", listed)
+    monkeypatch.setattr(api, "delete", AsyncMock())
+    monkeypatch.setattr(kubelets, "_machine", lambda _, name: SimpleNamespace(halt=lambda: halted.add(name)))
+    if stays:
+        with pytest.raises(FaultError, match=r"kubelet-2 stays, because .*db.*qd chaos heal"):
+            await fault_named("kubelet-add").undo(cluster, Undo("kubelet-add", {}))
+        assert "kubelet-2" not in halted
+        objects.clear()
+    await fault_named("kubelet-add").undo(cluster, Undo("kubelet-add", {}))
+    assert halted == {"kubelet-1", "kubelet-2"}
