@@ -7,6 +7,7 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 | read folders, charts and exported objects | ``sources``, ``exports``, ``hooks`` |
 | adapt the manifests to the cluster | ``manifests``, ``volumes``, ``certificates`` |
 | create and remove the cluster, and give it images | ``cluster``, ``images`` |
+| keep pods away from real systems | ``confinement``, ``private_network`` |
 | apply the manifests, and say why pods do not start | ``startup``, ``obstacles``, ``pod_reports`` |
 | find what operators create, and what pods write | ``operated``, ``evidence`` |
 | find the URLs, and let the user's check reach them | ``discovery``, ``answers``, ``gateway`` |

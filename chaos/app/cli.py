@@ -11,13 +11,15 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from chaos.app.cluster import ClusterSize
+from chaos.app.confinement import UnconfinedError
 from chaos.app.manifests import Application
 from chaos.app.obstacles import NotWorkingError
 from chaos.app.session import PATCH_FILE, AppRequest, run_session
@@ -32,7 +34,7 @@ from chaos.verify import EXIT_CODES
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CommandError, coroutine, err, find_folder, settings_of
-from controlplane.cli.options import Seconds, output_option
+from controlplane.cli.options import Seconds, confirm, output_option, wants_questions
 from controlplane.kube.quantity import QuantityError, to_milli
 from controlplane.local.cluster import FOLDER
 
@@ -93,6 +95,10 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
     help="Folder of image archives. Default: .quarterdeck/images.",
 )  # fmt: skip
 @click.option("--no-machines", is_flag=True, help="Use a local cluster, as without root.")
+@click.option(
+    "--allow-egress", is_flag=True,
+    help="Let pods reach this host's servers and other real systems. Implies --no-machines.",
+)  # fmt: skip
 @click.option("--seed", type=click.IntRange(0, _SEED_MAX), help="Repeat the choices of an earlier run.")
 @click.option(
     "--slack", default=1.0, show_default=True, type=click.FloatRange(min=1, max=100),
@@ -120,6 +126,7 @@ async def app(
     node_memory: str,
     images: Path | None,
     no_machines: bool,
+    allow_egress: bool,
     seed: int | None,
     slack: float,
     output: str,
@@ -129,7 +136,8 @@ async def app(
     MANIFESTS are files, folders with their subfolders, kustomizations, Helm charts, the output of `kubectl get -o
     yaml`, or - for standard input. Under steady requests, the command kills a pod of each workload, drains and unplugs
     each node, rolls out each workload, and restores each namespace from a backup. Without --url, it requests the
-    Ingresses, HTTPRoutes and Services. It never changes your files. Run it as root to get test machines.
+    Ingresses, HTTPRoutes and Services. It never changes your files, and its pods reach no network outside the
+    cluster. Run it as root to get test machines.
     """
     deadline_s, say = time.monotonic() + (math.inf if budget_s is None else budget_s), timed_printer(err)
     check, namespace = check_command(check), namespace or settings_of(context).namespace or "default"
@@ -139,12 +147,12 @@ async def app(
         installed.append(read_application([path], namespace, installed=installed, needs_pods=False))
     request = AppRequest(
         read_application(paths, namespace, ChartOptions(values, settings, release), installed), _folder(context), seed,
-        prerequisites=installed, proves=prove,
+        prerequisites=installed, proves=prove, allows_egress=allow_egress,
         urls=list(dict.fromkeys(urls)), check=check, only=only, nodes=ClusterSize(nodes, node_cpu, node_memory),
         images=images, wait_s=wait_s, deadline_s=deadline_s, slack=slack, may_use_machines=not no_machines,
     )  # fmt: skip
     try:
-        found = await _until_interrupted(run_session(request, say))
+        found = await _run_or_ask(request, say)
     except ConfigError:
         raise
     except QuarterdeckError as error:
@@ -164,6 +172,20 @@ async def app(
     err.print(f"junit    {found.folder / 'junit.xml'}")
     err.print(f"history  {found.folder / 'history.jsonl'}")
     context.exit(EXIT_CODES[found.verdict])
+
+
+async def _run_or_ask(request: AppRequest, say: Callable[[str], None]) -> RunResult:
+    """Run the session. If its pods cannot be confined, a user at a terminal may accept that."""
+    try:
+        return await _until_interrupted(run_session(request, say))
+    except UnconfinedError as error:
+        if not wants_questions():
+            raise
+        left_s = request.deadline_s - time.monotonic()
+        say(str(error))
+        confirm("Let the pods reach your real systems?")
+    allowed = replace(request, allows_egress=True, deadline_s=time.monotonic() + left_s)
+    return await _until_interrupted(run_session(allowed, say))
 
 
 async def _until_interrupted(session: Coroutine[Any, Any, RunResult]) -> RunResult:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from chaos.app.confinement import confine_machines
 from chaos.cluster import machine_cluster
 from chaos.cluster.cluster import run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
@@ -112,6 +113,7 @@ async def temporary_cluster(
             await run_in_thread(machines.build, disks_in_memory=not has_images)
             flags = [*nodes.flags, f"--images={root / 'images'}"]
             await start_machines(machines, say, *(f"--node-arg={flag}" for flag in flags))
+            await run_in_thread(confine_machines, machines.machines)
             yield machines
     finally:
         say("removing the cluster")

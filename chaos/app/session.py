@@ -9,14 +9,15 @@ import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from chaos.app.answers import UrlFinder
 from chaos.app.certificates import with_certificates
 from chaos.app.cluster import FOLDER, ClusterSize, node_names, own_folder, temporary_cluster
 from chaos.app.conductor import AppConductor, check_without_fault
+from chaos.app.confinement import ProvideImages, check_confinable, run_confined, work_for_parent
 from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
 from chaos.app.evidence import observed_facts
 from chaos.app.gateway import gateway, qd_environment
@@ -38,6 +39,7 @@ from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, worklo
 from chaos.faults.objects import rollout_progress
 from chaos.history import load
 from chaos.judge.urls import shown_url
+from chaos.judge.verdict import judge_history
 from chaos.report import write_all
 from chaos.run import runner
 from chaos.run.commands import cluster_environment
@@ -62,6 +64,10 @@ _POLL_S: Final = 0.25
 #: After a change, each URL must answer this often in a row, so that the requests reach all pods.
 _ANSWERS: Final = 10
 PATCH_FILE: Final = "advice.patch.yaml"
+_CONFINED: Final = (
+    "The temporary cluster reaches nothing outside, not even this host's servers. If the application needs that, and "
+    "its manifests name no production system, give --allow-egress."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +89,7 @@ class AppRequest:
     may_use_machines: bool = True
     prerequisites: Sequence[Application] = ()
     proves: bool = False
+    allows_egress: bool = False
 
 
 async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner.RunResult:
@@ -90,56 +97,97 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
 
     Raises:
         ConfigError: the request is invalid. No cluster was started, unless only a server could find the error.
+        UnconfinedError: this host cannot keep the pods inside the cluster.
         NotWorkingError: the application does not work without faults, or not within the budget.
         QuarterdeckError: the cluster could not be set up.
     """
-    root, deadline_s = request.folder / FOLDER, request.deadline_s - _ENDING_S
+    root = request.folder / FOLDER
     host_paths, now_ms = root / "host-paths", SystemClock().wall_ms()
     parts = [
         with_own_volumes(with_certificates(one, now_ms), host_paths)
         for one in (*request.prerequisites, with_probe_services(request.application))
     ]
-    *prerequisites, application = parts
+    application = parts[-1]
     no_machines = hosts_missing() if request.may_use_machines else "--no-machines was given"
+    if request.allows_egress:  # machines have no route out
+        no_machines = "--allow-egress was given"
     on_machines = no_machines is None
-    if request.may_use_machines and not on_machines and application.has_live_secrets:
-        raise ConfigError(
-            f"the manifests have Secrets of a running cluster, and without test machines ({no_machines}) their pods "
-            "can reach your real systems; run the command as root, or accept that with --no-machines"
-        )
     if not application.may_generate:  # refuse wrong options before a cluster starts
         _plan(request, application, on_machines=on_machines)
+    if needs_private_network := not (on_machines or request.allows_egress):
+        await asyncio.to_thread(check_confinable, parts)
     notes = [f"{note[0].upper()}{note[1:]}." for one in parts for note in one.notes]
     if not on_machines:
         notes.append(
             f"No test machines ({no_machines}): unplug only kills a node's processes, pods have loopback addresses, "
             "and requests bypass Ingresses."
         )
+    notes += ["Pods can reach your real systems."] * request.allows_egress
     for note in notes:
         say(note)
-    async with AsyncExitStack() as stack:
-        stack.enter_context(own_folder(root, say))
+    with own_folder(root, say):
         host_paths.mkdir(mode=0o711)
         images = ImageSupply(root, request.images or request.folder / "images", request.folder / "registries.yaml", say)
         images.link_archives()
+        if not needs_private_network:
+            return await _start_and_play(request, parts, notes, images.provide, say, on_machines=on_machines)
+        folder, cut_short = await run_confined(__name__, _order_of(request, parts, notes), images.provide, say)
+        report = await asyncio.to_thread(lambda: judge_history(load(Path(folder, "history.jsonl"))))
+        return runner.RunResult(report, Path(folder), request.seed, cut_short)
+
+
+def _order_of(request: AppRequest, parts: Sequence[Application], notes: list[str]) -> dict[str, Any]:
+    """Encode the arguments of :func:`_start_and_play` for the confined process."""
+    options = {
+        key: one for key, one in asdict(request).items() if key not in ("application", "prerequisites", "images")
+    }
+    encoded = [(one.objects, one.undefined, sorted(one.without_namespace)) for one in parts]
+    return {**options, "folder": str(request.folder), "parts": encoded, "notes": notes}
+
+
+async def _play_order(order: dict[str, Any], provide: ProvideImages, say: Callable[[str], None]) -> tuple[str, str]:
+    """Play an order in the confined process. Return the run's folder, and the reason why it was cut short."""
+    parts = [
+        Application(tuple(map(tuple, objects)), undefined=tuple(undefined), without_namespace=frozenset(keys))
+        for objects, undefined, keys in order.pop("parts")
+    ]
+    folder, nodes, notes = Path(order.pop("folder")), ClusterSize(**order.pop("nodes")), order.pop("notes")
+    request = AppRequest(parts[-1], folder, nodes=nodes, prerequisites=parts[:-1], **order)
+    found = await _start_and_play(request, parts, notes, provide, say, on_machines=False)
+    return str(found.folder), found.cut_short
+
+
+async def _start_and_play(
+    request: AppRequest, parts: Sequence[Application], notes: list[str], provide: ProvideImages,
+    say: Callable[[str], None], *, on_machines: bool,
+) -> runner.RunResult:  # fmt: skip
+    """Do the part of a run that needs the cluster's network. ``parts`` are the prerequisites and the application."""
+    root, deadline_s = request.folder / FOLDER, request.deadline_s - _ENDING_S
+    *prerequisites, application = parts
+    hints: list[str] = []
+    async with AsyncExitStack() as stack:
         try:
             async with asyncio.timeout(min(deadline_s - time.monotonic(), 1e9)):
-                has_images = await images.provide([name for one in parts for name in one.images])
+                has_images = await provide([name for one in parts for name in one.images])
                 local = await stack.enter_async_context(
                     temporary_cluster(root, request.nodes, on_machines=on_machines, has_images=has_images, say=say)
                 )
                 endpoints, credentials = local.spec.endpoints, local.credentials()
                 client = await stack.enter_async_context(GrpcClient(endpoints, credentials=credentials))
                 http = await stack.enter_async_context(HttpClient(endpoints, credentials))
-                startup = Startup(local, client, http, images.provide, request.wait_s, say)
+                startup = Startup(local, client, http, provide, request.wait_s, say)
                 await startup.prepare_cluster()
+                hints += [] if request.allows_egress else [_CONFINED]
                 for one in prerequisites:
                     await startup.install(one, is_prerequisite=True)
                 given = Conditions(on_machines, await startup.install(application), slack=request.slack)
                 running = _RunningApp(request, local, client, startup, application, given, say)
                 steps = await running.examine(stack, notes)
-        except TimeoutError:
-            raise NotWorkingError("--budget was used up before the application was ready") from None
+        except (TimeoutError, NotWorkingError) as error:
+            why = (
+                error if isinstance(error, NotWorkingError) else "--budget was used up before the application was ready"
+            )
+            raise NotWorkingError("\n".join([str(why), *hints])) from None
         found = await running.play(steps, "app", notes)
         if request.proves:
             say(f"the result without the advice is in {found.folder / 'report.html'}")
@@ -272,3 +320,7 @@ def _plan(
     if any(route.path for route in routes):
         notes.append("Requests for HTTPRoutes went straight to their Services, so no Gateway was tested.")
     return routes[:URLS_MAX], steps, notes
+
+
+if __name__ == "__main__":
+    asyncio.run(work_for_parent(_play_order))

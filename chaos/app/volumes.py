@@ -7,6 +7,7 @@ Invariant: each hostPath, local or NFS volume that a pod may write to is in the 
 from __future__ import annotations
 
 import copy
+import glob
 import os
 from collections.abc import Iterator
 from dataclasses import replace
@@ -15,6 +16,7 @@ from typing import Final
 from urllib.parse import quote
 
 from chaos.app.manifests import Application, Manifest, items
+from controlplane.kube.encoding.values import at
 
 __all__ = ["with_own_volumes"]
 
@@ -32,7 +34,9 @@ def with_own_volumes(application: Application, folder: Path) -> Application:
                 continue
             path = os.path.normpath(source.get("path") or "/")
             place = f"{source.get('server')}:{path}" if kind == "nfs" else path
-            is_file = source.get("type") in _FILE_TYPES or (kind == "hostPath" and os.path.isfile(path))
+            is_file = source.get("type") in _FILE_TYPES or (
+                kind == "hostPath" and (os.path.isfile(path) or _is_socket(path))
+            )
             created = "FileOrCreate" if is_file else "DirectoryOrCreate"
             del volume[kind]
             volume.pop("mountOptions", None)
@@ -43,11 +47,22 @@ def with_own_volumes(application: Application, folder: Path) -> Application:
 
 
 def _writable_volumes(application: Application) -> Iterator[Manifest]:
-    """Yield the specs of all PersistentVolumes, and the volumes of pods that are mounted without ``readOnly``."""
+    """Yield the specs of all PersistentVolumes, and the volumes of pods that are mounted without ``readOnly`` or
+    have a Unix socket. A read-only mount does not prevent connections."""
     yield from (one["spec"] for one in application.of_kind("PersistentVolume") if one.get("spec"))
     for spec in application.pod_specs:
         containers = [*items(spec, "initContainers"), *items(spec, "containers")]
         mounts = [mount for one in containers for mount in items(one, "volumeMounts")]
         written = {mount.get("name") for mount in mounts if not mount.get("readOnly")}
         read_only = {mount.get("name") for mount in mounts} - written
-        yield from (volume for volume in items(spec, "volumes") if volume.get("name") not in read_only)
+        yield from (one for one in items(spec, "volumes") if one.get("name") not in read_only or _has_socket(one))
+
+
+def _has_socket(volume: Manifest) -> bool:
+    """Whether a volume is a socket of this host, or the directory that contains one."""
+    path = at(volume, "hostPath", "path")
+    return bool(path) and any(map(_is_socket, (path, *glob.iglob(f"{glob.escape(path)}/*", include_hidden=True))))
+
+
+def _is_socket(path: str) -> bool:
+    return os.path.exists(path) and Path(path).is_socket()

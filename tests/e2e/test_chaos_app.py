@@ -61,6 +61,12 @@ def test_heal_removes_the_cluster_of_a_killed_run(qd: Qd, options: tuple[str, ..
 
 
 @pytest.mark.long
+def test_ctrl_c_during_a_trial_removes_a_local_cluster(qd: Qd) -> None:
+    code, said = qd.interrupted("chaos", "app", str(NOTES), "--no-machines", when=lambda said: "1 of" in said)
+    assert (code, "Traceback" in said) == (130, False), said
+
+
+@pytest.mark.long
 def test_a_crash_loop_gives_its_log_and_no_verdict(qd: Qd) -> None:
     broken = qd.folder / "broken.yaml"
     broken.write_text(NOTES.read_text().replace("import http.server, os", "import no_such_module, os"))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import stat
 from pathlib import Path
 
 import pytest
@@ -47,3 +49,11 @@ def test_a_file_without_a_type_is_replaced_by_a_file(tmp_path: Path) -> None:
     (tmp_path / "localtime").touch()
     found = with_own_volumes(app(mounting({"hostPath": {"path": str(tmp_path / "localtime")}})), FOLDER)
     assert found.pod_specs[0]["volumes"][0]["hostPath"]["type"] == "FileOrCreate"
+
+
+@pytest.mark.parametrize(("name", "created"), [("", "DirectoryOrCreate"), (".s.PGSQL.5432", "FileOrCreate")])
+def test_the_socket_of_a_database_is_replaced_even_if_it_is_read_only(tmp_path: Path, name: str, created: str) -> None:
+    os.mknod(tmp_path / ".s.PGSQL.5432", stat.S_IFSOCK)
+    found = with_own_volumes(app(mounting({"hostPath": {"path": str(tmp_path / name)}}, is_read_only=True)), FOLDER)
+    source = found.pod_specs[0]["volumes"][0]["hostPath"]
+    assert (Path(source["path"]).parent, source["type"]) == (FOLDER, created)
