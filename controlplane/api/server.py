@@ -120,6 +120,7 @@ class ApiServer:
         self.chain = AdmissionChain(self._store, kinds, self.access, self._clock, rand, disabled_plugins)
         self.limits, self.priorities = self.chain.limits, self.chain.priorities
         self._writes = Writes(self._store, self.addresses, self.admission, self.chain, self._clock, rand)
+        self.on_write = self._writes.on_write
         self.running = RunningPods(self._store, agents)
         #: The caller of writes without an origin, whether webhooks review them, and their usual field manager.
         self._own: tuple[AuthenticatedCaller, bool, str] = (CONTROL_PLANE, True, CONTROLLER_MANAGER)

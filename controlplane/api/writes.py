@@ -138,6 +138,8 @@ class Writes:
         self._clock = clock
         self._rand = rand
         self._contended = ContendedObjects()
+        #: Functions to call with the request and the object after a committed write, by verb and resource.
+        self.on_write: dict[tuple[str, str], Callable[[Request, Any], None]] = {}
 
     async def create(
         self, request: Request, kind: Kind, wanted: Any, options: api_pb2.WriteOptions, writer: FieldWriter | None
@@ -196,6 +198,8 @@ class Writes:
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
+                if listener := self.on_write.get(("create", kind.qualified)):
+                    listener(request, obj)
                 read_revision = write.namespace.read_revision if write.namespace is not None else 0
                 return await self._written(announced, meta, result, read_revision, options)
             there = result.found[key] or (layout and (await self._store.find(kind, meta.namespace, meta.name))[0])
@@ -321,6 +325,8 @@ class Writes:
                 )
                 if isinstance(result, Committed):
                     record(request, kind, namespace, name, verb, result.revision)
+                    if listener := self.on_write.get((verb, kind.qualified)):
+                        listener(request, old)
                     if step.is_charged:
                         await self._chain.limits.publish(namespace)
                     is_repeated = verb == "delete" and 0 < result.revision <= stored.read_revision

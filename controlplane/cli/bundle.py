@@ -1,7 +1,7 @@
 """Collects the files of ``qd doctor --bundle``.
 
-Only the files that this module names are included: no keys, no kubeconfig, no objects, no logs of pods, and no
-environment. Everything passes ``doctor.redaction``.
+Only the files that this module names are included: no keys, no kubeconfig, no objects except Events, no logs of
+pods, and no environment. Everything passes ``doctor.redaction``.
 """
 
 from __future__ import annotations
@@ -12,8 +12,9 @@ import io
 import json
 import os
 import platform
+import subprocess
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from dataclasses import asdict, replace
 from http.client import HTTPException
 from importlib import metadata
@@ -30,12 +31,15 @@ from controlplane.base.pki import write_private
 from controlplane.base.process import version
 from controlplane.cli.common import CliSettings, err
 from controlplane.cli.status import ClusterStatus, gather
+from controlplane.cli.timeline import read_timeline, timeline_text
 from controlplane.client import GrpcClient
 from controlplane.doctor.redaction import Redactor
+from controlplane.kube.backups import moment_text
 from controlplane.kube.kinds import info_of
 from controlplane.local.cluster import LocalCluster
+from controlplane.machine import unit
 from controlplane.machine.settings import MachineSettings
-from controlplane.pb.k8s.core_v1_pb2 import Secret
+from controlplane.pb.k8s.core_v1_pb2 import Event, Secret
 
 __all__ = ["write_bundle"]
 
@@ -45,6 +49,10 @@ _SETTINGS_BYTES_MAX: Final = 2 * MIB
 _TIMEOUT_S: Final = 20.0
 _METRICS_S: Final = 3.0
 _SECRETS_PER_PAGE: Final = 100
+_EVENTS_MAX: Final = 5_000
+_JOURNAL_LINES_MAX: Final = 5_000
+#: The messages of these Events quote the output of a pod's probes and hooks.
+_QUOTING_PODS: Final = ("Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook")
 _SETTINGS: Final = ("machine.json", "cluster-settings.json", "cluster.json", "upgrade.json", "chaos/undo.json")
 _TOP: Final = "quarterdeck-bundle"
 
@@ -68,7 +76,12 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
     except (QuarterdeckError, TimeoutError) as error:
         files["status.txt"] = f"the status is unknown: {str(error) or 'no answer in time'}"
         err.print(files["status.txt"])
-    if stored is None:
+    files["timeline.txt"] = await _text_or_error(_timeline(settings))
+    if unit.is_installed(folder):
+        files["log/server.log"] = await _text_or_error(asyncio.to_thread(_journal))
+    if stored is not None:  # any program may have quoted a Secret in an Event
+        files["events.txt"] = await _text_or_error(_events(settings, status))
+    else:
         err.print(
             "warning: the values of Secrets are unknown, so the bundle may have some: read it before you share it"
         )
@@ -83,6 +96,38 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
             archive.addfile(entry, io.BytesIO(data))
     write_private(path, packed.getvalue())
     return [*files]
+
+
+async def _text_or_error(reading: Awaitable[str]) -> str:
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            return await reading
+    except (QuarterdeckError, OSError, subprocess.TimeoutExpired) as error:
+        return f"not available: {str(error) or 'no answer in time'}"
+
+
+async def _timeline(settings: CliSettings) -> str:
+    return timeline_text(await read_timeline(settings))
+
+
+def _journal() -> str:
+    """Return the last output of ``qd server`` under systemd."""
+    command = ["journalctl", f"--unit={unit.NAME}", f"--lines={_JOURNAL_LINES_MAX}", "--output=short-iso", "--no-pager"]
+    done = subprocess.run(command, capture_output=True, check=False, timeout=_TIMEOUT_S)
+    return (done.stdout + done.stderr).decode(errors="replace")
+
+
+async def _events(settings: CliSettings, status: ClusterStatus) -> str:
+    answering = [replica.client_endpoint for replica in status.replicas if replica.version]
+    async with GrpcClient(answering, credentials=settings.credentials()) as client:
+        page = await client.list(Event, limit=_EVENTS_MAX, serializable=True)
+    lines = (
+        f"{moment_text(1000 * one.metadata.creationTimestamp.seconds)} {one.type} {one.reason} x{one.count or 1} "
+        f"{one.involvedObject.kind} {one.metadata.namespace}/{one.involvedObject.name}: "
+        f"{'(left out)' if one.reason in _QUOTING_PODS else one.message}"
+        for one in page.items
+    )
+    return "\n".join([*sorted(lines), "further Events are left out" if page.continue_token else ""])
 
 
 def _status_text(status: ClusterStatus) -> str:

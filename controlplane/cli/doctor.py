@@ -38,7 +38,7 @@ _NAME_WIDTH = 17
     "--bundle",
     metavar="FILE",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Also write status, settings and logs without secrets to this .tar.gz file, for a bug report.",
+    help="Also write status, timeline, settings and logs without secrets to this .tar.gz file, for a bug report.",
 )
 @output_option
 @click.pass_context

@@ -284,6 +284,7 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_CLUSTER, "member", "add list promote remove update"),
     **_verbs(_CLUSTER, "token", "create list revoke"),
     "drain": _whole_cluster("it evicts the pods of all namespaces from the node"),
+    "timeline": _CLUSTER,
     "forecast": CommandRules(_FORECAST, _FORECAST, _FORECAST, Refusal("it covers all namespaces")),
     "prometheus": replace(
         _CLUSTER, endpoints=_if("run", _LOCAL.endpoints, HONOURED), cert=_if("run", IRRELEVANT, HONOURED)

@@ -46,6 +46,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "rebalance": ("controlplane.cli.rebalance", "rebalance", "Spread the pods of Deployments over the nodes"),
     "images": ("controlplane.cli.images", "images", "List, pull and remove images of this machine's nodes"),
     "status": ("controlplane.cli.status", "status", "Show replicas, nodes and pods of the cluster"),
+    "timeline": ("controlplane.cli.timeline", "timeline", "Show what has happened in the last 30 days"),
     "console": ("chaos.console", "console", "Show the cluster live in a browser"),
     "prometheus": ("controlplane.cli.prometheus", "prometheus", "Print a configuration for Prometheus, or run it"),
     "failpoints": ("controlplane.cli.failpoints", "failpoints", "List the failpoints that tests can arm"),
@@ -78,7 +79,7 @@ _SECTIONS = {
     "Work with objects": ("describe", "logs", "events", "scale", "rollout", "delete", "api-resources"),
     "Set up machines": ("server", "token", "join", "address", "doctor", "upgrade", "uninstall"),
     "Maintain nodes": ("cordon", "uncordon", "drain", "rebalance", "images"),
-    "Maintain the control plane": ("member", "leader", "store", "certs", "prometheus"),
+    "Maintain the control plane": ("timeline", "member", "leader", "store", "certs", "prometheus"),
     "Back up and recover": ("backup", "snapshot", "diff", "recover"),
 }
 

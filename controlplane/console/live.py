@@ -74,7 +74,7 @@ class LiveSections:
     Args:
         machine: returns the state of the local cluster, with the keys of ``machine.state_of``. None if the cluster is
             not local.
-        forecasts: whether to compute the section ``forecast``.
+        forecasts: whether to compute the sections ``forecast`` and ``timeline``, which only the web page shows.
 
     Attributes:
         lookers: the number of visible pages.
@@ -144,7 +144,7 @@ class LiveSections:
                 self._look_at_ingresses(),
                 self._look_at_cloud(),
                 self._until_nobody_looks(),
-                *([self._forecast.run()] if self._forecast else []),
+                *([self._forecast.run(), self._replicas.follow_timeline()] if self._forecast else []),
             )
 
     async def _look_at_machine(self) -> None:
@@ -208,7 +208,7 @@ class LiveSections:
             "serving": serving,
             "replicas": self._replicas.view,
             **({"backups": self._backups} if self._backups is not None else {}),
-            **({"forecast": self._forecast.view} if self._forecast else {}),
+            **({"forecast": self._forecast.view, "timeline": self._replicas.timeline} if self._forecast else {}),
             "curves": self._curves_now(),
             "machine": self._processes,
         }

@@ -12,6 +12,7 @@ from controlplane.client import OperatorClient
 from controlplane.client.operator_client import disk_problem, leader_of
 from controlplane.console.history import ConsoleHistory
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
+from controlplane.diagnosis.timeline import SHOWN_S, duration_of, key_of, read_copies
 from controlplane.diagnosis.workload import natural
 from controlplane.pb.quarterdeck.v1.operator_pb2 import MemberStatus, StatusResponse
 from controlplane.transport.channel import Credentials
@@ -24,6 +25,8 @@ _ASK_TIMEOUT_MS: Final = 1_000
 #: If the answers took longer than this, this process was suspended, and they say nothing about the replicas.
 _LOOK_S_MAX: Final = 3.0
 _CALLERS_MAX: Final = 5
+_TIMELINE_S: Final = 5.0
+_TIMELINE_ROWS_MAX: Final = 100
 _REFUSED: Final = (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 
 #: Finds out why no replica answers. Returns ``certificate`` or ``unreachable``, and a message that says how to solve
@@ -43,6 +46,7 @@ class ReplicaMonitor:
             answers.
         latest: the latest answers, for the diagnosis. Empty if no replica answers, because the cause may be this
             console's.
+        timeline: the newest entries of the timeline, or the ``error`` that prevents reading it.
     """
 
     def __init__(
@@ -69,6 +73,7 @@ class ReplicaMonitor:
         self._heard_ms: dict[str, int] = {}
         self.view: dict[str, Any] = {}
         self.latest: Sequence[ReplicaAnswer] = ()
+        self.timeline: dict[str, Any] = {}
 
     async def run(self) -> None:
         """Ask until cancelled."""
@@ -84,9 +89,31 @@ class ReplicaMonitor:
                 await client.close()
             self._clients.clear()
 
+    async def follow_timeline(self) -> None:
+        """Read the timeline until cancelled. A refused request is not repeated, because replicas log each one."""
+        while True:
+            endpoints = self._known_endpoints()
+            timeline, errors = await read_copies(endpoints, self._credentials)
+            entries = timeline.since(self._clock.wall_ms() - 1000 * SHOWN_S)
+            rows = [
+                {"id": key_of(one).decode(), "at_ms": one.time_ms, "text": one.text, "lasted": duration_of(one)}
+                for one in reversed(entries[-_TIMELINE_ROWS_MAX:])
+            ]
+            if refusal := next((error for error in errors.values() if error.code in _REFUSED), None):
+                self.timeline = {"error": refusal.message}
+                await asyncio.Event().wait()
+            elif errors.keys() == set(endpoints):
+                self.timeline = {**self.timeline, "error": "no replica sends it"}
+            else:
+                self.timeline = {"rows": rows, "all": len(entries)}
+            await self._clock.sleep(_TIMELINE_S)
+
+    def _known_endpoints(self) -> list[str]:
+        return [member.client_endpoint for member in self._members if member.client_endpoint] or self._endpoints
+
     async def _look(self) -> None:
         began_s = self._clock.monotonic()
-        endpoints = [member.client_endpoint for member in self._members if member.client_endpoint] or self._endpoints
+        endpoints = self._known_endpoints()
         timed = await asyncio.gather(*(self._ask_with_clock(endpoint) for endpoint in endpoints))
         heard = [answer for answer, _ in timed]
         if self._clock.monotonic() - began_s > _LOOK_S_MAX:

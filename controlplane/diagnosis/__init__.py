@@ -16,7 +16,8 @@ module          content
 ``cloud``       a cloud provider that fails
 ``published``   problems that other programs store in the cluster, such as a missing API address
 ``backups``     the state of the backups, which is shown beside the problems
+``timeline``    what has happened in the last 30 days
 ==============  ===============================================================================================
 
-All modules except ``ingresses``, ``symptoms``, ``cloud``, ``published`` and ``backups`` are pure.
+All modules except ``ingresses``, ``symptoms``, ``cloud``, ``published``, ``backups`` and ``timeline`` are pure.
 """

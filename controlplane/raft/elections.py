@@ -287,6 +287,8 @@ class Elections:
         self._gave_way = False
         #: The leader asked for the election of the present tick.
         self.for_transfer = False
+        #: Why this replica last stood: a sentence with ``{}`` for the former leader, and that leader's id.
+        self.reason = "it asked for votes", 0
 
     def next_wake(self) -> float:
         """Monotonic time at which a follower or candidate must act next."""
@@ -376,6 +378,8 @@ class Elections:
     def after_tick(self, *, was_leader: bool, term: int) -> None:
         """Adjust the next election deadline. ``was_leader`` and ``term`` describe this replica before the tick."""
         engine, config = self._engine, self._config
+        if engine.term != term:
+            self.reason = self._why_standing(), self.watch.heard[1]
         self.for_transfer = False
         if was_leader and not engine.is_leader and engine.term == term:
             # This leader stepped down because it lost its quorum. Its election deadline dates from before its election.
@@ -489,6 +493,14 @@ class Elections:
         self.pull_in(self._config.election_min_ms, self._config.election_max_ms, keep_earlier=False)
 
     # -- internals ---------------------------------------------------------------------------------------------
+
+    def _why_standing(self) -> str:
+        _, leader = self.watch.heard
+        if self.for_transfer:
+            return "{} handed over"
+        if not leader:
+            return "it had heard no leader since its start"
+        return "the connection to {} broke" if self.watch.is_dead(leader) else "{} stopped answering"
 
     def _give_way(self) -> None:
         """Give a peer whose pre-vote was granted the time to ask for the vote."""

@@ -261,6 +261,11 @@ class Engine(LibraryRaft):
         self.next_append_at = 0.0
         return index
 
+    @property
+    def election_reason(self) -> tuple[str, int]:
+        """See ``Elections.reason``."""
+        return self._elections.reason
+
     def tick(self) -> None:
         """Act on the time that has passed: elections, commits, heartbeats and appends."""
         was_leader, term = self.is_leader, self.term

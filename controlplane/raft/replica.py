@@ -185,6 +185,8 @@ class Replica:
         self._address = address
         self._clock: Clock = clock or SystemClock()
         self._rand: Rand = rand or SystemRand()
+        #: Why the last election that this replica won was held, and whether no other one has led since then.
+        self.election_reason, self._led_last = "", False
         self._listeners: list[LeadershipListener] = []
         self._handlers: dict[str, PeerHandler] = {}
         self._open_disk = open_disk or (lambda: RealDisk(self._data_dir, create=self._create_data_dir))
@@ -486,6 +488,8 @@ class Replica:
         engine = core.engine
         self._durable_index = engine.applied_index
         for term, leading in ready.leadership:
+            if leading:
+                self._explain_election(term)
             _log.info("leadership changed name=%s term=%d leading=%s", self._me.name, term, leading)
             for listener in self._listeners:
                 listener(term, leading)
@@ -518,11 +522,18 @@ class Replica:
         if self._loop is not None:
             self._loop.kick()
 
+    def _explain_election(self, term: int) -> None:
+        text, former = self._the_core().engine.election_reason
+        led_last, self._led_last = self._led_last, True
+        self.election_reason = "it had lost its majority" if led_last else text.format(self._name_of(former))
+        _log.info("event=elected name=%s term=%d reason=%r", self._me.name, term, self.election_reason)
+
     def _observe(self, term: int, leader: int | None, dropped: int) -> None:
         """Report a new leader, term or number of dropped messages."""
         _, seen_leader, seen_dropped = self._seen
         self._seen = term, leader, dropped
         if leader is not None and leader != seen_leader:
+            self._led_last &= leader == self._me.id
             _log.info("new leader name=%s leader=%s term=%d", self._me.name, self._name_of(leader), term)
         metrics.TERM.set(term)
         metrics.INBOX_DROPPED.inc(dropped - seen_dropped)

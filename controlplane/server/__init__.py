@@ -12,6 +12,6 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
 - Other servers: ``forwarding``, ``api_replicas``.
 - Managers: ``manager_process``, ``remote_managers``, ``manager_link``, ``appointment``, ``standby_metrics``.
   ``changes`` feeds standby managers. Objects that make managers fail: ``quarantine_decide``, ``quarantined_objects``.
-- Reports: ``diagnosis``, ``backup_status``, ``object_counts``, ``scrape_targets``.
+- Reports: ``diagnosis``, ``backup_status``, ``object_counts``, ``scrape_targets``, ``timeline``.
 - ``stand_in`` has the differences of a replica that replaces kube-apiserver in a test.
 """

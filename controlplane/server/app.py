@@ -62,6 +62,7 @@ from controlplane.base.revocations import Revocations
 from controlplane.base.signals import STOP_S, on_signals
 from controlplane.client.caches import Caches
 from controlplane.client.events import EventRecorder
+from controlplane.client.informer import Informer
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
@@ -69,8 +70,8 @@ from controlplane.config import AuditConfig, ReplicaConfig
 from controlplane.etcd import metrics as etcd_metrics
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
-from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc, stores_pb2_grpc
+from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod
+from controlplane.pb.quarterdeck.internal.v1 import manager_pb2_grpc, stores_pb2_grpc, timeline_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import node_pb2_grpc, operator_pb2
 from controlplane.raft.membership import Founding
 from controlplane.server.backend import Backend, EmbeddedBackend, certificate_behind, make_backend
@@ -92,6 +93,8 @@ from controlplane.server.revoked_names import RevocationFollower
 from controlplane.server.stand_in import StandIn
 from controlplane.server.standby_metrics import standby_metrics
 from controlplane.server.supervision import health_port, supervise
+from controlplane.server.timeline.calls import MaintenanceInterceptor
+from controlplane.server.timeline.recorder import TimelineRecorder
 from controlplane.server.webhooks import WebhookConfigurations
 from controlplane.store.kv import KVStore
 from controlplane.transport import server as grpc_server
@@ -316,7 +319,7 @@ class App:
         )
 
     def _make_reports(self) -> None:
-        """Create the sources of Events, findings and object counts."""
+        """Create the sources of Events, findings, object counts and the timeline."""
         config, clock = self._config, self._machine_clock
         self.recorder = EventRecorder(
             self.client, component="quarterdeck", host=config.name, clock=self._clock, rand=self._rand
@@ -329,6 +332,7 @@ class App:
         self.backend.describe = self.diagnosis.add_to
         self.diagnosis.sources.append(self._moves.findings)
         self._object_counts = ObjectCounts(self.backend.kv, self.api.served_kinds, clock)
+        self._timeline = TimelineRecorder(config.name, config.own_dir, self.backend, self.informers, clock)
 
     def _make_client_port(self) -> None:
         config = self._config
@@ -343,11 +347,13 @@ class App:
             self._audit = _audit(config.audit, self.api, self._clock, self._rand)
             recording = [AuditInterceptor(self._audit)]
         revoking = [RevocationInterceptor(self.tls)] if self.tls is not None and config.grpc_front != "h2" else []
+        flow = FlowInterceptor(self.flow, self.api.access.holder_of)
+        maintenance = MaintenanceInterceptor(self.group, partial(self._timeline.note, "maintenance"))
         self._early = PendingConnections()
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
             clock=self._machine_clock,
-            interceptors=[*revoking, *recording, FlowInterceptor(self.flow, self.api.access.holder_of), *guard],
+            interceptors=[*revoking, *recording, flow, *guard, maintenance],
             http1=self._http_connection,
         )
         self._services = (*self.backend.services, *_SERVICES)
@@ -368,10 +374,12 @@ class App:
         self._service = api_service.add_services(self._server, self.api, log_index=self.backend.log_index)
         node_pb2_grpc.add_NodesServicer_to_server(self.sessions, self._server)
         manager_pb2_grpc.add_ManagersServicer_to_server(self._remote_managers, self._server)
+        timeline_pb2_grpc.add_TimelinesServicer_to_server(self._timeline, self._server)
         if self._alone:  # only :func:`run` can open another store
             stores_pb2_grpc.add_StoresServicer_to_server(self._stores, self._server)
         grpc_server.add_reflection(self._server, self._services)
         self.group.on_leadership(self._leader.on_change)
+        self.group.on_leadership(self._timeline.on_leadership)
         # Bind both ports before recovering the state, so that an address in use is detected at once.
         client = self._config.listen_client or self._config.me.client
         grpc_server.listen(self._server, client, self.tls, accept_tokens=self._config.accept_tokens)
@@ -409,6 +417,18 @@ class App:
             self._spawn(backups.run(), "backup-status")
         self._spawn(self._leader.run(), "leadership")
         self._spawn(self._start_later(), "start-later")
+        if self._stand_in is None:
+            self._spawn(self._record_timeline(), "timeline")
+
+    async def _record_timeline(self) -> None:
+        timeline = self._timeline
+        self.api.on_write["create", "events"] = timeline.on_event_created
+        self.api.on_write["delete", "nodes"] = timeline.on_node_deleted
+        if isinstance(self.backend, EmbeddedBackend):
+            self.backend.slow_leader.on_handover = partial(timeline.note, "election")
+        events = Informer(self.client, Event, namespace="kube-system", clock=self._clock, rand=self._rand)
+        events.on_change(timeline.on_system_event)
+        await run_until_first(timeline.run(), events.run())
 
     def _is_returning(self) -> bool:
         """Return whether other replicas may be serving the clients of this one. Then the client port stays closed until
@@ -722,6 +742,7 @@ class App:
         for task in list(self._background):
             task.cancel()
         await asyncio.gather(*self._background, return_exceptions=True)
+        await self._timeline.close()
         await self.agents.close()
         await self.backend.close()
         if self._webhook_calls is not None:

@@ -142,6 +142,14 @@ class Backend(Protocol):
         """Return whether large writes must be slowed down, so that the store's history stays within its limit."""
         ...
 
+    def election_reason(self) -> str:
+        """Say why the election that this replica has just won was held."""
+        ...
+
+    def lost_replicas(self) -> Mapping[str, str]:
+        """Return the names of the replicas that this one misses, each with the reason."""
+        ...
+
     def add_services(self, server: grpc.aio.Server) -> None:
         """Add the gRPC services of the store and for the other replicas."""
         ...
@@ -255,7 +263,7 @@ class EmbeddedBackend:
             self.kv, self.raft, self.store, clock, rand, lambda: shutil.disk_usage(config.data_dir).free
         )
         self._clocks = PeerClocks(self.raft, clock)
-        self._slow_leader = SlowLeader(self.raft, clock)
+        self.slow_leader = SlowLeader(self.raft, clock)
         #: Set when a restore has replaced the state.
         self._replaced = asyncio.Event()
         #: Log index of the last restore before this term began.
@@ -303,6 +311,13 @@ class EmbeddedBackend:
 
     def history_grows_too_fast(self) -> bool:
         return self._history.grows_too_fast
+
+    def election_reason(self) -> str:
+        return self.raft.election_reason
+
+    def lost_replicas(self) -> Mapping[str, str]:
+        unreached = self.raft.unreached
+        return {one.name: unreached[one.id] for one in self.raft.status().members if one.name and one.id in unreached}
 
     def add_services(self, server: grpc.aio.Server) -> None:
         etcd_service.add_services(
@@ -406,7 +421,7 @@ class EmbeddedBackend:
     async def run_leader_tasks(self) -> None:
         """Watch the leader's speed until a restore. Compaction is not part of this: a full store refuses the leader
         key, and compaction must still work then, because it frees space."""
-        await run_until_first(self._wait_for_restore(), self._slow_leader.run())
+        await run_until_first(self._wait_for_restore(), self.slow_leader.run())
 
     async def _wait_for_restore(self) -> None:
         """Wait for a restore, which replaces all keys including the leader key."""

@@ -98,6 +98,8 @@ class ExternalBackend:
         self.log_index: Callable[[], int] | None = None
         self.isolation_ms = store.lease_ttl_s * 1000 + _FAILOVER_MS
         self.has_data = False
+        #: The last replica that has led since the last term of this one.
+        self._other_leader = ""
         self._reading: asyncio.Task[None] | None = None
         self._taking_part: asyncio.Task[None] | None = None
 
@@ -118,6 +120,17 @@ class ExternalBackend:
     def history_grows_too_fast(self) -> bool:
         """Return False, because etcd keeps the history on its disk."""
         return False
+
+    def election_reason(self) -> str:
+        if not self._other_leader:
+            return "it had seen no other leader since its start or its last term"
+        if self._other_leader in self.group.replicas.running:
+            return f"{self._other_leader} handed over"
+        return f"the lease of {self._other_leader} in etcd ended"
+
+    def lost_replicas(self) -> Mapping[str, str]:
+        running = self.group.replicas.running
+        return {one.name: "its lease in etcd ended" for one in self.group.status().members if one.name not in running}
 
     def add_services(self, server: grpc.aio.Server) -> None:
         peers_pb2_grpc.add_PeersServicer_to_server(self.group.peers, server)
@@ -149,6 +162,7 @@ class ExternalBackend:
 
     async def begin_term(self, term: int) -> api_pb2.Fence:
         """Return the fence of a term. Winning the election has already written the leader key."""
+        self._other_leader = ""
         return self.group.fence(term)
 
     async def run_leader_tasks(self) -> None:
@@ -156,7 +170,13 @@ class ExternalBackend:
         await self._compactor.run()
 
     async def _read(self) -> None:
-        await run_until_first(self._mirror.run(), self._survey.run())
+        await run_until_first(self._mirror.run(), self._survey.run(), self._follow_leader())
+
+    async def _follow_leader(self) -> None:
+        while True:
+            if (leader := self.group.replicas.leader) is not None and leader.name != self._config.name:
+                self._other_leader = leader.name
+            await self.group.replicas.change()
 
     async def _take_part(self) -> None:
         while not await wait_event(self._mirror.loaded, self._clock, _LOOK_S):

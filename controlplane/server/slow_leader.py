@@ -80,6 +80,8 @@ class SlowLeader:
         self._clock = clock
         self._totals = totals or self._measured
         self._paused_until_s = float("-inf")
+        #: Receives the reason for each handover, as a sentence.
+        self.on_handover: Callable[[str], None] = lambda _: None
         raft.serve(_CHANNEL, self._answer)
 
     async def run(self) -> None:
@@ -113,6 +115,8 @@ class SlowLeader:
         if successors:
             sync_ms, share = 1000 * _SYNC_S_MAX * (own.disk or 0.0), _STARVED_SHARE_MAX * own.processor
             log.warning("event=slow_leader sync_ms=%.0f starved_share=%.2f", sync_ms, share)
+            why = f"a sync took {sync_ms:.0f} ms, and it waited for a processor {share:.0%} of the time"
+            self.on_handover(f"{self._raft.status().name} was too slow to lead: {why}")
         return min(successors, key=successors.__getitem__, default=None)
 
     async def _hand_over(self, successor: int) -> None:

@@ -409,9 +409,27 @@ function showRecent({ events, event_counts: { all, warnings }, access }) {
   sayCode(at("events-more"), all > events.length ? `${more(all - events.length)}: \`kubectl events -A\`` : "");
 }
 
+/** Show the timeline, the newest entry first. */
+function showTimeline({ timeline: { rows = [], all = 0, error = "" } = {} }) {
+  const newest = rows.length ? `${all} in all, the last at ${clock(rows[0].at_ms)}.` : "";
+  say(at("timeline-sum"), error ? `Not current: ${error}.` : newest);
+  sync(at("timeline").querySelector("ol"), rows, {
+    key: (row) => row.id,
+    create: () => make("li", {}, make("time"), " ", make("span"), " ", make("b")),
+    update: (item, row) => {
+      say(item.querySelector("time"), clock(row.at_ms));
+      say(item.querySelector("span"), row.text);
+      say(item.querySelector("b"), row.lasted && `(${row.lasted})`);
+      item.dataset.state = row.lasted === "ongoing" ? "bad" : "";
+    },
+  });
+  sayCode(at("timeline").querySelector("p"), all > rows.length ? `${more(all - rows.length)}: \`qd timeline\`` : "");
+}
+
 const SECTIONS = [
   showServing, showApplications, showProblems, showAccess, showActions, showLinks, showRun, showCurves, showReplicas,
   showCallers, showOthers, showBackups, showNodes, showWorkloads, showAutoscalers, showServices, showForecast, showRecent,
+  showTimeline,
 ];
 
 function draw() {

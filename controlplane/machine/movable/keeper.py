@@ -7,9 +7,11 @@ import logging
 import os
 import select
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import IPv4Address
 from math import inf
 from pathlib import Path
@@ -51,6 +53,7 @@ _TICKLE_AFTER_S: Final = (0.1, 1.5)
 _HEARD_S: Final = 3.0
 #: The adverts of a machine are reported as missing after this time. It exceeds the lifetime of an address.
 _UNHEARD_S: Final = LIFETIME_S + 2.0
+_MOVES_MAX: Final = 100
 #: The temporary errors of a socket: its interface is down, or its queue is full.
 _PASSING: Final = frozenset({errno.ENETDOWN, errno.ENOBUFS, errno.EAGAIN})
 
@@ -99,6 +102,8 @@ class AddressKeeper:
         self.is_blocked_on_purpose: Callable[[], bool] = lambda: False
         #: Only the thread changes this. It replaces the dictionary, so that others can read it without a lock.
         self._candidacies: Mapping[str, _Candidacy] = {}
+        #: The wall time and the description of each takeover that the cluster does not know yet.
+        self.moves: deque[tuple[int, str]] = deque(maxlen=_MOVES_MAX)
         self._retry_s: dict[str, float] = {}
         self._problems: dict[str, str] = {}
         self._leave_by_s: float | None = None
@@ -206,8 +211,13 @@ class AddressKeeper:
         if os.geteuid() != 0:
             raise ConfigError(f"only root can add the address {ip}")
         made = _Candidacy(ip, self._name, self._folder, fitness, self._clock, self._rand)
+        made.on_take = partial(self._note_move, ip)
         self._candidacies = {**self._candidacies, ip: made}
         self._retry_s.pop(ip, None)
+
+    def _note_move(self, ip: str, former: str) -> None:
+        origin = f" from {former}" if former else ""
+        self.moves.append((self._clock.wall_ms(), f"the address {ip} moved{origin} to {self._name}"))
 
     def _withdraw(self, ip: str) -> None:
         if (candidacy := self._candidacies.get(ip)) is not None:
@@ -254,6 +264,8 @@ class _Candidacy:
         self._own_hardware = own_hardware()
         self.link = AddressLink(ip, device, name)
         self.election = AddressElection(self.link.hardware, fitness, now_s, chance=rand.random(), holds=holds)
+        #: Receives the name of the former holder, if it is known.
+        self.on_take: Callable[[str], None] = lambda _: None
         #: The time of the last advert.
         self.heard_s = now_s
         #: The hardware address and the name of the last other machine that has sent one.
@@ -363,6 +375,7 @@ class _Candidacy:
         now_s = self._clock.monotonic()
         self._renew_s, self._tickles_s = now_s + PROGRESS_S, [now_s + after_s for after_s in _TICKLE_AFTER_S]
         log.info("event=address_taken address=%s", self._ip)
+        self.on_take(self._advertiser[1])
 
     def _set_rules(self) -> None:
         api_port = self._standing.addresses.api_port_of(self._ip) if self.election.is_involved else 0

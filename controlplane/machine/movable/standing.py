@@ -19,15 +19,18 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
 from controlplane.base.rand import Rand
+from controlplane.client import GrpcClient
 from controlplane.kube.movable_addresses import MovableAddresses
 from controlplane.machine.api_address import device_for
 from controlplane.machine.movable.frames import CLIENTS_MAX, Client
 from controlplane.machine.movable.keeper import AddressKeeper
 from controlplane.machine.movable.kernel import KernelAddress, remove_earlier_table
+from controlplane.machine.movable.stored import report_move
 from controlplane.machine.routes import enable_forwarding, may_configure_network
-from controlplane.machine.settings import MachineSettings
+from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.network.conntrack import TrackedConnection, connections, open_netlink
 from controlplane.network.serving import ServingReport, report_path
+from controlplane.transport.tls import Reloader
 
 __all__ = ["MachineAddresses", "remove_addresses"]
 
@@ -36,6 +39,7 @@ log = logging.getLogger("quarterdeck.machine")
 #: The file in the machine's folder with the last known addresses, for a start without a majority.
 _FILE: Final = "movable-addresses"
 _LOOK_S: Final = 1.0
+_REPORT_S: Final = 5.0
 _ANSWER_S: Final = 1.0
 #: A replica is slow if an answer takes longer than this.
 _SLOW_S: Final = 0.5
@@ -82,7 +86,22 @@ class MachineAddresses:
 
     async def run(self) -> None:
         """Keep the standing up to date until cancelled."""
-        await run_until_first(self._keep_looking(), self._keep_listing_clients())
+        await run_until_first(self._keep_looking(), self._keep_listing_clients(), self._keep_reporting_moves())
+
+    async def _keep_reporting_moves(self) -> None:
+        """An address also moves without a majority, so a report may have to wait."""
+        moves = self.keeper.moves
+        while True:
+            await self._clock.sleep(_REPORT_S)
+            try:
+                while moves:
+                    machine = MachineSettings.load(self._folder) or self._machine
+                    files = pki_of(self._folder).files(machine.identities[-1])  # the node's, or the administrator's
+                    async with GrpcClient(machine.replicas, credentials=Reloader(files)) as client:
+                        await report_move(client, machine.name, *moves[0])
+                    moves.popleft()
+            except QuarterdeckError as error:
+                log.info("event=address_move_not_reported reason=%r", str(error))
 
     async def _keep_looking(self) -> None:
         async with _session() as session:

@@ -5,16 +5,18 @@ A cluster that was restored on other machines has none of them, because the orig
 
 from __future__ import annotations
 
+import zlib
+from contextlib import suppress
 from typing import Final
 
-from controlplane.client import EtcdClient, NotFoundError
+from controlplane.client import AlreadyExistsError, EtcdClient, NotFoundError
 from controlplane.client.interface import ApiClient
 from controlplane.kube.movable_addresses import ANNOTATION, NAMESPACE, MovableAddresses
 from controlplane.machine.api_address import AddressKeys, is_movable
 from controlplane.machine.tokens import done
-from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.pb.k8s.core_v1_pb2 import Event, Namespace
 
-__all__ = ["add_address", "load_addresses", "publish_addresses", "remove_address"]
+__all__ = ["add_address", "load_addresses", "publish_addresses", "remove_address", "report_move"]
 
 _PREFIX: Final = b"/quarterdeck/addresses/"
 
@@ -48,3 +50,14 @@ async def publish_addresses(api: ApiClient, addresses: MovableAddresses) -> bool
     if namespace.metadata.annotations.get(ANNOTATION, "") != (text := addresses.encode()):
         await api.patch(Namespace, NAMESPACE, {"metadata": {"annotations": {ANNOTATION: text or None}}})
     return True
+
+
+async def report_move(api: ApiClient, host: str, time_ms: int, text: str) -> None:
+    """Create the Event from which the timeline learns that an address has moved to ``host``. Safe to repeat."""
+    event = Event(type="Normal", reason="AddressMoved", message=text, count=1)
+    event.metadata.name = f"address.{time_ms:x}{zlib.crc32(text.encode()):08x}"
+    event.metadata.namespace = event.involvedObject.namespace = event.involvedObject.name = NAMESPACE
+    event.involvedObject.kind, event.source.host = "Namespace", host
+    event.firstTimestamp.seconds = event.lastTimestamp.seconds = time_ms // 1000
+    with suppress(AlreadyExistsError):
+        await api.create(event)

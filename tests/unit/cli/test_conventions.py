@@ -36,7 +36,7 @@ REPORTS = names("""
     get|describe|events|api-resources|status|forecast|rebalance|doctor|diff|verify|failpoints|images|api-address,
     address api|list, backup list|status|now|trial, certs show|revoked, envtest env, images list, leader move,
     chaos all|app|demo|describe|dry-run|list|report|run|soak|verify, local env|status, operator test, token list,
-    member add|list|promote|remove|update, rollout history|status, snapshot cut|inspect|list|verify
+    member add|list|promote|remove|update, rollout history|status, snapshot cut|inspect|list|verify, timeline
 """)
 DESTROYS = names("""
     delete|drain|rebalance|recover|uninstall|api-address, address api|remove, backup accept|adopt|move|restore|undo,

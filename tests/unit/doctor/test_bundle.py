@@ -82,6 +82,11 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     (folder / "log").mkdir()
     (folder / "log" / "replica.log").write_text("old line\n" * 300_000 + "started with f00dfeedcafe\n")
     monkeypatch.setattr(bundle, "gather", unreachable)
+    monkeypatch.setattr(bundle, "read_timeline", unreachable)
+    (tmp_path / "journalctl").write_text('#!/bin/sh\necho "$1 said f00dfeedcafe"')
+    (tmp_path / "journalctl").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setattr(bundle.unit, "is_installed", lambda _: True)
     monkeypatch.setattr(bundle, "_metrics_at", lambda _: "up 1")
     monkeypatch.setattr(bundle, "_LOG_BYTES_MAX", 100)
     monkeypatch.setattr(doctor, "role_of_machine", lambda *_: None)
@@ -99,4 +104,5 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     assert json.loads(texts["machine.json"])["cluster_token"] == "[removed]"
     assert "fix: buy another" in texts["doctor.txt"]
     assert "nothing answers" in texts["status.txt"]
+    assert texts["log/server.log"] == "--unit=quarterdeck.service said [removed]\n"
     assert not [word for word in ("f00dfeedcafe", "bucket-password", "PRIVATE KEY") if word in str(texts)]
