@@ -13,7 +13,7 @@ from controlplane.cli.options import Seconds, output_option, print_report
 from controlplane.cli.status import ask_replicas
 from controlplane.cli.tables import table
 from controlplane.client import UnavailableError
-from controlplane.diagnosis.timeline import FILE, SHOWN_S, Timeline, duration_of, load_copy, read_copies
+from controlplane.diagnosis.timeline import FILE, SHOWN_S, ClusterTimeline, duration_of, load_copy, read_copies
 from controlplane.kube.backups import moment_text
 from controlplane.machine.settings import default_folder, reached_from_here
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineEntry
@@ -44,7 +44,7 @@ async def read_timeline(settings: CliSettings, since_s: float = SHOWN_S) -> list
         refusals = [error for error in errors.values() if not isinstance(error, UnavailableError)]
         if refusals or not (files := _own_files(settings, endpoints)):
             raise next(iter(refusals or errors.values()))
-        merged = Timeline(entry for path in files for entry in load_copy(path).entries)
+        merged = ClusterTimeline(entry for path in files for entry in load_copy(path).entries)
     if errors:
         err.print(f"warning: got no timeline from {', '.join(sorted(errors))}, so entries may be missing")
     return merged.since(SystemClock().wall_ms() - int(1000 * since_s))

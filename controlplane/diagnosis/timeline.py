@@ -23,7 +23,16 @@ from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, T
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2_grpc import TimelinesStub
 from controlplane.transport.channel import ChannelCache, Credentials
 
-__all__ = ["FILE", "KIND_ENTRIES_MAX", "SHOWN_S", "Timeline", "duration_of", "key_of", "load_copy", "read_copies"]
+__all__ = [
+    "FILE",
+    "KIND_ENTRIES_MAX",
+    "SHOWN_S",
+    "ClusterTimeline",
+    "duration_of",
+    "key_of",
+    "load_copy",
+    "read_copies",
+]
 
 log = logging.getLogger("quarterdeck.timeline")
 
@@ -42,7 +51,7 @@ _ADVICE: Final = {
 }
 
 
-class Timeline:
+class ClusterTimeline:
     """A limited set of entries. Copies become equal when they are merged, in any order.
 
     Only newer entries of the same kind displace an entry. Age does not, so a wrong clock cannot erase the timeline.
@@ -103,9 +112,9 @@ def load_copy(path: Path) -> TimelineCopy:
 
 async def read_copies(
     endpoints: Iterable[str], credentials: Credentials | None
-) -> tuple[Timeline, dict[str, ApiError]]:
+) -> tuple[ClusterTimeline, dict[str, ApiError]]:
     """Merge the copies of these replicas. Also return the errors, by endpoint."""
-    timeline, errors, channels = Timeline(), {}, ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
+    timeline, errors, channels = ClusterTimeline(), {}, ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
 
     async def read(endpoint: str) -> None:
         try:

@@ -316,7 +316,8 @@ class EmbeddedBackend:
         return self.raft.election_reason
 
     def lost_replicas(self) -> Mapping[str, str]:
-        unreached = self.raft.unreached
+        """Leave out the guess about a firewall, which is wrong in the first seconds after a power cut."""
+        unreached = {member: why.partition(";")[0] for member, why in self.raft.unreached.items()}
         return {one.name: unreached[one.id] for one in self.raft.status().members if one.name and one.id in unreached}
 
     def add_services(self, server: grpc.aio.Server) -> None:

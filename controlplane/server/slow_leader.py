@@ -116,7 +116,7 @@ class SlowLeader:
             sync_ms, share = 1000 * _SYNC_S_MAX * (own.disk or 0.0), _STARVED_SHARE_MAX * own.processor
             log.warning("event=slow_leader sync_ms=%.0f starved_share=%.2f", sync_ms, share)
             why = f"a sync took {sync_ms:.0f} ms, and it waited for a processor {share:.0%} of the time"
-            self.on_handover(f"{self._raft.status().name} was too slow to lead: {why}")
+            self.on_handover(f"the leader was too slow: {why}")
         return min(successors, key=successors.__getitem__, default=None)
 
     async def _hand_over(self, successor: int) -> None:

@@ -41,6 +41,7 @@ _SMALL_LIMITS = {
     "controlplane.testing.played._ANSWERS_MAX": 10,
     "node.kubelet.usage._WINDOW_MIN_S": 10,
     "controlplane.client.events._REMEMBERED_MAX": 20,
+    "controlplane.diagnosis.timeline.KIND_ENTRIES_MAX": 3,
     "controlplane.recovery.recording.NOTES_MAX": 400,
 }
 

@@ -418,7 +418,7 @@ function showTimeline({ timeline: { rows = [], all = 0, error = "" } = {} }) {
     create: () => make("li", {}, make("time"), " ", make("span"), " ", make("b")),
     update: (item, row) => {
       say(item.querySelector("time"), clock(row.at_ms));
-      say(item.querySelector("span"), row.text);
+      sayMessage(item.querySelector("span"), row.text);
       say(item.querySelector("b"), row.lasted && `(${row.lasted})`);
       item.dataset.state = row.lasted === "ongoing" ? "bad" : "";
     },

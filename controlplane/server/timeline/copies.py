@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 
 from controlplane.api.stored.objects import delete_op, mod_compare, put_op
 from controlplane.base.atomic_files import replace_file
-from controlplane.diagnosis.timeline import FILE, Timeline
+from controlplane.diagnosis.timeline import FILE, ClusterTimeline
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest, TxnRequest, WatchCreateRequest
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, TimelineEntry
 from controlplane.store.kv import KVStore
@@ -37,7 +37,7 @@ _TIMEOUT_MS: Final = 2_000
 class TimelineCopies:
     """The copies of one replica. ``folder`` is None for a replica on etcd that has no data directory."""
 
-    def __init__(self, timeline: Timeline, kv: KVStore, folder: Path | None) -> None:
+    def __init__(self, timeline: ClusterTimeline, kv: KVStore, folder: Path | None) -> None:
         self._timeline = timeline
         self._kv = kv
         self._folder = folder

@@ -16,7 +16,7 @@ from controlplane.base.errors import StatusError
 from controlplane.client.informer import version_of
 from controlplane.client.shared import SharedInformers
 from controlplane.diagnosis.finding import encodable
-from controlplane.diagnosis.timeline import FILE, KIND_ENTRIES_MAX, Timeline, load_copy
+from controlplane.diagnosis.timeline import FILE, KIND_ENTRIES_MAX, ClusterTimeline, load_copy
 from controlplane.kube.backups import span_text
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -48,7 +48,7 @@ class TimelineRecorder(TimelinesServicer):
         self._backend = backend
         self._clock = clock
         saved = TimelineCopy() if folder is None else load_copy(folder / FILE)
-        self._timeline = Timeline(saved.entries)
+        self._timeline = ClusterTimeline(saved.entries)
         self._copies = TimelineCopies(self._timeline, backend.kv, folder)
         self._news: list[TimelineEntry] = []
         self._wake = asyncio.Event()

@@ -50,6 +50,7 @@ class FakeReplicas:
 
     def __init__(self) -> None:
         self.view: dict[str, Any] = {}
+        self.timeline = {"rows": [{"id": "1", "at_ms": 0, "text": MARKUP, "lasted": "3 min"}], "all": 1}
         self.answer("r1", "r2", "r3")
 
     def answer(self, *names: str, leader: str | None = "r2", term: int = 7) -> None:
@@ -74,6 +75,8 @@ class FakeReplicas:
 
     async def run(self) -> None:
         await asyncio.Event().wait()
+
+    follow_timeline = run
 
 
 class FakeMachine:

@@ -166,6 +166,7 @@ def _check_problems(window: Browser) -> None:
     assert "qd logs db-1 -n default --previous shows why it ended" in problems
     window.until("return document.querySelector('#backups').innerText.includes('qd backup enable PLACE')")
     assert "`" not in window.run("return document.querySelector('main').textContent")
+    assert f"{MARKUP} (3 min)" in window.run("return document.querySelector('#timeline li').textContent")
     assert "1 caller are refused" in window.run("return document.querySelector('#busiest').innerText")
     callers = "return [...document.querySelectorAll('#callers td')].map((cell) => cell.textContent)"
     assert window.run(callers) == [MARKUP, "list pods", "9", "5", "7 %"]

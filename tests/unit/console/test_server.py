@@ -132,7 +132,7 @@ async def test_the_stream_begins_with_everything_and_goes_on_with_what_changed(
         seen = json.loads(await answer.content.readline())
         assert set(seen) == {
             "now_ms", "access", "forecast", "problems", "nodes", "services", "events", "serving", "replicas",
-            "curves", "machine", "applications", "workloads", "autoscalers", "event_counts",
+            "curves", "machine", "applications", "workloads", "autoscalers", "event_counts", "timeline",
         }  # fmt: skip
         assert seen["replicas"]["leader"] == "r2"
 

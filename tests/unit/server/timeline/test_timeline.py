@@ -12,7 +12,8 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.rand import SystemRand
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
-from controlplane.diagnosis.timeline import FILE, KIND_ENTRIES_MAX, SUBJECT_ENTRIES_MAX, Timeline, load_copy
+from controlplane.diagnosis.timeline import FILE, KIND_ENTRIES_MAX, SUBJECT_ENTRIES_MAX, ClusterTimeline, load_copy
+from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -20,7 +21,13 @@ from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineEntry
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server.timeline.copies import TimelineCopies
 from controlplane.server.timeline.recorder import TimelineRecorder
-from tests.unit.server.test_revoked_names import empty_store
+from controlplane.store.store import Store
+from tests.fakes.raft import FakeRaft
+
+
+def empty_store():
+    store = Store()
+    return LocalKV(FakeRaft(store), store)
 
 
 def entry(time_ms, kind="maintenance", **fields):
@@ -34,7 +41,7 @@ async def exchange(copies):
 
 
 def test_flapping_services_displace_neither_maintenance_nor_a_quiet_service():
-    timeline = Timeline([entry(1), entry(2, "service", about="quiet")])
+    timeline = ClusterTimeline([entry(1), entry(2, "service", about="quiet")])
     timeline.merge(entry(n, "service", about="noisy") for n in range(10, 700))
     assert [one.time_ms for one in timeline.since(0)] == [1, 2, *range(700 - SUBJECT_ENTRIES_MAX, 700)]
     timeline.merge(entry(n, "service", about=str(n), text="€" * 999) for n in range(1000, 1700))
@@ -43,7 +50,7 @@ def test_flapping_services_displace_neither_maintenance_nor_a_quiet_service():
 
 
 def test_since_includes_outages_that_began_earlier():
-    timeline = Timeline([entry(1), entry(2, end_ms=0), entry(3, end_ms=9), entry(4, end_ms=11), entry(10)])
+    timeline = ClusterTimeline([entry(1), entry(2, end_ms=0), entry(3, end_ms=9), entry(4, end_ms=11), entry(10)])
     assert [one.time_ms for one in timeline.since(10)] == [2, 4, 10]
 
 
@@ -51,8 +58,8 @@ def test_since_includes_outages_that_began_earlier():
 async def test_full_copies_become_equal_and_then_write_nothing(seed):
     chance, kv = random.Random(seed), empty_store()
     made = [entry(n, "service", about=str(n % 9 % 7), end_ms=end) for n in range(700) for end in (0, 999)]
-    timelines = [Timeline(chance.sample(made, 700)) for _ in range(2)]
-    expected = Timeline(one for timeline in timelines for one in timeline.since(0))
+    timelines = [ClusterTimeline(chance.sample(made, 700)) for _ in range(2)]
+    expected = ClusterTimeline(one for timeline in timelines for one in timeline.since(0))
     copies = [TimelineCopies(one, kv, None) for one in timelines]
     for one in copies:
         await exchange(one)
@@ -65,12 +72,12 @@ async def test_full_copies_become_equal_and_then_write_nothing(seed):
 
 
 async def test_the_file_refills_a_restored_store_and_the_store_refills_a_damaged_file(tmp_path):
-    await TimelineCopies(Timeline([entry(1)]), empty_store(), tmp_path).save()
+    await TimelineCopies(ClusterTimeline([entry(1)]), empty_store(), tmp_path).save()
     restored = empty_store()
     await restored.put(PutRequest(key=b"/quarterdeck/timeline/x", value=b"\xff"))
-    await exchange(TimelineCopies(Timeline(load_copy(tmp_path / FILE).entries), restored, None))
+    await exchange(TimelineCopies(ClusterTimeline(load_copy(tmp_path / FILE).entries), restored, None))
     (tmp_path / FILE).write_bytes(b"\xff")
-    timeline = Timeline(load_copy(tmp_path / FILE).entries)
+    timeline = ClusterTimeline(load_copy(tmp_path / FILE).entries)
     await exchange(TimelineCopies(timeline, restored, None))
     assert timeline.since(0) == [entry(1)]
 
