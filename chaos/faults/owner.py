@@ -25,10 +25,14 @@ _ATTEMPTS: Final = 3
 
 
 class MachineJoin(OnFleet):
-    """A further machine joins as a node."""
+    """A further machine joins as a node.
+
+    Invariant: healing deletes only the disk of a test machine, which the end of the run would delete anyway. The only
+    volume that the run judges is bound to another machine.
+    """
 
     name = "machine-join"
-    doc = "a machine without a replica joins; healing stops it, and deletes its node"
+    doc = "a machine without a replica joins; healing deletes its node and its disk, with any volumes"
     target = ""
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
