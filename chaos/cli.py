@@ -37,6 +37,7 @@ from chaos.experiment.slack import eased
 from chaos.history import History, load
 from chaos.judge.findings import Verdict, worst
 from chaos.judge.verdict import Report, judge_history
+from chaos.owner.search import OwnerSearch
 from chaos.report import as_dict, matrix, render, render_repeats, targets_met, write_all
 from chaos.report.story import render_story
 from chaos.report.text import render_checks
@@ -600,6 +601,8 @@ async def report(context: click.Context, folder: Path | None, agents: str, outpu
     "--minutes", default=5.0, show_default=True, type=Seconds("15s", "1h", unit_s=60), help="Time between verdicts."
 )
 @click.option("--machines", is_flag=True, help="Break links, disks and processes of three test machines. Needs root.")
+@click.option("--owner", is_flag=True, help="With --machines: repeat, kill and overlap maintenance commands instead.")
+@click.option("--trials", type=click.IntRange(1, _SEED_MAX), help="With --machines: end after this many seeds.")
 @click.option("--keep-going", is_flag=True, help="With --machines: count failures instead of shrinking the first one.")
 @click.option(
     "--release", type=click.Choice(list(releases.RELEASES)), help="With --machines: test this earlier release."
@@ -618,13 +621,15 @@ async def soak_command(
     machines: bool = False,
     keep_going: bool = False,
     release: str | None = None,
+    owner: bool = False,
+    trials: int | None = None,
     **wanted: Any,
 ) -> None:
     """Inject random faults under load for hours, with a verdict every few minutes.
 
     Starts a cluster if none is running here. Stops at the first FAIL. Keeps only the newest runs.
 
-    With --machines, it creates its own cluster and load, and saves each failure as an experiment file.
+    With --machines, it creates its own cluster and load, and prints the command that replays each failure.
     """
     seed = _chosen(seed)
     if machines:
@@ -634,8 +639,11 @@ async def soak_command(
         ]:
             raise click.UsageError(f"--machines has its own cluster and load: leave out --{given[0].replace('_', '-')}")
         machine_cluster.check_possible("--machines")
-        search = FaultSearch(_machines_root(settings_of(context)), release or "", catalogue(), store=store)
-        searching = search.run(seed, hours=hours, minutes=minutes, keep_going=keep_going)
+        kind = OwnerSearch if owner else FaultSearch
+        search = kind(_machines_root(settings_of(context)), release or "", catalogue(), store=store)
+        searching = search.run(seed, hours=hours, minutes=minutes, keep_going=keep_going, trials=trials)
+    elif owner or trials:
+        raise click.UsageError("--owner and --trials need --machines")
     elif keep_going or release:
         raise click.UsageError("--keep-going and --release need --machines")
     else:

@@ -14,6 +14,7 @@ import asyncio
 import json
 import os
 import socket
+import weakref
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -104,7 +105,8 @@ class MachineCluster(LocalCluster):
     def __init__(self, root: Path, count: int, release: str = "", *, is_fleet: bool = False, store: str = "") -> None:
         root = root.resolve()
         names = [f"m{number}" for number in range(1, count + 1)]
-        self._network = _free_network(root)
+        self._network, reservation = _reserve_network(root)
+        self._free_network = weakref.finalize(self, reservation.close)
         self.is_fleet = is_fleet
         hosts = Hosts([*names, GUEST] if is_fleet else names, network=self._network, owner=str(root))
         self.machines = Machines(root / "hosts", hosts, store)
@@ -155,6 +157,7 @@ class MachineCluster(LocalCluster):
             MachineDisk(self.machines, name).thaw()
             self.machines.die(name)
         remove_machines(self.root)
+        self._free_network()
 
     def apply(self, objects: Iterable[Mapping[str, Any]]) -> None:
         """Apply objects with ``qd apply``. Raises FaultError."""
@@ -248,12 +251,16 @@ def remove_machines(root: Path) -> bool:
     return existed
 
 
-def _free_network(root: Path) -> int:
-    """Return a network that no other folder uses. The search starts at a number that depends on the folder, so that two
-    runs that start at the same time rarely choose the same."""
+def _reserve_network(root: Path) -> tuple[int, socket.socket]:
+    """Return a network that no other folder uses, and a socket whose name keeps simultaneous runs from choosing it."""
     first = zlib.crc32(os.fsencode(root))
     for step in range(len(_NETWORKS)):
         network = _NETWORKS[(first + step) % len(_NETWORKS)]
-        if Hosts((), network=network, owner=str(root)).mine():
-            return network
+        with socket.socket(socket.AF_UNIX) as reservation:
+            try:
+                reservation.bind(f"\0quarterdeck-network-{network}")
+            except OSError:  # another run has it
+                continue
+            if Hosts((), network=network, owner=str(root)).mine():
+                return network, reservation.dup()
     raise ConfigError(f"all {len(_NETWORKS)} networks are in use; run `qd chaos heal` where runs were killed")

@@ -46,6 +46,9 @@ _COMMAND_S: Final = 300.0
 _POLL_S: Final = 0.02
 _CHOOSES_CLUSTER: Final = re.compile(r"(QD|QUARTERDECK)_(ENDPOINTS|FOLDER|CACERT|CERT|KEY)")
 _WITH_BOOT_ID: Final = 'mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"'
+_WITH_UNITS: Final = (
+    'mount --bind "$0" /etc/systemd && { [ ! -d /run/systemd ] || mount -t tmpfs tmpfs /run/systemd; } && exec "$@"'
+)
 
 
 def qd_program() -> Path:
@@ -90,6 +93,12 @@ class Machines:
         (self.folder / name).mkdir()
         self.run(OUTSIDE, "mount", "-t", "tmpfs", "-o", f"size={size_mib}m,mode=700", "tmpfs", str(self.folder / name))
 
+    def add_units(self, name: str) -> Path:
+        """Hide the host's systemd from the machine, so that ``--install`` only writes into the returned folder."""
+        units = self.folder / f"{name}-systemd" / "system"
+        units.mkdir(parents=True)
+        return units
+
     def boot_id(self, name: str) -> str:
         """Return the boot id that the machine's processes see."""
         path = self._boot_id_file(name)
@@ -105,9 +114,10 @@ class Machines:
         prefix = self.hosts.enter(name)
         if self.shares_mounts and name != OUTSIDE:
             return ["nsenter", f"--net=/run/netns/{prefix[-1]}"]
-        if (path := self._boot_id_file(name)) is None:
-            return prefix
-        return [*prefix, "unshare", "--mount", "sh", "-c", _WITH_BOOT_ID, str(path)]
+        for script, path in ((_WITH_BOOT_ID, self._boot_id_file(name)), (_WITH_UNITS, self.folder / f"{name}-systemd")):
+            if path is not None and path.exists():
+                prefix += ["unshare", "--mount", "sh", "-c", script, str(path)]
+        return prefix
 
     def type(self, name: str, *words: str) -> None:
         """Start ``qd WORDS`` on a machine, and leave it running."""
@@ -120,7 +130,7 @@ class Machines:
             and not (self.folder / name / "machine.json").exists()
         )
         store = ("--store", self.start_etcd()) if is_founder else ()
-        self._start(name, [*self._enter(name), str(qd_program()), *words, *place, *store])
+        self.start(name, [str(qd_program()), *words, *place, *store])
 
     def start_etcd(self) -> str:
         """Start an empty etcd, and return its address. :meth:`stop_etcd` ends it."""
@@ -140,7 +150,7 @@ class Machines:
     def type_line(self, name: str, line: str) -> None:
         """Start a line of a manual on a machine, and leave it running. See :meth:`as_own_host`."""
         self._boot[name] = partial(self.type_line, name, "qd server")
-        self._start(name, [*self._enter(name), *self.as_own_host(name, line)])
+        self.start(name, self.as_own_host(name, line))
 
     def as_own_host(self, name: str, line: str) -> list[str]:
         """Return the command that runs a line of a shell with the machine's own host name and its own ``/var/lib``. All
@@ -152,12 +162,17 @@ class Machines:
         words = [str(lib), str(media), name, str(qd_program().parent)]
         return ["unshare", "--uts", "--mount", "sh", "-c", f"{setup} && exec {line}", "sh", *words]
 
-    def _start(self, name: str, command: list[str]) -> None:
-        # The command has its own session, so that Ctrl-C in the caller's terminal does not reach it.
-        with self.log_path(name).open("wb") as log:
-            self._running[name] = subprocess.Popen(
-                command, cwd=self.folder, env=self._environment(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-                start_new_session=True,
+    def start(self, name: str, command: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Start the command that runs the machine."""
+        self._running[name] = self.spawn(name, command, self.log_path(name))
+        return self._running[name]
+
+    def spawn(self, name: str, command: Sequence[str], output: Path) -> subprocess.Popen[bytes]:
+        """Start any command on a machine. It has its own session, so that the caller's Ctrl-C does not reach it."""
+        with output.open("wb") as log:
+            return subprocess.Popen(
+                [*self._enter(name), *command], cwd=self.folder, env=self._environment(name), stdin=subprocess.DEVNULL,
+                stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
 
     def log_path(self, name: str) -> Path:
@@ -309,9 +324,9 @@ class Machines:
         if name in self._running:
             self.kill_command(name)
 
-    def remove_pod_logs(self) -> None:
+    def remove_pod_logs(self, name: str = "*") -> None:
         """Remove the logs that the pods of dead machines have left in this host's ``/var/log``, and no other logs."""
-        for pod in (*self.folder.glob("*/node/pods/*/"), *self.folder.glob("*/quarterdeck/node/pods/*/")):
+        for pod in (*self.folder.glob(f"{name}/node/pods/*/"), *self.folder.glob(f"{name}/quarterdeck/node/pods/*/")):
             with suppress(OSError):  # the link to the removed logs may be on a disk that a fault has made read-only
                 PodLogs(Layout(pod.parents[1]).log_copies, None).remove(pod.name)
 

@@ -18,7 +18,14 @@ from chaos.workload.fleet import fleet_objects
 from chaos.workload.paths import PathClients
 from controlplane.base.cancellation import keep_cancellation
 
-__all__ = ["connections_ended", "connections_kept", "one_address_holder", "start_machines", "temporary_machines"]
+__all__ = [
+    "connections_ended",
+    "connections_kept",
+    "empty_machines",
+    "one_address_holder",
+    "start_machines",
+    "temporary_machines",
+]
 
 #: The address counts as settled when the same single machine has had it for this time.
 _SETTLED_S: Final = 3.0
@@ -35,6 +42,18 @@ async def temporary_machines(
         ConfigError: another run uses the folder, or the release is not available.
         QuarterdeckError: the cluster could not be set up.
     """
+    async with empty_machines(root, count, release=release, say=say, is_fleet=is_fleet, store=store) as cluster:
+        await start_machines(cluster, say)
+        say("starting the application")
+        await run_in_thread(cluster.apply, [*application(count), *(fleet_objects() if is_fleet else ())])
+        yield cluster
+
+
+@asynccontextmanager
+async def empty_machines(
+    root: Path, count: int, *, release: str, say: Callable[[str], None], is_fleet: bool = False, store: str = ""
+) -> AsyncIterator[MachineCluster]:
+    """Like :func:`temporary_machines`, but nothing runs on the machines yet."""
     with only_one(root):
         if await run_in_thread(remove_machines, root):
             say("removed the machines that a killed run had left")
@@ -42,9 +61,6 @@ async def temporary_machines(
         try:
             say(f"setting up {count} machines{f' with release {release}' if release else ''}")
             await run_in_thread(cluster.build)
-            await start_machines(cluster, say)
-            say("starting the application")
-            await run_in_thread(cluster.apply, [*application(count), *(fleet_objects() if is_fleet else ())])
             yield cluster
         finally:
             say("removing the machines")

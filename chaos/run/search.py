@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import combinations, count
+from dataclasses import dataclass, replace
+from itertools import chain, combinations, count, islice
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +21,7 @@ from chaos.report import line
 from chaos.run.display import timed_printer
 from chaos.run.machines import temporary_machines
 from chaos.run.play import TrialLog
-from chaos.run.runner import RunResult, run
+from chaos.run.runner import run
 from chaos.run.soak import keep_newest
 from chaos.run.steady_state import NotSteadyError, SteadyState
 from chaos.workload.load import Rates
@@ -29,7 +29,10 @@ from controlplane.base.clock import SystemClock
 from controlplane.cli.common import err
 from controlplane.local.spec import STORE_VARIABLE
 
-__all__ = ["FaultSearch", "shrink"]
+__all__ = ["DrawnTrial", "FaultSearch", "JudgedRun", "JudgedTrial", "shrink"]
+
+#: A seed, and all or some of its steps.
+DrawnTrial = tuple[int, Sequence[DrawnStep]]
 
 #: The load leaves the processors to the machines.
 _RATES: Final = Rates(writes=8.0, reads=2.0)
@@ -48,86 +51,122 @@ async def shrink(
 
 
 @dataclass(frozen=True, slots=True)
+class JudgedTrial:
+    """The result of one seed. ``actions`` describes what was done, and ``store`` is the store at the beginning."""
+
+    seed: int
+    actions: Sequence[str]
+    findings: Sequence[Finding]
+    store: str
+
+    @property
+    def verdict(self) -> Verdict:
+        return worst(finding.verdict for finding in self.findings)
+
+
+@dataclass(frozen=True, slots=True)
+class JudgedRun:
+    """The trials of one set of machines. ``findings`` concern them all. ``report`` is a file in the run's folder."""
+
+    verdict: Verdict
+    trials: Sequence[JudgedTrial]
+    report: Path
+    findings: Sequence[Finding] = ()
+    cut_short: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class FaultSearch:
-    """A search on test machines in the folder ``root``. They run ``release``, or this program if that is empty."""
+    """A search on test machines in the folder ``root``. They run ``release``, or this program if that is empty.
+
+    For another kind of trial, a subclass overrides :meth:`draw`, :meth:`play` and :meth:`replay_command`.
+    """
 
     root: Path
     release: str
     catalogue: Catalogue
     store: str = ""
 
-    async def run(self, first_seed: int, *, hours: float, minutes: float, keep_going: bool) -> Verdict:
-        """Play one trial for each seed, with new machines and a verdict after every ``minutes``. Save each failed
-        trial as an experiment file. Without ``keep_going``, shrink the first one, and end."""
-        clock, seeds = SystemClock(), count(first_seed)
+    async def run(
+        self, first_seed: int, *, hours: float, minutes: float, keep_going: bool, trials: int | None = None
+    ) -> Verdict:
+        """Play one trial for each seed, but at most ``trials``, with new machines and a verdict after every
+        ``minutes``. Print how to replay each failed trial. Without ``keep_going``, shrink the first one, and end."""
+        clock, seeds = SystemClock(), islice(count(first_seed), trials)
         ends_s = clock.monotonic() + 3600 * hours
         verdicts: list[Verdict] = []
         passed: list[Path] = []
         totals, broken = Counter[str](), Counter[str]()
 
-        def experiments() -> Iterator[Experiment]:
+        def drawn(first: int) -> Iterator[DrawnTrial]:
             until_s = min(ends_s, clock.monotonic() + 60 * minutes)
-            for seed in seeds:
-                yield self._experiment(draw_steps(seed), seed)
+            for seed in chain([first], seeds):
+                yield seed, self.draw(seed)
                 if clock.monotonic() >= until_s:
                     return
 
         try:
-            while not verdicts or (clock.monotonic() < ends_s and (keep_going or Verdict.FAIL not in verdicts)):
-                found = await self._play(experiments(), first_seed)
+            for seed in seeds:
+                found = await self.play(drawn(seed), first_seed)
                 verdicts.append(found.verdict)
-                failures = self._report(found)
-                for trial in found.report.trials:
-                    totals.update({"faults and actions": len(trial.faults), f"trials with {trial.verdict.value}": 1})
-                broken.update(rule for rules in (*failures.values(), _broken(found.report.findings)) for rule in rules)
-                if failures and not keep_going:
-                    await self._shrink(*next(iter(failures.items())), first_seed)
-                passed += [] if found.verdict is Verdict.FAIL else [found.folder]
+                self._report(found, first_seed)
+                for trial in found.trials:
+                    totals.update({"faults and actions": len(trial.actions), f"trials with {trial.verdict.value}": 1})
+                    broken.update(_broken(trial.findings))
+                broken.update(_broken(found.findings))
+                if not keep_going and (failed := [one for one in found.trials if one.verdict is Verdict.FAIL]):
+                    await self._shrink(failed[0], first_seed)
+                passed += [] if found.verdict is Verdict.FAIL else [found.report.parent]
                 keep_newest(passed, _RUNS_KEPT)
+                if clock.monotonic() >= ends_s or (found.verdict is Verdict.FAIL and not keep_going):
+                    break
         finally:
             click.echo(", ".join(f"{what}: {number}" for what, number in sorted(totals.items())))
             for rule, number in broken.most_common():
                 click.echo(f"{number:4} x FAIL  {rule}")
         return worst(verdicts)
 
-    def _report(self, found: RunResult) -> dict[int, set[str]]:
-        """Print the verdicts of a run, and save its failed trials. Return their broken rules by seed."""
-        failures = {}
-        for trial in found.report.trials:
-            seed = int(trial.experiment.removeprefix("seed-"))
-            click.echo(f"seed {seed}  {trial.verdict.value}  {'; '.join(str(one['says']) for one in trial.faults)}")
+    def _report(self, found: JudgedRun, run_seed: int) -> None:
+        for trial in found.trials:
+            click.echo(f"seed {trial.seed}  {trial.verdict.value}  {'; '.join(trial.actions)}")
             _print_unless_passed(trial.findings)
             if trial.verdict is Verdict.FAIL:
-                failures[seed] = _broken(trial.findings)
-                self._save(draw_steps(seed), seed, found.seed)
-        _print_unless_passed(found.report.findings)
+                self._print_replay(self.draw(trial.seed), trial, run_seed)
+        _print_unless_passed(found.findings)
         if found.cut_short:
             click.echo(f"ended early: {found.cut_short}")
-        click.echo(f"report: {found.folder / 'report.html'}")
-        return failures
+        click.echo(f"report: {found.report}")
 
-    async def _shrink(self, seed: int, rules: set[str], run_seed: int) -> None:
+    async def _shrink(self, failed: JudgedTrial, run_seed: int) -> None:
         async def fails(steps: Sequence[DrawnStep]) -> bool:
-            click.echo(f"shrinking seed {seed}: {'; '.join(map(str, steps))}")
-            found = await self._play(iter([self._experiment(steps, seed)]), run_seed)
-            return any(rules & _broken(trial.findings) for trial in found.report.trials)
+            click.echo(f"shrinking seed {failed.seed}: {'; '.join(map(str, steps))}")
+            found = await replace(self, store=failed.store).play(iter([(failed.seed, steps)]), run_seed)
+            return any(_broken(failed.findings) & _broken(trial.findings) for trial in found.trials)
 
-        fewest = await shrink(draw_steps(seed), fails)
+        fewest = await shrink(self.draw(failed.seed), fails)
         click.echo(f"the fewest steps that have failed: {'; '.join(map(str, fewest))}")
-        self._save(fewest, seed, run_seed)
+        self._print_replay(fewest, failed, run_seed)
 
-    def _save(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> None:
+    def _print_replay(self, steps: Sequence[DrawnStep], trial: JudgedTrial, run_seed: int) -> None:
+        release = f" --release {self.release}" if self.release else ""
+        store = f"{STORE_VARIABLE}=etcd " if trial.store == "etcd" else ""
+        click.echo(f"  replay: {store}{self.replay_command(steps, trial.seed, run_seed)}{release}")
+
+    def draw(self, seed: int) -> Sequence[DrawnStep]:
+        """Return the steps of a seed."""
+        return draw_steps(seed)
+
+    def replay_command(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> str:
+        """Save the steps as an experiment file, and return the command that plays it."""
         path = self.root / f"seed-{seed}.yaml"
         path.write_text(yaml.safe_dump(experiment_of(steps, seed), sort_keys=False))
-        release = f" --release {self.release}" if self.release else ""
-        store = f"{STORE_VARIABLE}=etcd " if self.store == "etcd" else ""
-        click.echo(f"  replay: {store}qd chaos run {path} --seed {run_seed}{release}")
+        return f"qd chaos run {path} --seed {run_seed}"
 
-    def _experiment(self, steps: Sequence[DrawnStep], seed: int) -> Experiment:
-        return parse(experiment_of(steps, seed), f"seed-{seed}", f"seed {seed}", self.catalogue)
-
-    async def _play(self, experiments: Iterator[Experiment], seed: int) -> RunResult:
-        """Play experiments on new machines, until the cluster does not recover from one."""
+    async def play(self, trials: Iterator[DrawnTrial], run_seed: int) -> JudgedRun:
+        """Play trials on new machines, until the cluster does not recover from one."""
+        experiments = (
+            parse(experiment_of(steps, seed), f"seed-{seed}", f"seed {seed}", self.catalogue) for seed, steps in trials
+        )
         say, first = timed_printer(err), next(experiments)
 
         async def conduct(
@@ -149,7 +188,12 @@ class FaultSearch:
         async with temporary_machines(
             self.root, MACHINES, release=self.release, say=say, is_fleet=True, store=self.store
         ) as cluster:
-            return await run(cluster, [first], name="soak", seed=seed, rates=_RATES, say=say, conductor=conduct)
+            found = await run(cluster, [first], name="soak", seed=run_seed, rates=_RATES, say=say, conductor=conduct)
+        judged = []
+        for trial in found.report.trials:
+            seed, actions = int(trial.experiment.removeprefix("seed-")), [str(one["says"]) for one in trial.faults]
+            judged.append(JudgedTrial(seed, actions, trial.findings, self.store))
+        return JudgedRun(found.verdict, judged, found.folder / "report.html", found.report.findings, found.cut_short)
 
 
 def _broken(findings: Sequence[Finding]) -> set[str]:

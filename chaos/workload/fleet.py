@@ -26,10 +26,10 @@ from controlplane.base.options import split_address
 from controlplane.kube.ingresses import HTTP_PORT
 from controlplane.transport.tls import client_context
 
-__all__ = ["FleetClients", "fleet_objects"]
+__all__ = ["ROWS_PORT", "FleetClients", "fleet_objects", "rows_objects"]
 
 _READS_PER_S, _WRITES_PER_S = 10.0, 4.0
-_ROWS_PORT, _FORBIDDEN_PORT = 8001, 8002
+ROWS_PORT, _FORBIDDEN_PORT = 8001, 8002
 _DROPPED_S: Final = 0.3
 #: Writes take turns among ConfigMaps, so that a slow write does not conflict with the next one.
 _CONFIG_MAPS: Final = 16
@@ -49,25 +49,30 @@ class Rows(socketserver.BaseRequestHandler):
             self.request.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n" + file.read())
 
 socketserver.ThreadingTCPServer.allow_reuse_address = True
-socketserver.ThreadingTCPServer(("", {_ROWS_PORT}), Rows).serve_forever()
+socketserver.ThreadingTCPServer(("", {ROWS_PORT}), Rows).serve_forever()
 """
+
+
+def rows_objects(name: str, machine: str, **fields: Any) -> list[dict[str, Any]]:
+    """Return a claim, and the single pod that appends rows to it. ``fields`` are added to its container."""
+    mounts = [{"name": ROWS, "mountPath": "/mnt"}]
+    pod = {
+        "containers": [container("python3", "-ISc", _ROWS_SERVER, volumeMounts=mounts, **fields)],
+        "volumes": [{"name": ROWS, "persistentVolumeClaim": {"claimName": name}}],
+        "nodeSelector": {"kubernetes.io/hostname": machine},
+        "terminationGracePeriodSeconds": 1,
+    }
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}}
+    return [manifest("PersistentVolumeClaim", name, claim), manifest("Deployment", name, replicated(name, 1, pod))]
 
 
 def fleet_objects() -> list[dict[str, Any]]:
     """Return the objects that the clients need beside the web application."""
-    pod = {
-        "containers": [container("python3", "-ISc", _ROWS_SERVER, volumeMounts=[{"name": ROWS, "mountPath": "/mnt"}])],
-        "volumes": [{"name": ROWS, "persistentVolumeClaim": {"claimName": ROWS}}],
-        "nodeSelector": {"kubernetes.io/hostname": ROWS_MACHINE},
-        "terminationGracePeriodSeconds": 1,
-    }
-    claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}}
-    ports = [{"name": f"port-{port}", "port": port} for port in (_ROWS_PORT, _FORBIDDEN_PORT)]
-    policy = {"podSelector": {"matchLabels": {"app": ROWS}}, "ingress": [{"ports": [{"port": _ROWS_PORT}]}]}
+    ports = [{"name": f"port-{port}", "port": port} for port in (ROWS_PORT, _FORBIDDEN_PORT)]
+    policy = {"podSelector": {"matchLabels": {"app": ROWS}}, "ingress": [{"ports": [{"port": ROWS_PORT}]}]}
     return [
         manifest("NetworkPolicy", ROWS, policy),
-        manifest("PersistentVolumeClaim", ROWS, claim),
-        manifest("Deployment", ROWS, replicated(ROWS, 1, pod)),
+        *rows_objects(ROWS, ROWS_MACHINE),
         manifest("Service", ROWS, {"type": "LoadBalancer", "selector": {"app": ROWS}, "ports": ports}),
         *(
             {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": f"{WORKLOAD}-{n}"}}
@@ -102,7 +107,7 @@ class FleetClients:
         """Return the numbers of the acknowledged rows and of the lost ones. None: the rows cannot be read now."""
         acknowledged = set(self._acknowledged)
         try:
-            stored = await self._request("GET", f"http://{self._host}:{_ROWS_PORT}/")
+            stored = await self._request("GET", f"http://{self._host}:{ROWS_PORT}/")
         except (aiohttp.ClientError, TimeoutError):
             return None
         return len(acknowledged), len(acknowledged - set(stored.split()))
@@ -133,7 +138,7 @@ class FleetClients:
         return await fetch(self._host, port, path=path, timeout_s=self._timeout_s)
 
     async def _append(self, number: int) -> str | None:
-        if (why := await self._get(_ROWS_PORT, f"/{number}")) is None:
+        if (why := await self._get(ROWS_PORT, f"/{number}")) is None:
             self._acknowledged.add(b"%d" % number)
         return why
 

@@ -78,7 +78,7 @@ class InstalledMachines(Machines):
 
     def type(self, name: str, *words: str) -> None:
         place = ("--name", name, "--data-dir", str(self.folder / name))
-        self._start(name, [*self._enter(name), str(self.program(name)), *words, *place])
+        self.start(name, [str(self.program(name)), *words, *place])
 
     def move_to(self, *install: object) -> None:
         """Follow the manual on every machine, in the order that ``qd upgrade`` names."""

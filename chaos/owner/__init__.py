@@ -1,0 +1,8 @@
+"""The owner in ``qd chaos soak --machines --owner``, who slips during maintenance and then follows all advice.
+
+Start with ``search``, which gives these trials to the search of ``chaos.run``. ``steps`` draws a history, and ``play``
+plays it on the machines of ``site``. ``advice`` finds the commands in messages, ``credentials`` tries what was revoked,
+and ``rules`` judges the record.
+
+The load of other trials does not run here, because its checkers would call every restore a loss of writes.
+"""

@@ -1,0 +1,57 @@
+"""Finds the commands that a message advises. The module has no side effects."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+__all__ = ["JOIN", "Advice", "read_advice"]
+
+JOIN: Final = "join ADDRESS --token TOKEN"
+_COMMAND: Final = re.compile(
+    r"(?<!another )(?<! of )(?<!` or )`qd (?P<quoted>[^`]+)`"  # a mere mention is no advice
+    r"|[:;] qd (?P<plain>[^;,()`]+)|(?:remove|delete) (?P<path>/[^\s,;]+)|join again"
+)
+#: The owner types only commands of maintenance, and only complete ones.
+_FOLLOWED: Final = re.compile(
+    r"(server|uninstall|upgrade|certs (rotate|renew)|join \S+"
+    r"|(certs revoke|member (remove|promote)|delete node|store move|snapshot restore) [^-\s]\S*)( --.*)?"
+)
+_PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN)[A-Z][A-Z-]+\b| --help")
+#: The owner knows that no machine is lost for good, and does not want to undo a command.
+_NOT_THE_CASE: Final = re.compile(r"\b(if [^,:]*\b(gone|lost|never|stolen)|to (go back|undo))\b.*", re.IGNORECASE)
+_MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother)? machine)\b")
+
+
+@dataclass(frozen=True, slots=True)
+class Advice:
+    """The arguments of ``qd``, or ``rm PATH``, for the machine ``on``. If that is empty, any replica will do."""
+
+    on: str
+    line: str
+    message: str = field(default="", compare=False)
+
+    @property
+    def deletes(self) -> bool:
+        return self.line.startswith(("uninstall", "rm "))
+
+
+def read_advice(message: str, here: str) -> list[Advice]:
+    """Return the advice in a message of or about the machine ``here``, in its order, but deletions last."""
+    found = []
+    for whole in re.split(r"\.(?:\s|$)|\n", message):
+        sentence = _NOT_THE_CASE.sub("", whole)
+        for match in _COMMAND.finditer(sentence):
+            line = (match["quoted"] or match["plain"] or "join").strip(' "')
+            after = _MACHINE.match(sentence, match.end() + 1)
+            named = after[1] if after else ["", *_MACHINE.findall(sentence[: match.start()])][-1]
+            on = named if named.startswith("m") else ""
+            if match["path"]:
+                found.append(Advice(on or here, f"rm {match['path']}", message))
+            elif line.startswith("token create"):  # it prints a command for the machine that needs the token
+                found += [] if "`qd join " in message else [Advice(here, JOIN, message)]
+            elif _FOLLOWED.fullmatch(line := JOIN if line == "join" else line) and not _PLACEHOLDER.search(line):
+                is_local = line.startswith(("server", "join", "uninstall", "upgrade", "certs renew"))
+                found.append(Advice(on or (here if is_local else ""), line, message))
+    return sorted(dict.fromkeys(found), key=lambda one: one.deletes)

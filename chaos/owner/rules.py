@@ -1,0 +1,145 @@
+"""The record of an owner's history, and the rules that judge it. No rule depends on how long anything took."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from chaos.judge.findings import Finding, judge
+from chaos.owner.steps import REPLICAS, SET_UP
+from chaos.tracebacks import summary, unexpected_errors
+
+__all__ = ["BINDING", "CERTIFICATE", "JOIN_TOKEN", "POD_TOKEN", "OwnerRecord", "TypedCommand", "owner_findings"]
+
+CERTIFICATE, JOIN_TOKEN, POD_TOKEN = "the user's certificate", "the join token", "the service account's token"
+#: The role binding that the owner deletes after the first snapshot.
+BINDING: Final = "former-colleague"
+_LOCKED: Final = ("upgrade", "certs rotate", "store move", "snapshot restore", "member remove")
+_OLD_LINES: Final = (SET_UP, "join ADDRESS --token OLD-TOKEN")
+
+
+@dataclass(slots=True)
+class TypedCommand:
+    """A command with its placeholders, and its outcome. ``mishap`` is the state of the machine ``on``."""
+
+    on: str
+    line: str
+    code: int | None = None
+    output: str = ""
+    mishap: str = ""
+    #: The machine's CA certificates changed while only this command ran.
+    changed_ca: bool = False
+    ended_pods: bool = False
+    #: The running command that had printed progress when this one began, and its number of lines when this one ended.
+    inside: TypedCommand | None = None
+    outer_lines: int = 0
+
+    def __str__(self) -> str:
+        return f"`qd {self.line}` on {self.on}{f' ({self.mishap})' if self.mishap else ''}"
+
+    def may_remove(self, machine: str) -> bool:
+        """Whether this command is the owner's explicit word to remove or replace the machine."""
+        words = self.line.split()
+        is_here = self.on == machine and (words[0] == "uninstall" or "TOKEN" in words or "--replace" in words)
+        return is_here or machine in words or ("rotate" in words and "--force" in words)
+
+
+@dataclass(slots=True)
+class OwnerRecord:
+    """What the owner has typed and seen in one history."""
+
+    commands: list[TypedCommand] = field(default_factory=list)
+    #: Each claim that was about to be deleted, with the question or the advice that the owner saw.
+    warnings: list[tuple[str, str]] = field(default_factory=list)
+    #: The machines that were revoked before the repair, and the number of commands until then.
+    revoked: set[str] = field(default_factory=set)
+    before_repair: int = 0
+    #: The removed machines whose pods did not stop, although they could reach the cluster.
+    still_running: list[str] = field(default_factory=list)
+    #: The credentials that work at the end.
+    accepted: set[str] = field(default_factory=set)
+    #: The machines that trust two CAs while ``qd status`` shows no problem.
+    between_cas: list[str] = field(default_factory=list)
+    #: Why the cluster is not whole at the end.
+    defects: list[str] = field(default_factory=list)
+    rows: int = 0
+    lost_rows: dict[str, int] = field(default_factory=dict)
+    logged_errors: list[str] = field(default_factory=list)
+
+    def must_stop(self, machine: str) -> bool:
+        """Whether the machine was removed, has not joined again, and still shares a CA with the cluster."""
+        removal = f"{'member remove' if machine in REPLICAS else 'delete node'} {machine}"
+        is_removed = machine in self.revoked and any(one.code == 0 and one.line == removal for one in self.commands)
+        return is_removed and not any(one.line.startswith(("join", SET_UP, "certs rotate")) for one in self.commands)
+
+    def ended_credentials(self) -> dict[str, TypedCommand]:
+        """Return the credentials that must not work in a whole cluster, each with the command that ended it."""
+        ended: dict[str, TypedCommand] = {}
+        for one in self.commands:
+            if one.line.startswith("certs rotate") and (one.code == 0 or (one.changed_ca and not self.between_cas)):
+                ended |= dict.fromkeys([CERTIFICATE, JOIN_TOKEN, *[POD_TOKEN] * ("--revoke-tokens" in one.line)], one)
+            elif one.code == 0 and one.line in ("certs revoke USER", "token revoke OLD-TOKEN"):
+                ended[CERTIFICATE if "USER" in one.line else JOIN_TOKEN] = one
+        return ended
+
+
+def owner_findings(record: OwnerRecord) -> list[Finding]:
+    """Judge one history."""
+    errors = [f"{one}: {summary(error)}" for one in record.commands for error in unexpected_errors(one.output)]
+    hung = [f"{one} did not end" for one in record.commands if one.code is None]
+    unnamed = [f"{claim}: {text!r}" for claim, text in record.warnings if not re.search(f"{claim}.*back", text)]
+    rules = {
+        "nothing deleted a volume without naming its claim and last backup": unnamed,
+        "only the owner's word removed a machine, and its pods then stopped": _removals(record),
+        "what was revoked stayed revoked": _revivals(record),
+        "set-up lines could be repeated": _repetitions(record),
+        "one operation ran at a time, and qd status showed unfinished work": _overlaps(record),
+        "the advice led to a whole cluster": [*hung, *record.defects],
+        "no process logged a traceback or an internal error": [*errors, *record.logged_errors],
+    }
+    lost = [f"{claim} lacks {number} rows" for claim, number in record.lost_rows.items() if number]
+    findings = [judge(rule, len(record.commands), violations) for rule, violations in rules.items()]
+    return [*findings, judge("no acknowledged row was lost", record.rows, lost)]
+
+
+def _removals(record: OwnerRecord) -> Iterator[str]:
+    commands = record.commands[: record.before_repair]
+    for one in commands:
+        is_wanted = any(other.may_remove(one.on) for other in commands)
+        if one.line in _OLD_LINES and one.mishap == "unmounted" and one.code == 0 and not is_wanted:
+            yield f"{one} succeeded"
+    for machine in sorted(record.revoked):
+        if not any(one.may_remove(machine) for one in commands):
+            yield f"{machine} was revoked, but no command asked for that"
+    yield from (f"{machine} was removed, but its pods still run" for machine in record.still_running)
+
+
+def _revivals(record: OwnerRecord) -> Iterator[str]:
+    for credential, command in record.ended_credentials().items():
+        if credential in record.accepted:
+            yield f"{credential} works after {command}"
+    first = next((one for one in record.commands if one.line.startswith("snapshot restore")), None)
+    if first and first.code == 0 and "FIRST-FILE" in first.line and BINDING not in first.output:
+        yield f"{first} did not list the role binding {BINDING}"
+
+
+def _repetitions(record: OwnerRecord) -> Iterator[str]:
+    for one in record.commands[: record.before_repair]:
+        is_member = not any(other.may_remove(one.on) for other in record.commands[: record.before_repair])
+        if one.line == SET_UP and is_member and not one.mishap:
+            if (one.code or 0) > 0:
+                yield f"{one} exited with {one.code}: {one.output.strip()}"
+            elif one.ended_pods and one is record.commands[0]:  # later, another command may be the cause
+                yield f"{one} ended pods"
+
+
+def _overlaps(record: OwnerRecord) -> Iterator[str]:
+    for one in record.commands:
+        if one.inside is None or one.inside.output.count("\n") <= one.outer_lines:
+            continue
+        if all(each.code == 0 and each.line.startswith(_LOCKED) for each in (one, one.inside)):
+            yield f"{one} succeeded in the middle of {one.inside}"
+    if record.between_cas:
+        yield f"qd status shows no problem, but a rotation is unfinished on {', '.join(record.between_cas)}"

@@ -1,0 +1,67 @@
+"""Draws an owner's history from a seed. The module has no side effects.
+
+All mishaps and removals of a history hit one machine, the victim, so the cluster keeps its majority.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from chaos.cluster.selectors import pick
+from chaos.experiment.generated import DrawnStep
+from controlplane.base.rand import SeededRand
+
+__all__ = ["CLAIMS", "MACHINES", "MISHAPS", "REPLICAS", "SET_UP", "SPARE", "draw_history"]
+
+REPLICAS: Final = ("m1", "m2", "m3")
+MACHINES: Final = (*REPLICAS, "m4")
+#: The machine that gets the copy of a disk.
+SPARE: Final = "m5"
+#: One machine has no claim, so that the owner can uninstall it.
+CLAIMS: Final = {name: f"rows-{name}" for name in MACHINES if name != "m3"}
+MISHAPS: Final = ("off", "cut off", "unmounted", "cloned", "cloned and off")
+#: Stands for the line with which a machine was first set up.
+SET_UP: Final = "SET-UP"
+
+#: The variants of each command. Words in capitals get their values when the command is typed.
+_ON_VICTIM: Final = (
+    (SET_UP,),
+    ("join ADDRESS --token OLD-TOKEN", "join ADDRESS --token TOKEN"),
+    ("uninstall", "uninstall --force"),
+)
+_ROTATE: Final = tuple(f"certs rotate{one}{other}" for one in ("", " --force") for other in ("", " --revoke-tokens"))
+_ON_REPLICA: Final = (
+    *[_ROTATE, ("snapshot restore FIRST-FILE", "snapshot restore LAST-FILE")] * 2,
+    ("certs revoke USER", "certs revoke VICTIM"),
+    ("token revoke OLD-TOKEN",),
+    ("token create", "snapshot save NEW-FILE"),
+    ("upgrade",),
+    ("store move OTHER-STORE",),
+    ("member remove VICTIM",),
+    ("delete node VICTIM",),
+)
+_SLIPS: Final = ("", "", "", "repeat", "kill", "kill", "overlap", "overlap")
+
+
+def draw_history(seed: int) -> list[DrawnStep]:
+    """Return two to four commands, and perhaps a mishap that lasts until they have ended. A command is killed, or
+    overlapped by the next step, ``after_s`` after it has printed ``lines`` lines."""
+    rand = SeededRand(seed)
+    victim, mishap, mishap_at = pick(MACHINES, rand), pick(("", "", *MISHAPS), rand), pick((0, 0, 1), rand)
+    others, steps = [name for name in REPLICAS if name != victim], []
+    for number in range(rand.randint(2, 4)):
+        if mishap and number == mishap_at:
+            steps.append(DrawnStep(mishap, {"victim": victim}))
+        state = mishap if number >= mishap_at else ""
+        # Only a command on the victim can tell a wrong disk from a machine that is off.
+        if rand.random() < {"off": 0.0, "": 0.2, "cut off": 0.2}.get(state, 0.5):
+            line, on = pick(pick(_ON_VICTIM, rand), rand), victim
+        else:
+            line, on = pick(pick(_ON_REPLICA, rand), rand), pick(others if state else REPLICAS, rand)
+        arguments: dict[str, Any] = {"on": on, "victim": victim}
+        if slip := pick(_SLIPS, rand):
+            arguments["slip"] = slip
+        if slip in ("kill", "overlap"):
+            arguments |= {"lines": pick((0, 1, 1, 2, 3, 4), rand), "after_s": round(1.5 * rand.random() ** 2, 1)}
+        steps.append(DrawnStep(line, arguments))
+    return steps
