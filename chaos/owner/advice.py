@@ -10,9 +10,11 @@ __all__ = ["JOIN", "Advice", "read_advice"]
 
 JOIN: Final = "join ADDRESS --token TOKEN"
 _COMMAND: Final = re.compile(
-    r"(?<!another )(?<! of )(?<!` or )`qd (?P<quoted>[^`]+)`"  # a mere mention is no advice
-    r"|[:;] qd (?P<plain>[^;,()`]+)|(?:remove|delete) (?P<path>/[^\s,;]+)|join again"
+    r"`qd (?P<quoted>[^`]+)`|[:;] qd (?P<plain>[^;,()`]+)|(?:remove|delete) (?P<path>/[^\s,;]+)"
+    r"|join again|add(?P<option> --rejoin)"
 )
+#: Without one of these words before it, a quoted command is only mentioned.
+_REQUEST: Final = re.compile(r"\b(run|start|finish|repeat|use|with)\b", re.IGNORECASE)
 #: The owner types only commands of maintenance, and only complete ones.
 _FOLLOWED: Final = re.compile(
     r"(server|uninstall|upgrade|certs (rotate|renew)|join \S+"
@@ -43,7 +45,9 @@ def read_advice(message: str, here: str) -> list[Advice]:
     for whole in re.split(r"\.(?:\s|$)|\n", message):
         sentence = _NOT_THE_CASE.sub("", whole)
         for match in _COMMAND.finditer(sentence):
-            line = (match["quoted"] or match["plain"] or "join").strip(' "')
+            if match["quoted"] and not _REQUEST.search(sentence, 0, match.start()):
+                continue
+            line = (match["quoted"] or match["plain"] or JOIN + (match["option"] or "")).strip(' "')
             after = _MACHINE.match(sentence, match.end() + 1)
             named = after[1] if after else ["", *_MACHINE.findall(sentence[: match.start()])][-1]
             on = named if named.startswith("m") else ""

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from chaos.cluster.machines import PATIENCE_S
 from chaos.cluster.undo import FaultError
 from chaos.experiment.generated import DrawnStep
@@ -44,6 +46,10 @@ class _Slip:
     lines: int
     after_s: float
     is_due: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def has_begun(self, pid: int, output: str) -> bool:
+        """A silent command has loaded its code and begun its work when it has a second thread."""
+        return output.count("\n") >= self.lines and (bool(output) or psutil.Process(pid).num_threads() > 1)
 
     def release(self, *_: object) -> None:
         self.is_due.set()
@@ -170,7 +176,7 @@ class Owner:
                 typed.code, typed.output = process.poll(), output.read_text(errors="replace")
                 if typed.code is not None:
                     break
-                if slip is not None and typed.output.count("\n") >= slip.lines:
+                if slip is not None and slip.has_begun(process.pid, typed.output):
                     due_s = min(due_s, site.clock.monotonic() + slip.after_s)
                     if site.clock.monotonic() >= due_s:
                         (process.kill if slip.kills else slip.release)()
@@ -197,11 +203,18 @@ class Owner:
             self._remove(on, Path(advice.line.removeprefix("rm ")), advice.message)
         elif (done := await self._do(on, advice.line)).code != 0 and depth:
             for further in read_advice(done.output.rpartition("error: ")[2], on):
-                is_off = further.on == self._victim and self._mishap in ("off", "cloned and off")
-                if not advice.line.startswith(further.line) and not is_off:
+                if not advice.line.startswith(further.line) and self._is_possible(further):
                     await self._follow(further, depth - 1)
                     await self._do(on, advice.line)
                     return
+
+    def _is_possible(self, advice: Advice) -> bool:
+        """Nobody types on a machine that is off, or starts one that runs or has no data."""
+        if advice.on == self._victim and self._mishap in ("off", "cloned and off"):
+            return False
+        return advice.line != "server" or (
+            self._site.has_data(advice.on) and not self._site.machines.is_running(advice.on)
+        )
 
     def _remove(self, on: str, path: Path, message: str) -> None:
         """Delete a file on the disk of a test machine, and nothing else. Advice to delete rows is only recorded."""
@@ -230,8 +243,7 @@ class Owner:
             advice += [one for name in MACHINES if name in " ".join(defects) for one in logged[name]]
             for problem in status["problems"]:
                 advice += read_advice(problem, [*re.findall(r"\bm[1-4]\b", problem), self._desk][0])
-            advice = [one for one in advice if one.line != "server" or not site.machines.is_running(one.on)]
-            for one in sorted(advice, key=lambda one: one.deletes):
+            for one in sorted(filter(self._is_possible, advice), key=lambda one: one.deletes):
                 if one in before and tries[one] < _TRIES and clock.monotonic() >= due_s.get(one, 0.0):
                     await self._follow(one)
                     if record.commands[-1].code == 0 and one.line.startswith(("join", "server")):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from chaos.judge.findings import Finding, judge
-from chaos.owner.steps import REPLICAS, SET_UP
+from chaos.owner.steps import REPLICAS, SET_UP, SPARE
 from chaos.tracebacks import summary, unexpected_errors
 
 __all__ = ["BINDING", "CERTIFICATE", "JOIN_TOKEN", "POD_TOKEN", "OwnerRecord", "TypedCommand", "owner_findings"]
@@ -42,8 +42,9 @@ class TypedCommand:
     def may_remove(self, machine: str) -> bool:
         """Whether this command is the owner's explicit word to remove or replace the machine."""
         words = self.line.split()
-        is_here = self.on == machine and (words[0] == "uninstall" or "TOKEN" in words or "--replace" in words)
-        return is_here or machine in words or ("rotate" in words and "--force" in words)
+        leaves = self.on == machine and words[0] == "uninstall" and "--dry-run" not in words
+        replaces = self.on in (machine, SPARE) and "TOKEN" in words
+        return leaves or replaces or machine in words or ("rotate" in words and "--force" in words)
 
 
 @dataclass(slots=True)

@@ -126,7 +126,8 @@ class Site:
         await self.qd(first, "api-address", self.cluster.address)
         ports = [{"containerPort": ROWS_PORT, "hostPort": ROWS_PORT}]
         rows = [one for name, claim in CLAIMS.items() for one in rows_objects(claim, name, ports=ports)]
-        await run_in_thread(self.cluster.apply, [*application(2), *rows])
+        web = [one for one in application(2) if one["kind"] != "Ingress"]  # it would cost a process on each machine
+        await run_in_thread(self.cluster.apply, [*web, *rows])
         async for _ in self.attempts():
             if not (defects := await self.defects(await self.status(first))):
                 break

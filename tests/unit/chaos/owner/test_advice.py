@@ -1,0 +1,39 @@
+"""The commands that the owner finds in messages."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.owner.advice import JOIN, read_advice
+
+
+@pytest.mark.parametrize(
+    ("message", "expected"),
+    [
+        ("the rotation is unfinished: on m1, run `qd certs rotate`", [("m1", "certs rotate")]),
+        ("Run `qd upgrade` on m3. Then run `qd upgrade`", [("m3", "upgrade"), ("m2", "upgrade")]),
+        ("also run: qd member remove m2; qd certs rotate", [("", "member remove m2"), ("", "certs rotate")]),
+        ("run: qd store move etcd://198.18.0.9:2379.", [("", "store move etcd://198.18.0.9:2379")]),
+        ("run `qd token create --node` on a machine with a replica, and the printed command here", [("m2", JOIN)]),
+        (f"run `qd token create` on m1, and `qd {JOIN}` on m4", [("m4", JOIN)]),
+        ("Start it (`qd server`). If its disk is lost, run `qd member remove m2` and join again", [("m2", "server")]),
+        ("run `qd uninstall`; to join again, remove /a", [("m2", JOIN), ("m2", "uninstall"), ("m2", "rm /a")]),
+    ],
+)
+def test_advice_has_its_machine_and_deletions_come_last(message: str, expected: list[tuple[str, str]]) -> None:
+    assert [(one.on, one.line) for one in read_advice(message, "m2")] == expected
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "another `qd server` or `qd join` uses the folder; see `qd status`",
+        "this machine has missed `qd certs rotate`",
+        "to fix this: qd server --data-dir DIR",
+        "use `qd certs revoke`, and see `qd store move --help`",
+        "to go back: qd snapshot restore /a/before",
+        "run `qd chaos heal`, or `systemctl start quarterdeck`",
+    ],
+)
+def test_mentions_incomplete_commands_and_other_programs_are_not_followed(message: str) -> None:
+    assert read_advice(message, "m2") == []
