@@ -43,7 +43,7 @@ def read_advice(message: str, here: str) -> list[Advice]:
     """Return the advice in a message of or about the machine ``here``, in its order, but deletions last."""
     found = []
     for whole in re.split(r"\.(?:\s|$)|\n", message):
-        sentence = _NOT_THE_CASE.sub("", whole)
+        sentence = re.sub(r"qd --folder \S+", "qd", _NOT_THE_CASE.sub("", whole))  # the owner adds the folder
         for match in _COMMAND.finditer(sentence):
             if match["quoted"] and not _REQUEST.search(sentence, 0, match.start()):
                 continue

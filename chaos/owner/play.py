@@ -239,7 +239,9 @@ class Owner:
                 logged[name] = read_advice(site.read_journal(name), name) or logged.get(name, [])
             if not defects or clock.monotonic() > acted_s + PATIENCE_S:
                 return
-            advice = [Advice(name, JOIN) for name in MACHINES if not site.has_data(name)]
+            # Only the owner knows that an uninstalled machine is wanted again.
+            absent = [name for name in MACHINES if not site.is_installed(name)]
+            advice = [Advice(name, "server" if site.has_data(name) else JOIN) for name in absent]
             advice += [one for name in MACHINES if name in " ".join(defects) for one in logged[name]]
             for problem in status["problems"]:
                 advice += read_advice(problem, [*re.findall(r"\bm[1-4]\b", problem), self._desk][0])

@@ -42,7 +42,7 @@ class TypedCommand:
     def may_remove(self, machine: str) -> bool:
         """Whether this command is the owner's explicit word to remove or replace the machine."""
         words = self.line.split()
-        leaves = self.on == machine and words[0] == "uninstall" and "--dry-run" not in words
+        leaves = self.on == machine and words[0] == "uninstall" and "--yes" in words and self.mishap != "unmounted"
         replaces = self.on in (machine, SPARE) and "TOKEN" in words
         return leaves or replaces or machine in words or ("rotate" in words and "--force" in words)
 

@@ -78,6 +78,9 @@ class Site:
     def has_data(self, name: str) -> bool:
         return (self.disk(name) / "machine.json").exists()
 
+    def is_installed(self, name: str) -> bool:
+        return self._units[name].exists() and self.has_data(name)
+
     def row_files(self, name: str) -> list[Path]:
         return list(self.disk(name).glob("node/volumes/**/rows"))
 
@@ -148,7 +151,7 @@ class Site:
 
     def boot(self, name: str) -> None:
         """Start a machine's service, under the conditions of its unit."""
-        if self._units[name].exists() and self.has_data(name) and not self.machines.is_running(name):
+        if self.is_installed(name) and not self.machines.is_running(name):
             self.read_journal(name)
             self._errors += self._logs.errors()  # the start empties the output
             command = [*self.machines.command(name), "server", "--data-dir", str(self.disk(name))]

@@ -10,7 +10,7 @@ from chaos.owner.advice import JOIN, read_advice
 @pytest.mark.parametrize(
     ("message", "expected"),
     [
-        ("the rotation is unfinished: on m1, run `qd certs rotate`", [("m1", "certs rotate")]),
+        ("the rotation is unfinished: on m1, run `qd --folder /a certs rotate`", [("m1", "certs rotate")]),
         ("Run `qd upgrade` on m3. Then run `qd upgrade`", [("m3", "upgrade"), ("m2", "upgrade")]),
         ("also run: qd member remove m2; qd certs rotate", [("", "member remove m2"), ("", "certs rotate")]),
         ("run: qd store move etcd://198.18.0.9:2379.", [("", "store move etcd://198.18.0.9:2379")]),
