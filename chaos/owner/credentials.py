@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=30)
 
 class Credentials:
     """A certificate of ``user``, a join token and a service account's token, all from the machine ``issuer``. The
-    methods need a whole cluster, and raise FaultError."""
+    methods raise FaultError."""
 
     def __init__(self, site: Site, issuer: str, user: str) -> None:
         self._site, self._issuer, self.user = site, issuer, user
@@ -48,13 +49,13 @@ class Credentials:
         if refused := {CERTIFICATE, JOIN_TOKEN, POD_TOKEN} - await self.accepted():
             raise FaultError(f"new credentials do not work: {', '.join(sorted(refused))}")
 
-    async def accepted(self) -> set[str]:
-        """Return the credentials that any replica accepts. The join token counts if it is listed as valid."""
+    async def accepted(self, replicas: Sequence[str] = REPLICAS) -> set[str]:
+        """Return the credentials that one of the replicas accepts. The join token counts if it is listed as valid."""
         is_listed = self.join_token.partition(".")[0] in await self._site.qd(self._issuer, "token", "list")
         found = {JOIN_TOKEN} if is_listed else set()
         bearer = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), {"Authorization": f"Bearer {self._pod_token}"}
         for credential, (tls, headers) in {CERTIFICATE: (self._as_user, {}), POD_TOKEN: bearer}.items():
-            for name in REPLICAS:
+            for name in replicas:
                 status, _ = await self._request(name, "GET", "/apis", tls, headers=headers)
                 found |= {credential} if status == HTTPStatus.OK else set()
         return found

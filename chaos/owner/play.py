@@ -86,8 +86,7 @@ class Owner:
             record.revoked = {name for name, _ in site.revocations(self._desk) - revocations}
             await self._watch_removed()
             await self._repair()
-            if not record.defects:
-                await self._try_credentials()
+            await self._try_credentials()
         except* FaultError as errors:
             record.defects += map(str, errors.exceptions)
         record.rows = sum(map(len, site.acknowledged.values()))
@@ -266,9 +265,10 @@ class Owner:
 
     async def _try_credentials(self) -> None:
         site, record = self._site, self._record
+        members = [name for name in MACHINES if name != self._victim or not record.defects]
         async for _ in site.attempts(_LOOK_S, _SPREAD_S):
-            record.between_cas = [name for name in MACHINES if site.authorities(name).count("BEGIN CERTIFICATE") > 1]
-            record.accepted = await self._credentials.accepted()
+            record.between_cas = [name for name in members if site.authorities(name).count("BEGIN CERTIFICATE") > 1]
+            record.accepted = await self._credentials.accepted([name for name in members if name in REPLICAS])
             if not record.between_cas and record.accepted.isdisjoint(record.ended_credentials()):
                 return
 

@@ -61,7 +61,7 @@ class OwnerRecord:
     still_running: list[str] = field(default_factory=list)
     #: The credentials that work at the end.
     accepted: set[str] = field(default_factory=set)
-    #: The machines that trust two CAs while ``qd status`` shows no problem.
+    #: The machines that trust two CAs at the end.
     between_cas: list[str] = field(default_factory=list)
     #: Why the cluster is not whole at the end.
     defects: list[str] = field(default_factory=list)
@@ -76,7 +76,7 @@ class OwnerRecord:
         return is_removed and not any(one.line.startswith(("join", SET_UP, "certs rotate")) for one in self.commands)
 
     def ended_credentials(self) -> dict[str, TypedCommand]:
-        """Return the credentials that must not work in a whole cluster, each with the command that ended it."""
+        """Return the credentials that must not work at the end, each with the command that ended it."""
         ended: dict[str, TypedCommand] = {}
         for one in self.commands:
             if one.line.startswith("certs rotate") and (one.code == 0 or (one.changed_ca and not self.between_cas)):
@@ -142,5 +142,5 @@ def _overlaps(record: OwnerRecord) -> Iterator[str]:
             continue
         if all(each.code == 0 and each.line.startswith(_LOCKED) for each in (one, one.inside)):
             yield f"{one} succeeded in the middle of {one.inside}"
-    if record.between_cas:
-        yield f"qd status shows no problem, but a rotation is unfinished on {', '.join(record.between_cas)}"
+    if record.between_cas and not any("certs rotate" in problem for problem in record.defects):
+        yield f"qd status does not show that a rotation is unfinished on {', '.join(record.between_cas)}"
