@@ -31,16 +31,16 @@ _CORDONED: Final = "quarterdeck.dev/cordoned-by-chaos"
 async def remove_unless_needed(cluster: TestCluster, name: str, keeps: Callable[[Pod], bool] = lambda _: False) -> str:
     """Remove a node, or return a note that tells the user why it stays. ``keeps`` selects the pods that keep their
     node. Safe to repeat. Raises FaultError."""
-    local, find_user = cluster.local, partial(_user_of, cluster, name, keeps)
+    local, find_user = cluster.local, partial(user_of, cluster, name, keeps)
     exists, is_stopped = any(node.name == name for node in local.spec.nodes), False
     try:
         if not (user := await find_user()):
-            await _set_cordon(cluster, name, wanted=True)
+            await set_cordon(cluster, name, wanted=True)
             if not (user := await find_user()) and exists:
                 await run_in_thread(local.stop, name)
                 is_stopped, user = True, await find_user()  # the scheduler may have seen the cordon late
         if user and exists:
-            if await _set_cordon(cluster, name, wanted=False) or is_stopped:
+            if await set_cordon(cluster, name, wanted=False) or is_stopped:
                 await run_in_thread(local.start, name)
             return f"keeping {name}, because {user} needs it; to remove it anyway: qd local remove-node {name}"
     except (StatusError, OSError) as error:
@@ -54,7 +54,7 @@ async def remove_unless_needed(cluster: TestCluster, name: str, keeps: Callable[
     return ""
 
 
-async def _set_cordon(cluster: TestCluster, name: str, *, wanted: bool) -> bool:
+async def set_cordon(cluster: TestCluster, name: str, *, wanted: bool) -> bool:
     """Set or remove our own cordon. Return whether the node was changed."""
     with suppress(NotFoundError):  # the agent has not registered its Node, or the node group has deleted it
         node = await cluster.patiently(partial(cluster.client.get, Node, name))
@@ -67,7 +67,7 @@ async def _set_cordon(cluster: TestCluster, name: str, *, wanted: bool) -> bool:
     return False
 
 
-async def _user_of(cluster: TestCluster, node: str, keeps: Callable[[Pod], bool]) -> str | None:
+async def user_of(cluster: TestCluster, node: str, keeps: Callable[[Pod], bool]) -> str | None:
     """Name a claim, volume, folder or pod that needs the node, or return None."""
 
     async def listed(kind: Any, selector: str = "") -> Sequence[Any]:

@@ -14,7 +14,7 @@ from chaos.cluster import kubelet_machine
 from chaos.cluster.cluster import NAMESPACE, TestCluster, run_in_thread
 from chaos.cluster.kubelet_machine import KubeletMachine
 from chaos.cluster.undo import JSON, DeviationError, FaultError, Injection, Undo
-from chaos.faults.added_nodes import _set_cordon, _user_of
+from chaos.faults.added_nodes import set_cordon, user_of
 from chaos.faults.fault import Fault, known
 from controlplane.base.errors import StatusError
 from controlplane.base.rand import Rand
@@ -77,9 +77,9 @@ class KubeletAdd(KubeletFault):
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         # Invariant: the files of a machine are deleted only if no volume needs it after its node was cordoned.
         for name in _HOSTS:
-            await _set_cordon(cluster, name, wanted=True)
+            await set_cordon(cluster, name, wanted=True)
         for name in _HOSTS:
-            if user := await _user_of(cluster, name, _has_host_path):
+            if user := await user_of(cluster, name, _has_host_path):
                 raise FaultError(
                     f"{name} stays, because {user} needs it; save its data, delete it, and run: qd chaos heal"
                 )

@@ -10,7 +10,9 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.cli.common import coroutine, err
 from controlplane.cli.options import confirm, destructive_options, has_terminal
+from controlplane.diagnosis.timeline import note_offline
 from controlplane.external.config import REVISION_FILE
+from controlplane.machine.admin import login_name
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan, refuse_interrupted
 from controlplane.recovery.lost_quorum import recover as carry_out
 
@@ -66,11 +68,13 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
         raise click.exceptions.Exit(0 if dry_run else 1)
     confirm(f"Make {decided.chosen.name} the only member?", yes=yes, in_scripts=True)
     backup = carry_out(decided, clock=SystemClock())
+    action = f"{login_name()} made {decided.chosen.name} the only member with `qd recover`"
+    note_offline(decided.chosen.data_dir, action, SystemClock().wall_ms())
     click.echo(f"\nDone. The original data of {decided.chosen.data_dir} is in {backup}")
     click.echo(
-        f"Start {decided.chosen.name} as before. Then add the others again, with empty data directories: on machines "
-        "with `qd token create` and `qd join`, elsewhere with `qd member add`. For a local cluster, `qd local up` does "
-        "both."
+        f"Start {decided.chosen.name} as before. Then add the others again: on machines with `qd token create` and "
+        "`qd join`, where --rejoin keeps a surviving machine's volumes; elsewhere with `qd member add` and empty data "
+        "directories. For a local cluster, `qd local up` does both."
     )
 
 

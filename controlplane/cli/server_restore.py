@@ -18,7 +18,9 @@ from controlplane.base.restic import INSTALL_HINT, Restic
 from controlplane.cli.backup.common import given_secret, warn_about_token
 from controlplane.cli.common import err
 from controlplane.cli.snapshot.source import Source, snapshot_file
+from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
+from controlplane.machine.admin import login_name
 from controlplane.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.machine.founding import choose_settings, restore
 from controlplane.machine.requirements import HostFacts
@@ -87,6 +89,8 @@ async def restore_cluster(
             )
             lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]
             machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
+    action = f"{login_name()}@{machine.name} restored the state of {moment_text(header.created_at_ms)} on a new machine"
+    note_offline(folder / "replica", action, SystemClock().wall_ms())
     err.print(f"restored the cluster from {source.url}; {certificates}")
     if "ca.key" in keys.files:
         names = len({name.rpartition(":")[2] for name in pki_of(folder).revocations().of_certificates})

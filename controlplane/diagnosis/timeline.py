@@ -13,11 +13,13 @@ from typing import Final
 import grpc
 from google.protobuf.message import DecodeError
 
+from controlplane.base.atomic_files import replace_file
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import Code
 from controlplane.client import ApiError
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.status import to_api_error
+from controlplane.diagnosis.finding import encodable
 from controlplane.kube.backups import span_text
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, TimelineEntry, TimelineRequest
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2_grpc import TimelinesStub
@@ -31,6 +33,7 @@ __all__ = [
     "duration_of",
     "key_of",
     "load_copy",
+    "note_offline",
     "read_copies",
 ]
 
@@ -108,6 +111,16 @@ def load_copy(path: Path) -> TimelineCopy:
     except (OSError, DecodeError) as error:
         log.warning("event=timeline_not_loaded path=%s reason=%r", path, str(error))
         return TimelineCopy()
+
+
+def note_offline(data_dir: Path, text: str, time_ms: int) -> None:
+    """Add maintenance to the copy of a replica that does not run. A failure is only logged."""
+    copy = load_copy(data_dir / FILE)
+    copy.entries.add(time_ms=time_ms, kind="maintenance", text=encodable(text))
+    try:
+        replace_file(data_dir / FILE, copy.SerializeToString())
+    except OSError as error:
+        log.warning("event=timeline_not_saved path=%s reason=%r", data_dir / FILE, str(error))
 
 
 async def read_copies(

@@ -143,6 +143,7 @@ def test_restores_name_the_returning_bindings_and_revive_no_token(machines):
     machines.type_line("m3", restore := f"qd server --restore old.qdsnap --cluster-keys {keys} --keep-node m2")
     assert binding in machines.wait_said("m3", " --node")
     run(machines, "m3", restore)
+    assert "@m3 restored the state" in run(machines, "m3", "qd timeline")
     assert "was revoked" in attempt(machines, "m4", line.replace(*map(machines.hosts.address, ("m1", "m3")))).stderr
     line = run(machines, "m3", "qd token create").strip()
     assert "add --rejoin" in attempt(machines, "m2", line).stderr

@@ -150,9 +150,10 @@ def test_a_new_replica_that_does_not_start_leaves_the_agent_of_the_old_release_i
 
 @pytest.mark.parametrize(("node", "said"), [(True, MAKE_ROOM), (False, signal.SIGTERM)])
 def test_an_agent_leaves_its_pods_to_the_next_one_if_there_will_be_one(
-    tmp_path: Path, *, node: bool, said: signal.Signals
+    tmp_path: Path, monkeypatch, *, node: bool, said: signal.Signals
 ) -> None:
     """Regression: after `kill -9` of `qd server`, `qd server --no-node` left pods that nobody ever ended."""
+    monkeypatch.setattr("controlplane.machine.running.call_stand_in", lambda *_: None)
     told = tmp_path / "told"
     left_by_an_earlier_command(tmp_path, AGENT, listener(told, MAKE_ROOM, signal.SIGTERM))
     wait_until(lambda: told.exists() and told.read_text() == "listens", 60)
