@@ -114,15 +114,19 @@ async def run_confined(module: str, order: object, provide: ProvideImages, say: 
             child = await asyncio.create_subprocess_exec(
                 *argv, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], start_new_session=True
             )
+        channel = _Channel(reader, writer)
+        serving = asyncio.create_task(_serve(channel, provide, say))  # it also prints the child's cleanup
         try:
-            channel = _Channel(reader, writer)
             channel.send("order", order)
-            return await _serve(channel, provide, say)
+            await asyncio.wait([serving])
+            return serving.result()
         finally:
             with suppress(ProcessLookupError):
                 child.terminate()
             with keep_cancellation():
                 await child.wait()
+                serving.cancel()
+                await asyncio.gather(serving, return_exceptions=True)
 
 
 async def _serve(channel: _Channel, provide: ProvideImages, say: _Say) -> object:

@@ -28,7 +28,7 @@ def with_own_volumes(application: Application, folder: Path) -> Application:
     """Return the application with empty replacements for these volumes. The agents create them in ``folder``."""
     application = copy.deepcopy(application)
     replaced: dict[str, str] = {}
-    for volume in _writable_volumes(application):
+    for volume in _volumes_to_replace(application):
         for kind in _SOURCES:
             if not (source := volume.get(kind)):
                 continue
@@ -46,16 +46,26 @@ def with_own_volumes(application: Application, folder: Path) -> Application:
     return replace(application, notes=(*application.notes, *replaced.values()))
 
 
-def _writable_volumes(application: Application) -> Iterator[Manifest]:
-    """Yield the specs of all PersistentVolumes, and the volumes of pods that are mounted without ``readOnly`` or
-    have a Unix socket. A read-only mount does not prevent connections."""
+def _volumes_to_replace(application: Application) -> Iterator[Manifest]:
+    """Yield the specs of all PersistentVolumes, and the volumes of pods that are mounted without ``readOnly``, that
+    the agent would have to create, or that have a Unix socket. A read-only mount does not prevent connections."""
     yield from (one["spec"] for one in application.of_kind("PersistentVolume") if one.get("spec"))
     for spec in application.pod_specs:
         containers = [*items(spec, "initContainers"), *items(spec, "containers")]
         mounts = [mount for one in containers for mount in items(one, "volumeMounts")]
         written = {mount.get("name") for mount in mounts if not mount.get("readOnly")}
         read_only = {mount.get("name") for mount in mounts} - written
-        yield from (one for one in items(spec, "volumes") if one.get("name") not in read_only or _has_socket(one))
+        for volume in items(spec, "volumes"):
+            if volume.get("name") not in read_only or _has_socket(volume) or _may_be_missing(volume, mounts):
+                yield volume
+
+
+def _may_be_missing(volume: Manifest, mounts: list[Manifest]) -> bool:
+    """Whether this host may lack a hostPath or one of its subPaths."""
+    path, own = at(volume, "hostPath", "path"), [one for one in mounts if one.get("name") == volume.get("name")]
+    return bool(path) and any(
+        one.get("subPathExpr") or not os.path.exists(Path(path, one.get("subPath") or "")) for one in own
+    )
 
 
 def _has_socket(volume: Manifest) -> bool:

@@ -19,6 +19,7 @@ import stat
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -75,6 +76,7 @@ _PLUGINS: Final = {
 }
 _WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
+_NOTED_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +102,8 @@ class PodVolumes:
     ) -> None:
         self._keeps_memory = keeps_memory
         self._in_memory = in_memory
+        #: Each refresh names all claims again, and a note costs a listing of all volumes.
+        self._note_volume = lru_cache(_NOTED_MAX)(partial(note_volume, layout.root))
         self._layout = layout
         self._sources = sources
         self._clock = clock
@@ -184,7 +188,7 @@ class PodVolumes:
 
     def _note_claim(self, pod: Pod, claim: str, link: Path) -> None:
         if link.is_symlink() and (place := link.readlink()).parent == self._layout.persistent:
-            note_volume(self._layout.root, place.name, claim=f"{pod.metadata.namespace}/{claim}")
+            self._note_volume(place.name, claim=f"{pod.metadata.namespace}/{claim}")
 
     async def refresh(self, pod: Pod, facts: LocalPodInfo, sources: PodSources) -> None:
         """Update the existing volumes of a pod. Content that cannot be read now stays unchanged. Raises OSError."""

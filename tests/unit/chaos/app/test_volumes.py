@@ -57,3 +57,12 @@ def test_the_socket_of_a_database_is_replaced_even_if_it_is_read_only(tmp_path: 
     found = with_own_volumes(app(mounting({"hostPath": {"path": str(tmp_path / name)}}, is_read_only=True)), FOLDER)
     source = found.pod_specs[0]["volumes"][0]["hostPath"]
     assert (Path(source["path"]).parent, source["type"]) == (FOLDER, created)
+
+
+@pytest.mark.parametrize(
+    ("name", "mount"), [("missing", {}), ("", {"subPath": "missing"}), ("", {"subPathExpr": "$(A)"})]
+)
+def test_a_read_only_mount_creates_no_folder_on_the_host(tmp_path: Path, name, mount) -> None:
+    one = mounting({"hostPath": {"path": str(tmp_path / name)}}, is_read_only=True)
+    one["spec"]["template"]["spec"]["containers"][0]["volumeMounts"][0] |= mount
+    assert Path(with_own_volumes(app(one), FOLDER).pod_specs[0]["volumes"][0]["hostPath"]["path"]).parent == FOLDER
