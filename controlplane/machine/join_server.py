@@ -48,6 +48,7 @@ from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
 from controlplane.machine.etcd_access import etcd_of
 from controlplane.machine.issuer import CertificateIssuer
 from controlplane.machine.maintenance_lock import MaintenanceError
+from controlplane.machine.names import TTL_S as RESERVATION_S
 from controlplane.machine.newcomer import MOUNT_ADVICE, JoinError, JoinIntent
 from controlplane.machine.removed import return_advice
 from controlplane.machine.requests import RefusedError, json_body, machine_certificate
@@ -200,7 +201,11 @@ class JoinServer:
                 return {"settings": self._settings(), "non_voting": machine.non_voting, "knows_intent": True}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
-                raise _taken(machine.name)
+                raise RefusedError(
+                    f"{_taken(machine.name)}. If the machine that has just joined under this name does not start, the "
+                    f"name is free again within {RESERVATION_S} s",
+                    409,
+                )
             replaces = await self._check_consent(newcomer, token)  # again, because its name may be in use by now
             if machine.replica:
                 await self._check_api_address(machine)
