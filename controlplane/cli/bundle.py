@@ -76,7 +76,7 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
     except (QuarterdeckError, TimeoutError) as error:
         files["status.txt"] = f"the status is unknown: {str(error) or 'no answer in time'}"
         err.print(files["status.txt"])
-    files["timeline.txt"] = await _text_or_error(_timeline(settings))
+    files["timeline.txt"] = await _text_or_error(_timeline(settings, may_quote=stored is not None))
     if unit.is_installed(folder):
         files["log/server.log"] = await _text_or_error(asyncio.to_thread(_journal))
     if stored is not None:  # any program may have quoted a Secret in an Event
@@ -106,8 +106,12 @@ async def _text_or_error(reading: Awaitable[str]) -> str:
         return f"not available: {str(error) or 'no answer in time'}"
 
 
-async def _timeline(settings: CliSettings) -> str:
-    return timeline_text(await read_timeline(settings))
+async def _timeline(settings: CliSettings, *, may_quote: bool) -> str:
+    entries = await read_timeline(settings)
+    for one in entries:
+        if not may_quote and one.kind in ("failover", "problem"):
+            one.text = f"{one.about}: (left out)"
+    return timeline_text(entries)
 
 
 def _journal() -> str:

@@ -113,9 +113,10 @@ def load_copy(path: Path) -> TimelineCopy:
         return TimelineCopy()
 
 
-def note_offline(data_dir: Path, text: str, time_ms: int) -> None:
+def note_offline(data_dir: Path, text: str, time_ms: int, earlier: Iterable[TimelineEntry] = ()) -> None:
     """Add maintenance to the copy of a replica that does not run. A failure is only logged."""
     copy = load_copy(data_dir / FILE)
+    copy.entries.extend(earlier)
     copy.entries.add(time_ms=time_ms, kind="maintenance", text=encodable(text))
     try:
         replace_file(data_dir / FILE, copy.SerializeToString())

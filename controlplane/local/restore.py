@@ -7,20 +7,20 @@ Agents and pods are not touched. They keep running, and find the restored replic
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import psutil
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.pki import write_private
 from controlplane.config import parse_initial_cluster
-from controlplane.diagnosis.timeline import FILE, load_copy
+from controlplane.diagnosis.timeline import FILE, load_copy, note_offline
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import keep_data
 from controlplane.local.spec import ClusterSpec
-from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, TimelineEntry
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.object_store import check_cluster, check_room
 
@@ -48,10 +48,12 @@ def restore_replicas(cluster: LocalCluster, path: Path, *, force: bool = True) -
     cluster.renew_token()
     try:
         seed = _prepare(cluster, path, names, former, force=force)
-        timeline = _timeline_after_restore(cluster, names)
+        earlier = [entry for name in names for entry in load_copy(cluster.replica_dir(name) / FILE).entries]
+        text = f"{psutil.Process().username()} restored the local cluster"
+        note = partial(note_offline, text=text, time_ms=SystemClock().wall_ms(), earlier=earlier)
         keep_data(cluster)
         with ThreadPoolExecutor(len(names)) as pool:
-            list(pool.map(lambda name: _seed(cluster, seed, name, timeline), names))
+            list(pool.map(lambda name: _seed(cluster, seed, name, note), names))
     except BaseException:
         for name in names:
             cluster.kill(name)
@@ -78,14 +80,7 @@ def _prepare(cluster: LocalCluster, path: Path, names: list[str], former: Cluste
         raise
 
 
-def _timeline_after_restore(cluster: LocalCluster, names: list[str]) -> bytes:
-    entries = [entry for name in names for entry in load_copy(cluster.replica_dir(name) / FILE).entries]
-    text = f"{psutil.Process().username()} restored the local cluster"
-    entries.append(TimelineEntry(time_ms=SystemClock().wall_ms(), kind="maintenance", text=text))
-    return TimelineCopy(entries=entries).SerializeToString()
-
-
-def _seed(cluster: LocalCluster, seed: ClusterSeed, name: str, timeline: bytes) -> None:
+def _seed(cluster: LocalCluster, seed: ClusterSeed, name: str, note: Callable[[Path], None]) -> None:
     seed.into(cluster.replica_dir(name), name)
-    write_private(cluster.replica_dir(name) / FILE, timeline)
+    note(cluster.replica_dir(name))
     cluster.release(name)

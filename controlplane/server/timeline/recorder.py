@@ -34,6 +34,8 @@ log = logging.getLogger("quarterdeck.timeline")
 _PERIOD_S: Final = 5.0
 #: Changes within this time are written together. A shorter outage may get no entry.
 _GATHER_S: Final = 0.5
+#: Each change copies the whole timeline, so a long one is written less often.
+_REST_S_PER_ENTRY: Final = 0.001
 #: A problem of this replica gets an entry if it lasts longer than an election.
 _PROBLEM_MS: Final = 3_000
 _VOLUME_REASONS: Final = ("VolumeFailover", "VolumeRestored", "VolumeRestoreFailed", "VolumeRestoreCancelled")
@@ -60,7 +62,8 @@ class TimelineRecorder(TimelinesServicer):
         self._seen_ms: dict[str, int] = {}
         #: For each kind, the subjects of the conditions at the last look.
         self._begun: dict[str, set[str]] = {}
-        self._failure = ""
+        #: The steps that failed at their last attempt.
+        self._failing: set[str] = set()
         if saved.is_running and folder is not None:
             written_s = max(path.lstat().st_mtime for path in (folder, *folder.glob("wal/*")))
             pause = span_text(clock.wall_ms() - int(1000 * written_s))
@@ -106,11 +109,15 @@ class TimelineRecorder(TimelinesServicer):
     async def run(self) -> None:
         """Record until cancelled. Entries wait in memory while the disk or the store fails."""
         self._has_run = True
-        await run_until_first(self._keep_recording(), self._keep_watching())
+        try:
+            await run_until_first(self._keep_recording(), self._keep_watching())
+        except Exception:  # catches defects too: all replicas read the same entries, and would stop together
+            log.exception("event=timeline_failed")
+            await asyncio.Event().wait()
 
     async def _keep_watching(self) -> None:
         while True:
-            with self._logging_failure():
+            with self._logging_failure("watch"):
                 await self._copies.watch(self._wake.set)
             await self._clock.sleep(_PERIOD_S)
 
@@ -119,18 +126,21 @@ class TimelineRecorder(TimelinesServicer):
             if await wait_event(self._wake, self._clock, until_tick_s(self._clock, _PERIOD_S)):
                 await self._clock.sleep(_GATHER_S)
             self._wake.clear()
-            with self._logging_failure():
+            version = self._timeline.version
+            with self._logging_failure("pull"):
                 await self._copies.pull()
             status = self._backend.status()
             self._follow_problems(status)
             if all(one.is_set() for one in self._synced):
                 self._follow_outages(status)
             self._merge_news()
-            with self._logging_failure():
+            with self._logging_failure("save"):
                 await self._copies.save()
-            with self._logging_failure():
+            with self._logging_failure("push"):
                 if status.leader and await self._copies.push():
                     self._wake.set()
+            if self._timeline.version != version:
+                await self._clock.sleep(_REST_S_PER_ENTRY * len(self._timeline.entries))
 
     async def close(self) -> None:
         """Record an orderly stop in the file."""
@@ -138,7 +148,7 @@ class TimelineRecorder(TimelinesServicer):
             failed = self._backend.failed
             self._note_replica(f"stopped: {failed.result()}" if failed.done() and not failed.cancelled() else "stopped")
             self._merge_news()
-            with self._logging_failure():
+            with self._logging_failure("save"):
                 await self._copies.save(is_running=False)
 
     def _follow_problems(self, status: StatusResponse) -> None:
@@ -198,10 +208,12 @@ class TimelineRecorder(TimelinesServicer):
         self._news.clear()
 
     @contextmanager
-    def _logging_failure(self) -> Iterator[None]:
+    def _logging_failure(self, step: str) -> Iterator[None]:
         try:
             yield
         except (StatusError, OSError) as error:
-            if str(error) != self._failure:
-                self._failure = str(error)
-                log.info("event=timeline_not_copied reason=%r", self._failure)
+            if step not in self._failing:
+                self._failing.add(step)
+                log.info("event=timeline_not_copied step=%s reason=%r", step, str(error))
+        else:
+            self._failing.discard(step)
