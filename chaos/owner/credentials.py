@@ -20,6 +20,7 @@ __all__ = ["Credentials"]
 
 _NAMESPACE: Final = "/api/v1/namespaces/default"
 _BINDINGS: Final = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings"
+_WHO_AM_I: Final = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=30)
 
 
@@ -56,8 +57,9 @@ class Credentials:
         bearer = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), {"Authorization": f"Bearer {self._pod_token}"}
         for credential, (tls, headers) in {CERTIFICATE: (self._as_user, {}), POD_TOKEN: bearer}.items():
             for name in replicas:
-                status, _ = await self._request(name, "GET", "/apis", tls, headers=headers)
-                found |= {credential} if status == HTTPStatus.OK else set()
+                status, answer = await self._request(name, "POST", _WHO_AM_I, tls, headers=headers, json={})
+                if status == HTTPStatus.CREATED and answer["status"]["userInfo"]["username"] != "system:anonymous":
+                    found.add(credential)
         return found
 
     async def _as_admin(self, method: str, path: str, body: dict[str, Any]) -> Any:

@@ -55,6 +55,8 @@ class OwnerSearch(FaultSearch):
                     note(f"seed {seed}, store {store}: {'; '.join(actions)}")
                     record = await Owner(site, seed, steps).play()
                     judged.append(JudgedTrial(seed, actions, owner_findings(record), store))
+                    for violation in (text for finding in judged[-1].findings for text in finding.violations):
+                        note(f"violation: {violation}")
                     note(f"seed {seed}: {judged[-1].verdict.value}")
                     if record.defects or record.between_cas or any(record.lost_rows.values()):
                         break
