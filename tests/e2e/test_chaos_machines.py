@@ -94,3 +94,11 @@ def test_ctrl_c_removes_a_machine_whose_disk_hangs(qd: Qd) -> None:
     search = ("chaos", "soak", "--machines", "--hours", "1", "--seed", "36")
     code, said = qd.interrupted(*search, when=lambda text: "qd status:" in text, timeout_s=300)
     assert (code, "is hung" in said, "Traceback" in said) == (130, True, False), said
+
+
+@pytest.mark.long
+def test_the_owner_finds_that_a_restore_revives_tokens_in_release_0_7_but_not_now(qd: Qd) -> None:
+    search = ("chaos", "soak", "--machines", "--owner", "--hours=1", "--keep-going", "--trials=1", "--seed=2916")
+    done = qd.run(*search, "--release", "0.7.0", timeout_s=600)
+    assert (done.returncode, "the service account's token works after" in done.stdout) == (1, True), done.stdout
+    qd.ok(*search, timeout_s=600)
