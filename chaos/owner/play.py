@@ -59,10 +59,11 @@ class Owner:
     """Plays one history on a whole cluster."""
 
     def __init__(self, site: Site, seed: int, steps: Sequence[DrawnStep]) -> None:
-        self._site, self._steps, self._record = site, steps, OwnerRecord()
+        self._site, self._steps = site, steps
         self._victim: str = steps[0].arguments["victim"]
+        self._record = OwnerRecord(victim=self._victim)
         self._desk = next(name for name in REPLICAS if name != self._victim)
-        self._credentials = Credentials(site, self._desk, f"user-{seed}")
+        self._credentials = Credentials(site, self._desk, f"user-{seed}", self._victim)
         self._folder = site.machines.folder / f"seed-{seed}"
         self._mishap = ""
         self._active: list[TypedCommand] = []
@@ -136,7 +137,18 @@ class Owner:
             if (found := re.search(r"--token (\S+)", made.output)) is None:
                 return made
             token = found[1]
+        elif line.startswith("snapshot restore"):
+            return await self._restore(on, line, slip)
         return await self._type(on, line, slip, token)
+
+    async def _restore(self, on: str, line: str, slip: _Slip | None) -> TypedCommand:
+        """Type a restore, and see at once what it has brought back."""
+        credentials, ended = self._credentials, set(self._record.ended_credentials(at_end=False))
+        was_deleted = not self._active and await credentials.has_binding() is False
+        if (done := await self._type(on, line, slip)).code == 0:
+            done.revived_binding = was_deleted and not done.overlaps and bool(await credentials.has_binding())
+            done.revived = ended & await credentials.accepted(self._desk) if ended else set()
+        return done
 
     def _is_warned(self, on: str, text: str) -> bool:
         """Record the text before the deletion of a machine's data. Return whether it names the claim there."""
@@ -164,15 +176,18 @@ class Owner:
         """Run and record one command."""
         site, commands, words = self._site, self._record.commands, self._words(on, line, token)
         typed = TypedCommand(on, line, mishap=self._mishap if on in (self._victim, SPARE) else "")
-        is_alone, outer = not self._active, next((one for one in self._active if one.output), None)
+        is_alone, typed.inside = not self._active, next((one for one in self._active if one.output), None)
         authorities, pods, output = site.authorities(on), site.pods(on), self._folder / f"{len(commands)}.out"
         commands.append(typed)
+        begun = len(commands)
         self._active.append(typed)
         site.note(f"{on}# qd {line}")
         process, due_s = site.machines.spawn(on, [*site.machines.command(on), *words], output), float("inf")
         try:
             async for _ in site.attempts(0.05, _COMMAND_S):
                 typed.code, typed.output = process.poll(), output.read_text(errors="replace")
+                if typed.inside is not None and typed.has_worked and not typed.outer_lines:
+                    typed.outer_lines = typed.inside.output.count("\n")
                 if typed.code is not None:
                     break
                 if slip is not None and slip.has_begun(process.pid, typed.output):
@@ -184,11 +199,10 @@ class Owner:
             process.wait()
         self._active = [one for one in self._active if one is not typed]
         site.note(f"{typed} exits with {typed.code}\n{typed.output}")
-        is_alone &= commands[-1] is typed and not (on == self._victim and self._mishap)
+        typed.overlaps, typed.absent = len(commands) - begun, self._victim if self._mishap else ""
+        is_alone &= not typed.overlaps and on != typed.absent
         typed.changed_ca = is_alone and site.authorities(on) != authorities
         typed.ended_pods = is_alone and not pods <= site.pods(on)
-        if outer is not None:
-            typed.inside, typed.outer_lines = outer, outer.output.count("\n")
         if typed.code == 0 and "--install" in words:
             site.boot(on)
         return typed
@@ -268,7 +282,9 @@ class Owner:
         members = [name for name in MACHINES if name != self._victim or not record.defects]
         async for _ in site.attempts(_LOOK_S, _SPREAD_S):
             record.between_cas = [name for name in members if site.authorities(name).count("BEGIN CERTIFICATE") > 1]
-            record.accepted = await self._credentials.accepted([name for name in members if name in REPLICAS])
+            record.accepted = {
+                one for name in members if name in REPLICAS for one in await self._credentials.accepted(name)
+            }
             if not record.between_cas and record.accepted.isdisjoint(record.ended_credentials()):
                 return
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from textwrap import indent
@@ -9,7 +10,7 @@ from textwrap import indent
 from chaos.experiment.generated import DrawnStep
 from chaos.judge.findings import worst
 from chaos.owner.play import Owner
-from chaos.owner.rules import owner_findings
+from chaos.owner.rules import OwnerRecord, operations_finding, owner_findings
 from chaos.owner.site import Site
 from chaos.owner.steps import MACHINES, draw_history
 from chaos.run.display import timed_printer
@@ -34,7 +35,7 @@ class OwnerSearch(FaultSearch):
         return f"qd chaos soak --machines --owner --hours 1 --keep-going --trials 1 --seed {seed}"
 
     async def play(self, trials: Iterator[DrawnTrial], run_seed: int) -> JudgedRun:
-        say, judged = timed_printer(err), list[JudgedTrial]()
+        say, judged, records = timed_printer(err), list[JudgedTrial](), list[OwnerRecord]()
         report = self.root / "chaos" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-owner" / "transcript.txt"
 
         def note(text: str) -> None:
@@ -53,7 +54,7 @@ class OwnerSearch(FaultSearch):
                 for seed, steps in trials:
                     store, actions = site.store, [str(step) for step in steps]
                     note(f"seed {seed}, store {store}: {'; '.join(actions)}")
-                    record = await Owner(site, seed, steps).play()
+                    records.append(record := await Owner(site, seed, steps).play())
                     judged.append(JudgedTrial(seed, actions, owner_findings(record), store))
                     for violation in (text for finding in judged[-1].findings for text in finding.violations):
                         note(f"violation: {violation}")
@@ -62,4 +63,8 @@ class OwnerSearch(FaultSearch):
                         break
             for name in MACHINES:
                 report.with_name(f"{name}.log").write_text(made.processes.log_tail(name, _LOG_LINES, _LOG_BYTES))
-        return JudgedRun(worst(one.verdict for one in judged), judged, report)
+        counts = Counter(f"successes of {one.operation}" for each in records for one in each.commands if one.code == 0)
+        counts.update(f"trials that began on {one.store}" for one in judged)
+        finding = operations_finding(records)
+        verdict = worst([finding.verdict, *(one.verdict for one in judged)])
+        return JudgedRun(verdict, judged, report, [finding], counts=counts)

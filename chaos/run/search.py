@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, combinations, count, islice
 from pathlib import Path
 from typing import Final
@@ -73,6 +73,8 @@ class JudgedRun:
     report: Path
     findings: Sequence[Finding] = ()
     cut_short: str = ""
+    #: Further numbers for the totals of the search.
+    counts: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +116,7 @@ class FaultSearch:
                     totals.update({"faults and actions": len(trial.actions), f"trials with {trial.verdict.value}": 1})
                     broken.update(_broken(trial.findings))
                 broken.update(_broken(found.findings))
+                totals.update(found.counts)
                 if not keep_going and (failed := [one for one in found.trials if one.verdict is Verdict.FAIL]):
                     await self._shrink(failed[0], first_seed)
                 passed += [] if found.verdict is Verdict.FAIL else [found.report.parent]

@@ -9,7 +9,17 @@ import pytest
 
 from chaos.judge.findings import Verdict
 from chaos.owner.advice import JOIN
-from chaos.owner.rules import BINDING, CERTIFICATE, JOIN_TOKEN, POD_TOKEN, OwnerRecord, TypedCommand, owner_findings
+from chaos.owner.rules import (
+    BINDING,
+    CERTIFICATE,
+    JOIN_TOKEN,
+    MACHINE_CERTIFICATE,
+    POD_TOKEN,
+    OwnerRecord,
+    TypedCommand,
+    operations_finding,
+    owner_findings,
+)
 from chaos.owner.steps import SET_UP
 
 
@@ -70,8 +80,8 @@ def test_a_killed_rotation_that_has_begun_must_be_shown_and_must_remember_its_op
 
 
 def test_a_restore_must_list_the_binding_that_it_brings_back() -> None:
-    assert "stayed revoked" in broken(typed("snapshot restore FIRST-FILE"))
-    assert not broken(typed("snapshot restore FIRST-FILE", 0, f"RoleBinding default/{BINDING}"))
+    assert "stayed revoked" in broken(typed("snapshot restore FIRST-FILE", revived_binding=True))
+    assert not broken(typed("snapshot restore FIRST-FILE", 0, f"RoleBinding default/{BINDING}", revived_binding=True))
 
 
 def test_the_set_up_line_of_a_member_must_succeed_and_leave_its_pods() -> None:
@@ -86,6 +96,7 @@ def test_an_operation_must_not_succeed_between_two_steps_of_another() -> None:
     outer = typed("certs rotate", 0, "step 1\nstep 2\nstep 3\n")
     inner = typed("upgrade", inside=outer, outer_lines=1)
     assert "one operation" in broken(outer, inner)
+    assert "one operation" in broken(outer, replace(inner, code=-9, output="m2: save a snapshot"))
     assert not broken(outer, replace(inner, code=1))
     assert not broken(outer, replace(inner, outer_lines=3))
 
@@ -96,3 +107,23 @@ def test_defects_hangs_tracebacks_and_lost_rows_fail() -> None:
     assert "traceback" in broken(typed("upgrade", 1, "Traceback (most recent call last):\nKeyError"))
     assert "row was lost" in broken(lost_rows={"rows-m2": 1})
     assert not broken(lost_rows={"rows-m2": 0})
+
+
+def test_a_later_or_refused_removal_and_force_against_another_machine_excuse_nothing() -> None:
+    again = typed(SET_UP, mishap="unmounted")
+    assert "owner's word" in broken(again, typed("member remove m2"))
+    assert "owner's word" in broken(typed("member remove m2", 1), again)
+    assert "owner's word" in broken(typed("certs rotate --force", absent="m1"), revoked={"m2"})
+    assert not broken(typed("certs rotate --force", absent="m2"), revoked={"m2"})
+
+
+def test_a_removed_machines_certificate_and_a_token_that_works_just_after_a_restore_fail() -> None:
+    assert "stayed revoked" in broken(typed("member remove m2"), victim="m2", accepted={MACHINE_CERTIFICATE})
+    assert "stayed revoked" in broken(typed("snapshot restore LAST-FILE", revived={POD_TOKEN}))
+
+
+def test_a_run_does_not_pass_if_an_undisturbed_operation_never_succeeds() -> None:
+    refused = OwnerRecord([typed("upgrade", 1)])
+    assert operations_finding([refused]).verdict is Verdict.INCONCLUSIVE
+    assert operations_finding([refused, OwnerRecord([typed("upgrade")])]).verdict is Verdict.PASS
+    assert operations_finding([OwnerRecord([typed("upgrade", 1, absent="m1")])]).verdict is Verdict.PASS
