@@ -7,7 +7,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import cached_property
 from itertools import count, cycle
 from pathlib import Path
@@ -25,6 +25,7 @@ from chaos.workload.application import SERVICE_PORT, application
 from chaos.workload.fleet import ROWS_PORT, rows_objects
 from chaos.workload.fresh import fetch
 from controlplane.base import identity
+from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import Clock
 from controlplane.base.revocations import Revocations
 from controlplane.local import pods
@@ -136,13 +137,11 @@ class Site:
                 break
         else:
             raise FaultError(f"the new cluster is not whole: {'; '.join(defects)}")
-        work = asyncio.gather(self._restart_failed(), *map(self._append_rows, CLAIMS))
-        try:
+        async with TaskGroup() as group:
+            tasks = [group.create_task(work) for work in (self._restart_failed(), *map(self._append_rows, CLAIMS))]
             yield
-        finally:
-            work.cancel()
-            with suppress(asyncio.CancelledError):
-                await work
+            for task in tasks:
+                task.cancel()
 
     def set_up_options(self, words: list[str], on: str, name: str) -> list[str]:
         """Return what a playbook adds to ``qd server`` or ``qd join`` for the machine ``name``."""
