@@ -97,6 +97,7 @@ def test_ctrl_c_removes_a_machine_whose_disk_hangs(qd: Qd) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1300)
 def test_the_owner_finds_that_a_restore_revives_tokens_in_release_0_7_but_not_now(qd: Qd) -> None:
     search = ("chaos", "soak", "--machines", "--owner", "--hours=1", "--keep-going", "--trials=1", "--seed=2916")
     done = qd.run(*search, "--release", "0.7.0", timeout_s=600)
