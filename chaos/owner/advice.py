@@ -23,6 +23,8 @@ _FOLLOWED: Final = re.compile(
 _PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN)[A-Z][A-Z-]+\b| --help")
 #: The owner knows that no machine is lost for good, and does not want to undo a command.
 _NOT_THE_CASE: Final = re.compile(r"\b(if [^,:]*\b(gone|lost|never|stolen)|to (go back|undo))\b.*", re.IGNORECASE)
+#: A join server logs the advice that it has given to another machine.
+_FOR_ANOTHER: Final = re.compile(r"event=newcomer_refused .*")
 _MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother)? machine)\b")
 
 
@@ -42,7 +44,7 @@ class Advice:
 def read_advice(message: str, here: str) -> list[Advice]:
     """Return the advice in a message of or about the machine ``here``, in its order, but deletions last."""
     found = []
-    for whole in re.split(r"\.(?:\s|$)|\n", message):
+    for whole in re.split(r"\.(?:\s|$)|\n", _FOR_ANOTHER.sub("", message)):
         sentence = re.sub(r"qd --folder \S+", "qd", _NOT_THE_CASE.sub("", whole))  # the owner adds the folder
         for match in _COMMAND.finditer(sentence):
             if match["quoted"] and not _REQUEST.search(sentence, 0, match.start()):

@@ -31,6 +31,7 @@ def test_advice_has_its_machine_and_deletions_come_last(message: str, expected: 
         "this machine has missed `qd certs rotate`",
         "to fix this: qd server --data-dir DIR",
         "use `qd certs revoke`, and see `qd store move --help`",
+        "event=newcomer_refused reason='make one with `qd token create --node`'",
         "to go back: qd snapshot restore /a/before",
         "run `qd chaos heal`, or `systemctl start quarterdeck`",
     ],
