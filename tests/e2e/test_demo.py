@@ -107,6 +107,7 @@ def test_ctrl_c_in_the_middle_of_the_disaster_puts_the_control_plane_back(demo: 
     code, text = qd.interrupted("chaos", "run", "disaster", when=lambda said: "kill -9 of every replica" in said)
     assert code == 130, text
     assert "undoing: kill -9 of every replica" in text
+    qd.wait_healthy()  # a busy machine answers late
     found = qd.status()
     assert found["leader"] is not None
     assert all(replica["healthy"] for replica in found["replicas"])

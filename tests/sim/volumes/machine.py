@@ -150,6 +150,9 @@ class Machine:
     def path(self, handle):
         return self.persistent / handle
 
+    def note_backup(self, handle: str, time_ms: int) -> None:
+        """No simulated command reads the notes."""
+
     def users_of(self, handle):
         return [uid for uid, one in self.containers.items() if self.disk.get(handle) in one.directories]
 
