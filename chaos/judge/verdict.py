@@ -351,8 +351,11 @@ class _Trial:
         return claim_findings(claims, self._marks, self._timeline, self._workload, self.window.end_ns)
 
     def _steady(self, when: str, window: Window) -> Finding:
-        """Check that there was enough load. Without load, a fault could not disturb anything."""
+        """Check that there was enough load. Without load, a fault could not disturb anything. A request that is
+        in progress when the fault begins counts against the budgets of the fault."""
         ops = _without_urls(self._timeline.touching(window))
+        if when == "before":
+            ops = [op for op in ops if window.holds(op.return_ns)]
         seen = served(ops, window)
         enough, said = True, []
         if {"kv", "txn"} & set(self._workload):

@@ -504,3 +504,16 @@ def test_killed_containers_start_again_as_often_as_they_were_killed(seen: int, f
         "containers_restarts_seen": seen,
     }
     assert failed(played(**killed).history()) == fails
+
+
+@pytest.mark.parametrize(("ends_after_fault", "steady"), [(True, Verdict.PASS), (False, Verdict.FAIL)])
+def test_a_request_that_the_fault_hits_counts_against_the_fault_and_not_the_time_before(ends_after_fault, steady):
+    """Regression: a plug that was pulled during a request failed the rule about the time before it."""
+    history = played().history()
+    fault_ns = next(mark.at_ns for mark in history.marks if mark.name == "fault")
+    end_ns = fault_ns + (1000 if ends_after_fault else -1000)
+    request = history.of_kind("http")[0]
+    history.ops.append(replace(request, id=10_000, call_ns=fault_ns - 2000, return_ns=end_ns, outcome="fail"))
+    report, found = judged(history)
+    assert found["steady load before"].verdict is steady
+    assert report.verdict is Verdict.FAIL, "this fault may fail no request"
