@@ -193,6 +193,10 @@ class MaintenanceLock:
     async def _release(self, *, has_succeeded: bool) -> None:
         state = await read_maintenance(self._store)
         is_own = self._own_lease(state) is not None
+        if is_own and not has_succeeded and not self._has_begun and (killed := self.before.stored) is not None:
+            back = PutRequest(key=LOCK_KEY, value=killed.value, lease=killed.lease)
+            if await self._commit(state, [RequestOp(request_put=back)]):  # its last step may still take effect
+                return
         keys = [LOCK_KEY] if is_own and not self.must_expire else []
         left = state.unfinished_work(self.record.kind, self.record.subject)
         if self.is_finished and left is not None and (is_own or left.id == self.record.id):

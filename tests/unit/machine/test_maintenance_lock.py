@@ -90,3 +90,19 @@ async def test_the_removal_of_a_machine_ends_its_unfinished_upgrade(admin):
     async with admin.lock(MaintenanceKind.REMOVAL, "qd member remove m3", "m3"):
         pass
     assert [one.subject for one in (await read_maintenance(admin.store)).unfinished] == ["m2"]
+
+
+@pytest.mark.parametrize("checking_s", [0, LOCK_TTL_S / 2 + 1])
+async def test_a_refused_repetition_leaves_the_lock_of_a_killed_command_to_expire(admin, monkeypatch, checking_s):
+    """Regression: it freed the lock, although the last step of the killed command could still take effect."""
+    killed = await rotation(admin).__aenter__()
+    await killed.step("sign")
+    killed._renewing.cancel()
+    monkeypatch.setattr("controlplane.machine.maintenance_lock.has_ended", lambda process: True)
+    admin.clock.advance(LOCK_TTL_S / 2)
+    refused = await rotation(admin).__aenter__()
+    admin.clock.advance(checking_s)
+    await refused.__aexit__(MaintenanceError)
+    assert (await read_maintenance(admin.store)).holder == (None if checking_s else killed.record)
+    admin.clock.advance(LOCK_TTL_S / 2 + 1)
+    assert (await read_maintenance(admin.store)).holder is None
