@@ -90,17 +90,17 @@ class JoinError(QuarterdeckError):
 class JoinIntent(StrEnum):
     """Why a machine asks to join. This decides whether it may replace a silent machine with its name and address."""
 
-    #: Its folder is empty.
+    #: The machine has no data.
     NEW = "new"
-    #: Its folder is empty, although a systemd unit names it.
+    #: The data folder is empty, although a systemd unit names it.
     UNMOUNTED = "unmounted"
-    #: Its folder is empty, and the owner has given ``--replace``.
+    #: The data folder is empty, and the owner has given ``--replace``.
     REPLACE = "replace"
-    #: It has its data, but the cluster no longer accepts it.
+    #: The machine has its data, but the cluster no longer accepts it.
     RETURN = "return"
     #: Only the data of its replica is missing, which may be a disk of its own.
     REPAIR = "repair"
-    #: It has its data, and the owner has given ``--rejoin``.
+    #: The machine has its data, and the owner has given ``--rejoin``.
     REJOIN = "rejoin"
 
     @property

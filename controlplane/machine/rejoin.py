@@ -56,12 +56,15 @@ _KEPT: Final = "before-rejoin-"
 
 def is_own_token(folder: Path, token: JoinToken) -> bool:
     """Whether a token names a present or a retired CA of this machine."""
-    pki = pki_of(folder)
-    trusted, retired = split_certificates(pki.ca.read_bytes()), pki.folder / RETIRED_FILE
+    trusted = split_certificates(pki_of(folder).ca.read_bytes())
     # While a CA is replaced, the new one stands before the older ones.
     files = [b"".join(trusted[first:]) for first in range(len(trusted))] + trusted
-    files += split_certificates(retired.read_bytes()) if retired.exists() else []
-    return token.authority in map(authority_digest, files)
+    return token.authority in map(authority_digest, files + _retired(folder))
+
+
+def _retired(folder: Path) -> list[bytes]:
+    path = pki_of(folder).folder / RETIRED_FILE
+    return split_certificates(path.read_bytes()) if path.exists() else []
 
 
 async def readmit(
@@ -85,6 +88,12 @@ async def readmit(
         if is_forced or is_removed(folder):
             raise
         return False  # an old set-up line must still start the machine
+    if (
+        not is_forced
+        and not is_removed(folder)
+        and set(split_certificates(met.authorities.encode())) <= set(_retired(folder))
+    ):
+        return False  # the other machine has missed a rotation
     is_own = digest == machine.cluster_digest
     intent = JoinIntent.REJOIN if is_forced else await _intent_of(folder, machine, met) if is_own else None
     if intent is None:

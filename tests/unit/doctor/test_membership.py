@@ -66,7 +66,7 @@ def assert_locked_out(reports, why):
 
 
 @pytest.mark.parametrize("step", [0, TRUST])
-async def test_a_machine_that_missed_a_rotation_is_told_to_join_again(tmp_path, step):
+async def test_the_doctor_advises_qd_join_after_a_missed_rotation(tmp_path, step):
     await rotate(tmp_path, m1=RETIRE, m2=step)
     assert_locked_out(await check_beside_m1(tmp_path), "missed a rotation")
 
@@ -86,7 +86,7 @@ async def test_an_outdated_machine_or_another_cluster_proves_nothing(tmp_path, r
 
 
 @pytest.mark.parametrize("knows", ["m1", "m2"])
-async def test_a_revoked_machine_is_told_to_join_again(tmp_path, knows):
+async def test_the_doctor_advises_qd_join_on_a_revoked_machine(tmp_path, knows):
     Revocations().revoking(names_of_machine("m2"), 5).add_to(pki_of(tmp_path / knows).revoked_names)
     assert_locked_out(await check_beside_m1(tmp_path), "revoked")
 

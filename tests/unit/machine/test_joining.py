@@ -580,6 +580,19 @@ async def test_a_repeated_join_leaves_an_accepted_member_alone(second, cluster, 
     assert not cluster.revoked
 
 
+@pytest.mark.parametrize("has_replica", [True, False])
+async def test_an_old_join_line_that_names_a_left_out_machine_changes_nothing(second, entrance, token, has_replica):
+    """Regression: the member took the retired CA of that machine for the newer one."""
+    machine, new = MachineSettings.load(second), Authority.create("ca-1", now_ms=SystemClock().wall_ms()).pair
+    for step in RotationStep:
+        rotation = Rotation(1, step, new.certificate.decode(), "")
+        await follow_rotation(second, replace(machine, node=False), rotation, new.key.decode(), None)
+    replace(machine, replica=has_replica).save(second)
+    before = {path: path.read_bytes() for path in second.rglob("*") if path.is_file()}
+    await return_with(token, second)
+    assert {path: path.read_bytes() for path in second.rglob("*") if path.is_file()} == before
+
+
 async def test_a_revoked_machine_returns_only_with_a_newer_token(second, entrance, cluster, token):
     cluster.revoked = Revocations().revoking(names_of_machine("m2"), 5)
     entrance._own.learn(cluster.revoked)

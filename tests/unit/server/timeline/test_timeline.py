@@ -134,7 +134,7 @@ async def rig():
     await asyncio.wait(made.tasks)
 
 
-async def test_a_new_leader_ends_the_outage_of_a_service_and_a_start_is_no_outage(rig):
+async def test_a_new_leader_ends_the_outage_of_a_service_and_ignores_a_service_that_is_starting(rig):
     meta = {"name": "web", "namespace": "default", "labels": {"kubernetes.io/service-name": "web"}}
     await rig.client.create(Service(metadata=meta, spec={"selector": {"a": "b"}, "ports": [{"port": 80}]}))
     await rig.client.create(EndpointSlice(metadata=meta, addressType="IPv4"))
