@@ -22,7 +22,7 @@ from controlplane.local.containerd_image import PAUSE, find_busybox, write_archi
 from controlplane.local.hosts import Hosts
 from controlplane.local.procfs import stat_of
 
-__all__ = ["CUT_OFF", "KILL", "RECONNECT", "RESTART", "KubeletMachine", "missing"]
+__all__ = ["CUT_OFF", "KILL", "RECONNECT", "RESTART", "KubeletMachine", "missing", "remove_cgroup"]
 
 _PATH: Final = (
     f"{os.environ.get('QD_STOCK_BIN', '/usr/local/bin')}:{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -159,7 +159,7 @@ class KubeletMachine:
         """Kill all processes of the machine, and remove its control groups and its folder. Safe to repeat."""
         if (pid := self._unshare_pid()) is not None:
             os.kill(pid, signal.SIGKILL)  # this kills process 1 of the machine, and with it all others
-        self._wait(lambda: all(_remove_cgroup(top / self._namespace) for top in _hierarchies()), "the end of its pods")
+        self._wait(lambda: all(remove_cgroup(top / self._namespace) for top in _hierarchies()), "the end of its pods")
         shutil.rmtree(self.folder, ignore_errors=True)
 
     @property
@@ -237,7 +237,7 @@ def _hierarchies() -> list[Path]:
     return [_CGROUPS] if (_CGROUPS / "cgroup.procs").exists() else [p for p in _CGROUPS.iterdir() if not p.is_symlink()]
 
 
-def _remove_cgroup(group: Path) -> bool:
+def remove_cgroup(group: Path) -> bool:
     """Remove a control group with those below it. Return False if processes are still in them."""
     try:
         for path, _, _ in os.walk(group, topdown=False):

@@ -18,7 +18,7 @@ from chaos.cluster.machines import Machines
 from chaos.cluster.selectors import quorum_lost
 from chaos.cluster.undo import JSON, FaultError, Injection, Undo
 from chaos.faults.fault import Fault, integer, known, nodes_only, number, word
-from chaos.faults.machines import OnFleet, machines_of
+from chaos.faults.machines import OnFleet, OnMachines, machines_of
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.local.hosts import OUTSIDE
@@ -37,6 +37,7 @@ _FRAMES: Final = {
 }
 #: The longest wait for a new command to stop the processes of a killed one.
 _REPLACED_S: Final = 60.0
+_SIGNALS: Final = {"frozen": signal.SIGSTOP, "killed": signal.SIGKILL, "terminated": signal.SIGTERM}
 #: The Python module of each process that a machine's command runs, directly or not.
 _MODULES: Final = {
     "replica": "controlplane",
@@ -178,19 +179,24 @@ class BadProcess(_HalfDead):
     doc = "freeze or kill a process of a machine; healing thaws it, and restarts `qd server` as systemd would"
     params: Mapping[str, str] = {
         "process": f"command, {', '.join(_MODULES)}, or all (the default), which includes the pods",
-        "state": "frozen (the default) or killed",
+        "state": "frozen (the default), killed, or terminated with SIGTERM",
     }
+
+    def missing(self, cluster: TestCluster) -> str | None:
+        return OnMachines.missing(self, cluster)
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         name = self._machine(cluster, targets, params)
         process = word(self.name, params, "process", "all", ("all", "command", *_MODULES))
-        state = word(self.name, params, "state", "frozen", ("frozen", "killed"))
+        state = word(self.name, params, "state", "frozen", _SIGNALS)
+        if state == "terminated" and process not in _MODULES:
+            raise ConfigError(f"{self.name}: only {', '.join(_MODULES)} can be terminated; use shutdown for a machine")
         says = f"{'every' if process == 'all' else f'the {process}'} process of {name} is {state}"
         stops = process in ("all", "command", "replica")
         return self._planned(cluster, (name,), says, stops_replica=stops, process=process, state=state)
 
     async def inject(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
-        signum = signal.SIGSTOP if injection.args["state"] == "frozen" else signal.SIGKILL
+        signum = _SIGNALS[injection.args["state"]]
         return {"processes_hit": await run_in_thread(_signal, machines_of(cluster).machines, injection.args, signum)}
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
