@@ -38,12 +38,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance image test test-all test-unit test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff ageing kube-apiserver conformance kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -369,6 +369,18 @@ ageing: setup-dev ## Age a replica by a year in virtual time, and report what ke
 kube-apiserver: setup ## Install the kube-apiserver for api-diff (needs micromamba)
 	@[ -x $(VENV)/kubernetes/bin/kube-apiserver ] || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubernetes \
 	  --channel conda-forge kubernetes-server=1.34.3 >/dev/null
+
+# The shell gets the focus from the environment, so that it may have any characters.
+e2e: export QD_FOCUS := $(value FOCUS)
+e2e: setup-dev ## Run Kubernetes' own test suite; about an hour (root, Go); takes RUNTIME, STORE
+## TESTS=conformance|other the set of tests
+## FOCUS=REGEX             only the tests with a matching name
+## FAILED_IN=FOLDER        only the tests that failed in an earlier run
+## FAULTS=kills|restarts   meanwhile kill leaders, or restart all replicas in turn
+## IMAGES=registry.k8s.io  use the real images instead of stand-ins
+## JOBS=12                 how many tests run at a time
+	@$(BIN)/python -m tests.upstream $(call said,RUNTIME,--runtime $(RUNTIME)) --store $(STORE) $${QD_FOCUS:+"--focus=$$QD_FOCUS"} \
+	  $(TESTS:%=--tests %) $(FAILED_IN:%=--failed-in %) $(FAULTS:%=--faults %) $(IMAGES:%=--images %) $(JOBS:%=--jobs %)
 
 conformance: setup-dev ## Test Kubernetes' conformance behaviours (root); takes RUNTIME
 ## ONLY="TEXT ..."         only behaviours whose name contains one of these

@@ -1,4 +1,4 @@
-"""Builds etcd and KWOK from their Go modules, because distributions have an old etcd and no KWOK.
+"""Builds etcd, KWOK and Kubernetes from their Go modules, because distributions have old versions or none.
 
 The programs are built once, into the virtual environment.
 """
@@ -11,14 +11,23 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
 from tools.bench.kwok import STAGES
 
-__all__ = ["current_etcd", "current_kwok", "put_on_path", "version_of"]
+__all__ = [
+    "CONTROL_PLANE",
+    "KUBERNETES",
+    "KUBERNETES_VERSION",
+    "current_etcd",
+    "current_kubernetes",
+    "current_kwok",
+    "put_on_path",
+    "version_of",
+]
 
 _FOLDER: Final = Path(sys.prefix) / "bench"
 _ETCD_RELEASE: Final = "3.7"
@@ -38,6 +47,27 @@ _ETCDUTL_MODULE: Final = "go.etcd.io/etcd/etcdutl/v3"
 _KWOK_MODULE, _KWOK_VERSION = "sigs.k8s.io/kwok", "v0.8.0"
 #: The folders in KWOK's module whose stages make up the file that its releases contain.
 _KWOK_STAGES: Final = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
+KUBERNETES_VERSION: Final = "v1.37.2"
+#: The folder with the programs of :func:`current_kubernetes`.
+KUBERNETES: Final = _FOLDER / f"kubernetes-{KUBERNETES_VERSION}"
+CONTROL_PLANE: Final = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+_KUBERNETES_MODULE: Final = "k8s.io/kubernetes"
+#: The packages of the programs that are not in the module's folder ``cmd``. Its go.mod chooses their versions.
+_KUBERNETES_PACKAGES: Final = {
+    "e2e.test": f"{_KUBERNETES_MODULE}/test/e2e",
+    "etcd": _ETCD_MODULE,
+    "ginkgo": "github.com/onsi/ginkgo/v2/ginkgo",
+    "sample-apiserver": "k8s.io/sample-apiserver",
+    **{
+        name: f"{_KUBERNETES_MODULE}/test/images/{name}" for name in ("agnhost", "nonewprivs", "regression-issue-74839")
+    },
+}
+#: The programs are static, because some run in containers. The other settings shorten the build.
+_KUBERNETES_BUILD: Final = {
+    "CGO_ENABLED": "0",
+    "GOGC": "400",
+    "GOFLAGS": "-mod=mod -buildvcs=false -gcflags=all=-dwarf=false",
+}
 
 _Say = Callable[[str], None]
 
@@ -74,6 +104,25 @@ def current_kwok(say: _Say) -> str:
     if not program.is_file():
         _build(program, _build_kwok, say, "a release of github.com/kubernetes-sigs/kwok with --kwok PATH")
     return str(program)
+
+
+def current_kubernetes(names: Iterable[str], say: _Say) -> Path:
+    """Return the folder with these unchanged programs of Kubernetes, after building those that it lacks. An
+    interrupted build continues from Go's cache. Raises ConfigError."""
+    for name in names:
+        if (KUBERNETES / name).is_file():
+            continue
+        if shutil.which("go") is None:
+            raise ConfigError(f"{name} is built with Go, which is not on PATH: install it from https://go.dev/dl/")
+        say(f"building {KUBERNETES / name}, once; the first programs of Kubernetes take up to 15 minutes each")
+        KUBERNETES.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=KUBERNETES) as temporary:
+            try:
+                _build_kubernetes(Path(temporary), name)
+            except subprocess.CalledProcessError as error:
+                raise ConfigError(f"the build of {name} has failed: {error.stderr[-1000:].strip()}") from error
+            Path(temporary, name).replace(KUBERNETES / name)
+    return KUBERNETES
 
 
 def version_of(program: str) -> str:
@@ -117,7 +166,24 @@ def _build_kwok(folder: Path) -> None:
     (folder / STAGES).write_text("\n---\n".join(file.read_text() for file in files if file.stem != "kustomization"))
 
 
-def _go(folder: Path, *arguments: str) -> str:
-    environment = {**os.environ, "GOBIN": str(folder), "GOWORK": "off"}
+def _build_kubernetes(folder: Path, name: str) -> None:
+    """Kubernetes takes its libraries from folders that its module lacks, so their published modules replace them."""
+    module, (major, minor, patch) = f"{_KUBERNETES_MODULE}@{KUBERNETES_VERSION}", KUBERNETES_VERSION[1:].split(".")
+    _go(folder, "mod", "init", "build")
+    own_file = json.loads(_go(folder, "mod", "download", "-json", module))["GoMod"]
+    libraries = [one["Old"]["Path"] for one in json.loads(_go(folder, "mod", "edit", "-json", own_file))["Replace"]]
+    _go(folder, "mod", "edit", f"-require={module}", *(f"-replace={one}={one}@v0.{minor}.{patch}" for one in libraries))
+    versions = " ".join(
+        f"-X k8s.io/{package}/version.{variable}={value}"
+        for package in ("component-base", "client-go/pkg")
+        for variable, value in (("gitVersion", KUBERNETES_VERSION), ("gitMajor", major), ("gitMinor", minor))
+    )
+    command = ("test", "-c", "-vet=off") if name.endswith(".test") else ("build",)
+    package = _KUBERNETES_PACKAGES.get(name, f"{_KUBERNETES_MODULE}/cmd/{name}")
+    _go(folder, *command, f"-ldflags=-s -w {versions}", "-o", name, package, **_KUBERNETES_BUILD)
+
+
+def _go(folder: Path, *arguments: str, **variables: str) -> str:
+    environment = {**os.environ, "GOBIN": str(folder), "GOWORK": "off", **variables}
     command = ["go", *arguments]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=True).stdout

@@ -1,0 +1,172 @@
+"""Run Kubernetes' own end-to-end suite on three test machines that have no route out. Needs root and Go.
+
+The first run builds the suite, which takes about half an hour. A whole run updates docs/reference/conformance.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import shutil
+import signal
+import sys
+from contextlib import AsyncExitStack
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from chaos.cluster.machine_cluster import MachineCluster, check_possible, log_paths
+from chaos.judge.findings import Verdict
+from chaos.report import line
+from chaos.tracebacks import LogWatch, summary
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.local import containerd
+from controlplane.local.kubeconfig import kubeconfig_of, save
+from tests.conformance.page import PAGE, page
+from tests.upstream.faults import FAULTS, FaultRecord, under_faults
+from tests.upstream.images import filled_registry
+from tests.upstream.machines import SPARED, run_isolated, running_cluster
+from tests.upstream.results import RecordedRun, record_run
+from tests.upstream.selection import SETS, ginkgo_options, reason_of_failure
+from tests.upstream.suite import JUNIT, LOG, read_junit, run_suite
+from tools.bench.go_programs import KUBERNETES, current_kubernetes
+from tools.debian import BuildError, run_step
+
+_ROOT: Final = Path(__file__).resolve().parents[2]
+_PACKAGES: Final = {"cc": "gcc", "docker-registry": "docker-registry", "openssl": "openssl", "skopeo": "skopeo"}
+#: The options that distinguish recorded runs, with their defaults. Each has a variable of ``make e2e``.
+_VARIABLES: Final = {"tests": "conformance", "runtime": "process", "store": "embedded", "faults": None, "images": ""}
+
+
+def say(text: str) -> None:
+    sys.stdout.write(f"{datetime.now().astimezone():%T} {text}\n")
+    sys.stdout.flush()
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.upstream", description=__doc__)
+    add = parser.add_argument
+    add("--tests", choices=SETS, help="the conformance tests (default), or the others that need no cloud")
+    add("--focus", action="append", default=[], metavar="REGEX", help="run only the tests with a matching name")
+    add("--failed-in", type=Path, metavar="FOLDER", help="run only the tests that failed in the run with these reports")
+    add("--runtime", choices=("process", "cri"), help="cri runs the pods on containerd (default: process)")
+    add("--store", choices=("embedded", "etcd"), help="where the cluster keeps its state (default: embedded)")
+    add("--faults", choices=FAULTS, help="kill leaders, or restart all replicas in turn; leaves out the serial tests")
+    add("--images", metavar="REGISTRY", help="copy the real images from there, such as registry.k8s.io")
+    add("--jobs", type=int, default=12, help="number of tests that run at a time (default: 12)")
+    add("--inside", type=Path, help=argparse.SUPPRESS)
+    parser.set_defaults(**_VARIABLES)
+    arguments = parser.parse_args()
+    if arguments.faults == "kills" and arguments.store == "etcd":
+        parser.error("on etcd, the replicas have no Raft leader to kill; use --faults restarts")
+    try:
+        for pattern in arguments.focus:
+            re.compile(pattern)
+        if arguments.failed_in:
+            failed = read_junit(arguments.failed_in / JUNIT).failed or parser.error("no test has failed in that run")
+            arguments.focus += [re.escape(name) for name in failed]
+    except (re.error, OSError) as error:
+        parser.error(f"cannot select the tests: {error}")
+    return arguments
+
+
+def prepare(arguments: argparse.Namespace) -> None:
+    """Do everything that needs the network. Raises ConfigError and BuildError."""
+    check_possible("the suite")
+    if missing := [package for program, package in _PACKAGES.items() if not shutil.which(program)]:
+        raise ConfigError(f"the suite needs more programs: apt install {' '.join(missing)}")
+    if not arguments.images and not shutil.which("micromamba"):
+        raise ConfigError("a stand-in needs conda-forge's CoreDNS: install micromamba, or set IMAGES=registry.k8s.io")
+    if arguments.runtime == "cri" and (why := containerd.missing()):
+        raise ConfigError(f"cannot run containerd: {why}")
+    current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd"), say)
+    filled_registry(arguments.images, say)
+
+
+async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:
+    """Return the number of selected tests. The suite repeats no broken request, so kills spare the replica it uses."""
+    host = cluster.machines.hosts.address(SPARED) if arguments.faults == "kills" else cluster.address
+    server = {"server": f"https://{host}:{cluster.spec.replicas[0].metrics.rpartition(':')[2]}"}
+    kubeconfig = cluster.root / "kubeconfig"
+    save(kubeconfig, kubeconfig_of("admin", cluster.pki.admin, {"e2e": server}, current="e2e"))
+    options = ginkgo_options(arguments.tests, arguments.focus, only_parallel=bool(arguments.faults))
+    async with AsyncExitStack() as stack:
+        if arguments.faults:
+            await stack.enter_async_context(
+                under_faults(cluster, arguments.faults, reports / "history.jsonl", faults, say)
+            )
+        return await run_suite([f"--procs={arguments.jobs}", *options], kubeconfig, reports, say)
+
+
+def run_inside(arguments: argparse.Namespace) -> int:
+    """Start the machines, run the tests, and report."""
+    chosen = {name: value for name, default in _VARIABLES.items() if (value := getattr(arguments, name)) != default}
+    command = " ".join(["make e2e", *(f"{name.upper()}={value}" for name, value in chosen.items())])
+    commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=_ROOT).strip()
+    is_changed = run_step("git", "status", "--porcelain", "controlplane", "node", cwd=_ROOT)
+    reports = _ROOT / "reports" / "e2e" / f"{datetime.now().astimezone():%Y%m%dT%H%M%S}"
+    reports.mkdir(parents=True)
+    say(f"reports: {reports}")
+    os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
+    faults = FaultRecord()
+    with running_cluster(
+        arguments.inside, filled_registry(arguments.images, say), reports / "logs", runtime=arguments.runtime,
+        store=arguments.store, has_spared=arguments.faults == "kills", say=say,
+    ) as cluster:  # fmt: skip
+        logs = LogWatch(lambda: log_paths(cluster))
+        selected = asyncio.run(run_tests(arguments, cluster, reports, faults))
+        problems = sorted({f"{path.name} has an error: {summary(error)}" for path, error in logs.errors(())})
+    if not (reports / JUNIT).exists():
+        raise ConfigError(f"the suite has ended without a report; see {reports / LOG}")
+    if not selected:
+        raise ConfigError(
+            f"no test of the set {arguments.tests!r} matches; `{KUBERNETES}/e2e.test --list-tests` lists all"
+        )
+    result = read_junit(reports / JUNIT)
+    if arguments.tests == "conformance":
+        result.failed, result.skipped = result.failed | result.skipped, {}
+    for finding in faults.findings:
+        say(line(finding))
+    problems += [f"{one.verdict.value}: {one.rule}" for one in faults.findings if one.verdict is not Verdict.PASS]
+    run = RecordedRun(
+        command, commit + "-dirty" * bool(is_changed), selected, len(result.passed), len(result.skipped),
+        sorted(result.failed), str(faults), problems,
+    )  # fmt: skip
+    report(run, reports)
+    if not arguments.focus and not run.not_run:
+        record_run(run)
+        PAGE.write_text(page(), encoding="utf-8")
+    return 0 if run.has_passed else 1
+
+
+def report(run: RecordedRun, reports: Path) -> None:
+    for test in run.failed:
+        say(f"FAILED {test}" + (f"\n  known: {why}" if (why := reason_of_failure(test)) else ""))
+    for text in filter(None, [*run.problems, run.faults]):
+        say(text)
+    say(f"{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped themselves, {run.not_run} did not run")
+    if run.failed:
+        say(f"details: {reports / LOG}")
+        say(f"to repeat the failed tests: {run.command} FAILED_IN={reports.relative_to(_ROOT)}")
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+    os.umask(0o022)  # the files of images must be readable for all users
+    try:
+        if arguments.inside:
+            return run_inside(arguments)
+        prepare(arguments)
+        return run_isolated([sys.executable, "-m", "tests.upstream", *sys.argv[1:], "--inside"])
+    except (QuarterdeckError, BuildError) as error:
+        sys.exit(f"e2e: {error}")
+    except KeyboardInterrupt:
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,46 @@
+#!/bin/bash
+# Process 1 of a test machine: boot.sh NAME FOLDER COMMAND...
+#
+# It starts in new namespaces, except for control groups. The machine sees the host's files through an overlay, so tests
+# can write anywhere. FOLDER/files are added to them. Only the parent of FOLDER is shared with the host.
+# MACHINE_GROUPS has a line "HIERARCHY GROUP" for each of the machine's control groups, and MACHINE_PROGRAMS has a line
+# for each folder that COMMAND needs.
+set -eu
+name=$1 folder=$2 root=$2/layers/root
+shift 2
+hostname "$name"
+mount --mkdir -t tmpfs tmpfs "$folder/layers"
+cd "$folder/layers"
+mkdir upper work
+mount --mkdir -t overlay overlay -o lowerdir=/,upperdir=upper,workdir=work "$root"
+for own in /tmp /var/lib /var/log; do
+    mkdir -p "$folder$own"
+    mount --bind "$folder$own" "$root$own"
+done
+chmod 1777 "$root/tmp"
+mount -t tmpfs -o mode=755 tmpfs "$root/run"
+mount -t proc proc "$root/proc"
+mount -t sysfs sysfs "$root/sys"
+mount --rbind /dev "$root/dev"
+mount -t tmpfs tmpfs "$root/dev/shm"
+rm -rf "$root"/etc/{cni,containerd,quarterdeck}  # the host's own settings, in the overlay
+cp --recursive --remove-destination "$folder/files/." "$root"
+while read -r programs; do mount --mkdir --bind -o ro "$programs" "$root$programs"; done <<<"$MACHINE_PROGRAMS"
+mount --mkdir --bind "${folder%/*}" "$root${folder%/*}"
+
+mount -t tmpfs tmpfs "$root/sys/fs/cgroup"
+find /sys/fs/cgroup -maxdepth 1 -type l -exec cp -P {} "$root/sys/fs/cgroup" \;
+while read -r hierarchy group; do
+    echo 0 >"$group/cgroup.procs"
+    mount --mkdir --bind "$group" "$root$hierarchy"
+done <<<"$MACHINE_GROUPS"
+
+cd "$root"
+pivot_root . mnt
+cd /
+umount --lazy /mnt
+mount --make-rshared /
+# The shell stays, and collects the processes whose parents have ended.
+exec unshare --cgroup bash -c '
+    [ ! -e /etc/containerd/config.toml ] || containerd >/var/log/containerd.log 2>&1 &
+    "$@"; exit' init "$@"

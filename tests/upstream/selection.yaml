@@ -1,0 +1,3 @@
+features: [NetworkPolicy]
+left out: {}
+known failures: {}
