@@ -382,7 +382,7 @@ e2e: setup-dev ## Run Kubernetes' own test suite; about an hour (root, Go); take
 	@$(BIN)/python -m tests.upstream $(call said,RUNTIME,--runtime $(RUNTIME)) --store $(STORE) $${QD_FOCUS:+"--focus=$$QD_FOCUS"} \
 	  $(TESTS:%=--tests %) $(FAILED_IN:%=--failed-in %) $(FAULTS:%=--faults %) $(IMAGES:%=--images %) $(JOBS:%=--jobs %)
 
-conformance: setup-dev ## Test Kubernetes' conformance behaviours (root); takes RUNTIME
+conformance: setup-dev ## Run our own, quicker conformance tests (root); takes RUNTIME
 ## ONLY="TEXT ..."         only behaviours whose name contains one of these
 ## SLICE=COMMIT            only the few behaviours that this commit chooses
 	@$(BIN)/python -m tests.conformance $(call said,RUNTIME,--runtime $(RUNTIME)) $(if $(SLICE),--slice $(SLICE)) $(ONLY)

@@ -89,6 +89,7 @@ STAGES: Final[Mapping[str, Stage]] = {
         [CiStep("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
     ),
     "conformance": Stage([CiStep("conformance", "make release-check STEPS='conformance api-diff controller-diff'")]),
+    "e2e": Stage([CiStep("e2e", "make release-check STEPS='e2e e2e-containerd e2e-other e2e-kills e2e-restarts'")]),
     "limits": Stage(
         [
             CiStep("exact-promises", "make test-promises SLACK=1"),

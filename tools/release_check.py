@@ -46,8 +46,8 @@ def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = No
     subprocess.run(words, cwd=cwd, env=env, check=True)
 
 
-def _make(target: str) -> None:
-    _run("make", "--no-print-directory", target)
+def _make(*words: str) -> None:
+    _run("make", "--no-print-directory", *words)
 
 
 def _pytest(*tests: str) -> None:
@@ -140,6 +140,11 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "pulled-plug": partial(_run, Path(sys.executable).with_name("qd"), "chaos", "run", "plug-holder"),
     "real-host": partial(_pytest, _HOST_TESTS),
     "conformance": partial(_make, "conformance"),
+    "e2e": partial(_make, "e2e"),
+    "e2e-containerd": partial(_make, "e2e", "RUNTIME=cri", "STORE=etcd"),
+    "e2e-other": partial(_make, "e2e", "TESTS=other"),
+    "e2e-kills": partial(_make, "e2e", "FAULTS=kills"),
+    "e2e-restarts": partial(_make, "e2e", "FAULTS=restarts"),
     "api-diff": partial(_make, "api-diff"),
     "controller-diff": partial(_make, "controller-diff"),
     "test-etcd": partial(_make, "test-etcd"),

@@ -1,4 +1,4 @@
-"""Tests of the behaviours that Kubernetes requires of a conformant cluster.
+"""Our own tests of some conformance behaviours, for CI, which has no time to build Kubernetes' suite.
 
 ``python -m tests.conformance`` runs them. Each test is written from the published description of its behaviour
 (``test/conformance/testdata/conformance.yaml`` in kubernetes/kubernetes) and contains none of Kubernetes' test code.

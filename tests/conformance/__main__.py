@@ -1,4 +1,4 @@
-"""Run the conformance tests on a new local cluster, and update results.tsv and docs/reference/conformance.md.
+"""Run the conformance tests on a new local cluster, and update results.tsv.
 
 The environment variable PATIENCE multiplies all time limits. KUBECTL names another kubectl.
 """
@@ -23,16 +23,11 @@ import pytest
 from chaos.tracebacks import unexpected_errors
 from controlplane.local.containerd import missing
 from tests.conformance.cluster import running_cluster
-from tests.conformance.page import PAGE, page
 from tests.conformance.results import FAILED, NOT_RUN, PASSED, RUNTIMES, read_results, record_results
 from tests.e2e.support import REPOSITORY
 from tests.long_slice import rank
 from tools.harness.logs import collected_logs
 
-#: These behaviours disturb other tests, so each runs alone: they evict all pods of a node, or interrupt discovery.
-ALONE: Final = ("NoExecuteTaintManager", "Aggregator Should")
-#: These behaviours wait for minutes, so they start first.
-LONG: Final = ("compacted away", "monotonically increasing", "CronJob should")
 SLICE_SIZE: Final = 32
 
 
@@ -70,23 +65,16 @@ def matches(name: str, texts: Sequence[str]) -> bool:
 
 
 def slice_of(names: Sequence[str], commit: str) -> list[str]:
-    """Return the behaviours that a commit chooses. Those that wait for minutes are left to a whole run."""
-    return sorted((name for name in names if not matches(name, LONG)), key=partial(rank, commit))[:SLICE_SIZE]
+    """Return the behaviours that a commit chooses."""
+    return sorted(names, key=partial(rank, commit))[:SLICE_SIZE]
 
 
 def run_behaviours(names: Sequence[str], jobs: int, recorder: Recorder, reports: Path) -> None:
-    """Run the tests of these behaviours. Stop early after Ctrl-C, or if pytest cannot run them."""
-    together = sorted((name for name in names if not matches(name, ALONE)), key=lambda name: not matches(name, LONG))
-    alone = [name for name in names if matches(name, ALONE)]
     selection = reports / "selected.txt"
+    selection.write_text("\n".join(names))
     os.environ["CONFORMANCE_BEHAVIOURS"] = str(selection)
-    for group, workers in ((together, min(jobs, len(together))), (alone, 1)):
-        if group:
-            selection.write_text("\n".join(group))
-            options = ["-qq", "--tb=short", "--no-summary", f"--numprocesses={workers}", "--maxschedchunk=1"]
-            code = pytest.main([str(Path(__file__).parent), *options], plugins=[recorder])
-            if code not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.NO_TESTS_COLLECTED):
-                return
+    options = ["-qq", "--tb=short", "--no-summary", f"--numprocesses={min(jobs, len(names))}", "--maxschedchunk=1"]
+    pytest.main([str(Path(__file__).parent), *options], plugins=[recorder])
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -142,7 +130,6 @@ def main() -> int:
     finally:
         if not (arguments.kubeconfig or arguments.slice):
             record_results(runtime, recorder.outcomes)
-            PAGE.write_text(page(), encoding="utf-8")
     counts = Counter(recorder.outcomes.get(name, NOT_RUN) for name in names)
     say(", ".join(f"{counts[outcome]} {outcome}" for outcome in (PASSED, FAILED, NOT_RUN)) + f". Details: {reports}")
     for error in errors:

@@ -34,58 +34,6 @@ def at(api, ns):
     return Space(api, ns)
 
 
-@pytest.fixture
-def crd(api):
-    """A function that creates a definition and waits until it is established. The test's end deletes it."""
-    made = []
-
-    def make(versions=("v1",), schema=None, scope="Namespaced", **spec):
-        group, schema = (
-            f"{unique('g')}.conf.example",
-            schema or {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
-        )
-        body = {
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "CustomResourceDefinition",
-            "metadata": {"name": f"things.{group}"},
-            "spec": {
-                "group": group,
-                "scope": scope,
-                "names": {"plural": "things", "singular": "thing", "kind": "Thing", "listKind": "ThingList"},
-                "versions": [
-                    {
-                        "name": v,
-                        "served": True,
-                        "storage": v == versions[0],
-                        "schema": {"openAPIV3Schema": schema.get(v, schema)},
-                    }
-                    for v in versions
-                ],
-                **spec,
-            },
-        }
-        api.ok("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", body)
-        made.append(f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions/things.{group}")
-        api.wait(
-            lambda: (
-                "Established"
-                in [c["type"] for c in api.ok("GET", made[-1])["status"]["conditions"] if c["status"] == "True"]
-            ),
-            20,
-            "established",
-        )
-        api.wait(
-            lambda: all(api.request("GET", f"/apis/{group}/{v}/things", raw=True)[0] == 200 for v in versions),
-            20,
-            "served",
-        )
-        return group, made[-1]
-
-    yield make
-    for path in made:
-        api.request("DELETE", path)
-
-
 def pytest_collection_modifyitems(items):
     """Name the behaviour of each test in its report. Keep only the selected behaviours, in the order of their file."""
     if collect_ignore_glob:

@@ -104,15 +104,6 @@ def names(objects):
     return {o["metadata"]["name"] for o in objects}
 
 
-def uids(objects):
-    return {o["metadata"]["uid"] for o in objects}
-
-
-def owner(one):
-    """The uid of an object's controller, or None."""
-    return next((r["uid"] for r in one["metadata"].get("ownerReferences", ()) if r.get("controller")), None)
-
-
 def condition(one, kind):
     return next(
         (c for c in one.get("status", {}).get("conditions") or () if c["type"] == kind),
@@ -138,20 +129,6 @@ def workload(
             **spec,
         },
     }
-
-
-def scale_works(at, plural, kind, name="app"):
-    """Read, update and patch the scale of a workload with one replica, and check that the pods follow."""
-    scale = at.get(plural, name, "scale")
-    assert (scale["kind"], scale["spec"]["replicas"], scale["metadata"]["name"]) == ("Scale", 1, name)
-    assert scale["status"]["selector"] == f"app={name}"
-    assert at.update(plural, name, lambda s: s["spec"].update(replicas=2), "scale")["spec"]["replicas"] == 2
-    assert at.get(plural, name)["spec"]["replicas"] == 2, f"the {kind} has not followed its scale"
-    at.ready(f"app={name}", 2)
-    at.api.wait(lambda: at.get(plural, name, "scale")["status"]["replicas"] == 2, 30)
-    assert at.patch(plural, name, {"spec": {"replicas": 3}}, "scale")["spec"]["replicas"] == 3
-    assert at.get(plural, name)["spec"]["replicas"] == 3
-    at.ready(f"app={name}", 3)
 
 
 def status_works(at, plural, name="app"):

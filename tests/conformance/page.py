@@ -1,33 +1,50 @@
-"""The conformance page of the manual: a summary of the recorded results, their exceptions, and the fields of pods."""
+"""The conformance page of the manual: the results of Kubernetes' suite, and the fields of pods."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from tests.conformance.fields import field_tables
-from tests.conformance.results import PASSED, RUNTIMES, read_results
-from tests.manual.markdown import generated_page, table
+from tests.manual.markdown import generated_page
+from tests.upstream.results import read_runs, result_tables
 
-__all__ = ["PAGE", "behaviour_tables", "blocks", "page"]
+__all__ = ["PAGE", "blocks", "page"]
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs/reference/conformance.md"
 
 _HEAD: Final = """# Conformance
 
-## Behaviours
-
-Kubernetes publishes the behaviours of a conformant cluster in `test/conformance/testdata/conformance.yaml`. The tests
-in `tests/conformance/` are written from these descriptions. They are not Kubernetes' own tests, so the results are no
-certification. [`results.tsv`](../../tests/conformance/results.tsv) has the result of every behaviour.
+`make e2e` runs the unchanged end-to-end suite of Kubernetes 1.37 on three test machines. It needs root, Go, and the
+programs that `.ci/run` installs.
 
 ```
-make conformance                       # all behaviours, on containerd; needs root
-make conformance RUNTIME=process       # on the default runtime
-make conformance ONLY="DNS CronJob"    # behaviours with one of these words in their name
-```"""
+make e2e                               # all [Conformance] tests
+make e2e FOCUS='DNS|CronJob'           # those with a matching name
+make e2e RUNTIME=cri STORE=etcd        # on containerd, with etcd as the store
+make e2e TESTS=other                   # the other tests that need no cloud
+make e2e FAULTS=kills                  # while leaders die
+make e2e FAULTS=restarts               # while all replicas restart in turn
+```
+
+The first run builds the suite from its Go module into `.venv/bench`, which takes half an hour on two cores. Each run
+leaves `e2e.log`, JUnit and the machines' logs in `reports/e2e/`. The machines are namespaces with their own files and
+control groups. Neither they nor the suite have a route out.
+
+**The results are no certification, and the images are stand-ins.** They have Kubernetes' test programs, but Debian's
+packages instead of Alpine's. `IMAGES=registry.k8s.io` first copies the real images. No run has used those yet.
+
+A run with `FAULTS` leaves out the serial tests. Other clients write, read and watch keys meanwhile, and the
+[chaos module](../operating/chaos.md) checks their history.
+
+- `kills` kills the leader every 30 s. In between, it kills the active manager, or freezes a follower for 5 s. The suite
+  repeats no broken request, so it uses a fourth replica that does not vote and is spared.
+- `restarts` sends SIGTERM to the next replica every 30 s, and spares none. The suite uses the API's movable address.
+
+`make conformance` runs our own tests of some of these behaviours. They need no build, so CI runs a slice of them.
+
+## Results"""
 
 
 def page() -> str:
@@ -37,28 +54,5 @@ def page() -> str:
 
 def blocks() -> Iterator[str]:
     yield _HEAD
-    yield behaviour_tables(read_results())
+    yield from result_tables(read_runs())
     yield field_tables().rstrip()
-
-
-def behaviour_tables(results: Mapping[str, Mapping[str, str]]) -> str:
-    """Return a table with the number of passed behaviours in each area, and a table of all other behaviours."""
-    areas: defaultdict[str, list[Mapping[str, str]]] = defaultdict(list)
-    for name, row in results.items():
-        areas[name.removeprefix("[sig-").partition("] ")[0]].append(row)
-    summary = table(
-        ("area", "behaviours", "passed on containerd", "passed on the default runtime"),
-        (_totals(title, rows) for title, rows in (*areas.items(), ("all", results.values()))),
-    )
-    exceptions = [
-        (name.partition("] ")[2], *(row[runtime] for runtime in RUNTIMES))
-        for name, row in results.items()
-        if any(row[runtime] != PASSED for runtime in RUNTIMES)
-    ]
-    if not exceptions:
-        return summary
-    return f"{summary}\n\n### Exceptions\n\n{table(('behaviour', 'containerd', 'default runtime'), exceptions)}"
-
-
-def _totals(title: str, rows: Collection[Mapping[str, str]]) -> tuple[str, ...]:
-    return title, str(len(rows)), *(str(sum(row[runtime] == PASSED for row in rows)) for runtime in RUNTIMES)

@@ -1,4 +1,4 @@
-"""The published behaviours, and the latest result of each with and without containers."""
+"""The tested behaviours, and the latest result of each with and without containers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def behaviour_of(test: pytest.Function) -> str:
 
 
 def read_results(path: Path = RESULTS) -> dict[str, dict[str, str]]:
-    """Map each published behaviour to its result with each runtime."""
+    """Map each behaviour to its result with each runtime."""
     _, *rows = (line.split("\t") for line in path.read_text().splitlines())
     return {name: dict(zip(RUNTIMES, outcomes, strict=True)) for *outcomes, name in rows}
 

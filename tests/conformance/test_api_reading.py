@@ -6,10 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.conformance.support import PATIENCE, Watching
+from tests.conformance.support import Watching
 
-#: How long an old continuation may take to expire: etcd is compacted every 5 minutes, and it takes two rounds.
-EXPIRY = 900
 MANY, PIECE = 400, 17
 
 
@@ -49,33 +47,6 @@ def test_chunks(api, templates):
     whole = api.ok("GET", templates)
     assert len(whole["items"]) == MANY
     assert not whole["metadata"].get("continue")
-
-
-def test_chunks_after_compaction(api, templates):
-    """[sig-api-machinery] Servers with support for API chunking should support continue listing from the last key if
-    the original version has been compacted away, though the list is inconsistent"""
-    first = api.ok("GET", f"{templates}?limit={PIECE}")
-    assert first["metadata"]["remainingItemCount"] == MANY - PIECE
-    api.ok(
-        "PATCH",
-        f"{templates}/template-0000",
-        {"metadata": {"labels": {"changed": "yes"}}},
-        content="application/merge-patch+json",
-    )
-    end = time.monotonic() + EXPIRY * PATIENCE
-    while True:
-        status, answer = api.request("GET", f"{templates}?limit={PIECE}&continue={first['metadata']['continue']}")
-        if status != 200:
-            break
-        assert time.monotonic() < end, f"the continuation still works after {EXPIRY * PATIENCE} s"
-        time.sleep(10)
-    assert (status, answer["reason"]) == (410, "Expired"), answer
-    assert answer["metadata"]["continue"], answer
-    second = api.ok("GET", f"{templates}?limit={PIECE}&continue={answer['metadata']['continue']}")
-    seen = [o["metadata"]["name"] for o in first["items"]]
-    rest(api, templates, second, PIECE, seen, second["metadata"]["resourceVersion"])
-    assert seen == [f"template-{i:04}" for i in range(MANY)]
-    assert second["metadata"]["resourceVersion"] != first["metadata"]["resourceVersion"]
 
 
 def maps(ns):

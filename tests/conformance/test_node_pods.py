@@ -2,7 +2,6 @@
 
 import asyncio
 import ipaddress
-import time
 
 import aiohttp
 import pytest
@@ -353,46 +352,3 @@ def taint(api):
     yield change
     for node in nodes:
         api.kubectl("taint", "node", node, f"{key}-")
-
-
-def tolerant(name, key, seconds, node):
-    return pod(
-        name,
-        "sleep infinity",
-        nodeName=node,
-        tolerations=[{"key": key, "value": "yes", "effect": "NoExecute", "tolerationSeconds": seconds}],
-    )
-
-
-def some_node(api):
-    return next(
-        one["metadata"]["name"] for one in api.ok("GET", "/api/v1/nodes")["items"] if not one["spec"].get("taints")
-    )
-
-
-def test_evicted_in_time(api, ns, taint):
-    """[sig-node] NoExecuteTaintManager Multiple Pods evicts pods with minTolerationSeconds"""
-    node, path = some_node(api), f"/api/v1/namespaces/{ns}/pods"
-    place(api, ns, tolerant("soon", taint.key, 5, node), tolerant("later", taint.key, 30, node))
-    ready(api, ns, "soon"), ready(api, ns, "later")
-    start = time.monotonic()
-    taint(node)
-    for name, seconds in ("soon", 5), ("later", 30):
-        api.wait(
-            lambda name=name: gone(api, f"{path}/{name}") or "deletionTimestamp" in look(api, ns, name)["metadata"],
-            seconds + 15,
-            f"{name} evicted",
-        )
-        assert time.monotonic() - start >= seconds, f"{name} too early"
-
-
-def test_eviction_cancelled(api, ns, taint):
-    """[sig-node] NoExecuteTaintManager Single Pod removing taint cancels eviction"""
-    node = some_node(api)
-    place(api, ns, tolerant("one", taint.key, 25, node))
-    ready(api, ns, "one")
-    taint(node)
-    time.sleep(5)
-    taint(node, on=False)
-    time.sleep(35)
-    assert "deletionTimestamp" not in look(api, ns, "one")["metadata"]

@@ -117,7 +117,6 @@ def test_alive(api, ns, command, probe):
             FILE,
             1,
         ),
-        "[sig-node] Probing container should have monotonically increasing restart count": (server(WEB, 5), HEALTHZ, 5),
     },
 )
 def test_restarted(api, ns, command, probe, restarts):

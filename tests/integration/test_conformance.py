@@ -25,7 +25,6 @@ API_ONLY = (
     "Ingress API",
     "IngressClass API",
     "Lease lease API",
-    "Namespaces should apply",
     "PodTemplates should",
     "ResourceQuota should be able to update",
     "ResourceQuota should manage",
@@ -59,7 +58,7 @@ def test_the_behaviours_of_the_api_pass(tmp_path: Path) -> None:
     assert f"\n{len(names)} passed" in output
 
 
-def test_each_published_behaviour_has_one_test(tmp_path: Path) -> None:
+def test_each_listed_behaviour_has_one_test(tmp_path: Path) -> None:
     names, selection = read_results(), tmp_path / "selected.txt"
     selection.write_text("\n".join(names))
     every = run_pytest("--collect-only", CONFORMANCE_KUBECONFIG="unused")

@@ -1,0 +1,54 @@
+"""The verdict about a run of Kubernetes' suite."""
+
+from dataclasses import replace
+
+import pytest
+
+from tests.upstream.results import RecordedRun, read_runs, record_run
+from tests.upstream.selection import KNOWN_FAILURES, ginkgo_options
+from tests.upstream.suite import SuiteResult, read_junit
+
+RUN = RecordedRun("make e2e", "abc", selected=101, passed=99, skipped=1, failed=["known"], faults="", problems=[])
+
+
+def test_interrupted_tests_and_a_failed_set_up_count_as_failures(tmp_path):
+    (path := tmp_path / "junit.xml").write_text("""<testsuites><testsuite>
+        <testcase name="[ReportBeforeSuite]" status="passed"/>
+        <testcase name="[SynchronizedBeforeSuite]" status="failed"><failure>no nodes</failure></testcase>
+        <testcase name="[It] good" status="passed"/>
+        <testcase name="[It] cut" status="interrupted"><error/></testcase>
+        <testcase name="[It] other" status="skipped"><skipped message="skipped"/></testcase>
+        <testcase name="[It] cloud" status="skipped"><skipped message="skipped - needs gce"/></testcase>
+    </testsuite></testsuites>""")
+    failed = {"[SynchronizedBeforeSuite]": "no nodes", "cut": "interrupted"}
+    assert read_junit(path) == SuiteResult(["good"], failed, {"cloud": "needs gce"})
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"failed": ["new"]},
+        {"failed": ["known [Conformance]"]},
+        {"passed": 96, "failed": ["known"] * 4},
+        {"selected": 102},
+        {"passed": 0, "failed": [], "skipped": 101},
+        {"problems": ["FAIL: no acknowledged write lost"]},
+    ],
+    ids=str,
+)
+def test_only_a_complete_run_with_few_known_failures_passes(monkeypatch, change):
+    monkeypatch.setitem(KNOWN_FAILURES, "a reason", ["^known"])
+    assert RUN.has_passed
+    assert not replace(RUN, **change).has_passed
+
+
+def test_no_conformance_test_is_left_out():
+    assert ginkgo_options("conformance", [], only_parallel=False) == ["--label-filter=Conformance"]
+
+
+def test_a_worse_run_replaces_only_the_record_of_its_command(tmp_path):
+    (path := tmp_path / "results.json").write_text("[]")
+    runs = [RUN, replace(RUN, command="make e2e STORE=etcd"), replace(RUN, passed=1)]
+    for run in runs:
+        record_run(run, path)
+    assert read_runs(path) == [runs[2], runs[1]]
