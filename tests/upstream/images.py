@@ -51,26 +51,25 @@ _PAUSE_CONFIG: Final = {"Entrypoint": ["/pause"], "User": "65535:65535"}
 
 
 def _debian(root: Path, *packages: str) -> None:
-    """Unpack packages, and let busybox provide all other commands. Its own wget crashes on the option -T."""
-    DebianPackages(("base-passwd", "busybox", "wget", *packages), _LEFT_OUT, KUBERNETES / "apt").unpack(root)
-    if (root / "bin/nc.openbsd").exists():
-        (root / "bin/nc").symlink_to("nc.openbsd")
+    """Unpack packages, and let busybox provide all other commands. In Debian's build, its wget crashes on -T, its nc
+    lacks options, and its shell drops variables with unusual names."""
+    always = ("base-passwd", "bash", "busybox", "netcat-openbsd", "wget")
+    DebianPackages((*always, *packages), _LEFT_OUT, KUBERNETES / "apt").unpack(root)
+    add_files(root, {**account_files(root), "bin/printenv": _PRINTENV}, {"bin/nc": "nc.openbsd", "bin/sh": "bash"})
     for command in run_step(root / "bin/busybox", "--list").split():
         if not (path := root / "bin" / command).is_symlink() and not path.exists():
             path.symlink_to("busybox")
-    accounts = account_files(root)
-    accounts["etc/passwd"] += "user-defined-in-image:x:1000:1000::/home:/bin/sh\n" * ("bash" in packages)
-    accounts["etc/group"] += "user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n" * (
-        "bash" in packages
-    )
-    add_files(root, {**accounts, "usr/bin/printenv": _PRINTENV}, {})
     for folder in ("home", "mnt", "root", "tmp", "var/log", "var/run"):
         (root / folder).mkdir(parents=True, exist_ok=True)
     (root / "tmp").chmod(0o1777)
 
 
 def _tools(root: Path) -> None:
-    _debian(root, "bash", "bind9-dnsutils", "curl", "iproute2", "libc-bin", "netcat-openbsd", "socat", "util-linux")
+    _debian(root, "bind9-dnsutils", "curl", "iproute2", "libc-bin", "socat", "util-linux")
+    accounts = account_files(root)
+    accounts["etc/passwd"] += "user-defined-in-image:x:1000:1000::/home:/bin/sh\n"
+    accounts["etc/group"] += "user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n"
+    add_files(root, accounts, {})
 
 
 def _nginx(root: Path) -> None:
