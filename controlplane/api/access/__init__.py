@@ -1,7 +1,7 @@
 """Authentication and authorization of the resource API.
 
 Start with ``gate``, which every request passes. ``authorizers`` has the ordered list that decides, and ``settings`` has
-the options.
+the options. ``impersonation`` reads the headers with which a caller acts as another user.
 
 - Roles: ``permissions`` caches roles and bindings, and ``default_roles`` has those of every cluster. ``signers`` has
   the permissions for signers of certificates.

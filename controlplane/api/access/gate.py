@@ -1,7 +1,7 @@
 """Authentication and authorization for the resource API. ``service`` sends the requests of every frontend through here.
 
 A service account token or bootstrap token identifies the caller; without a token, the client certificate does. Callers
-with the permission to impersonate can act as another user through ``Impersonate-User`` and ``Impersonate-Group``.
+with the permission to impersonate can act as another user through the ``Impersonate-*`` headers.
 
 The list in ``authorizers`` then decides what the caller may do.
 """
@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Final
 
-from controlplane.api.access import bootstrap_tokens
+from controlplane.api.access import bootstrap_tokens, impersonation
 from controlplane.api.access.authorizers import AccessQuery, Authorizers
 from controlplane.api.access.node_authorizer import NodeAuthorizer, node_of
 from controlplane.api.access.node_restriction import why_restricted
@@ -33,14 +33,13 @@ from controlplane.base.identity import ADMINS, Identity, IdentityKind
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.encoding.originals import without_metadata
 from controlplane.kube.encoding.unstructured import fields_of
-from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError, bad_request
-from controlplane.kube.users import AUTHENTICATED, USERS, Attributes, UserInfo, service_account, user_named
+from controlplane.kube.errors import ApiError, ErrorSubject, NotFoundError, UnavailableError
+from controlplane.kube.users import AUTHENTICATED, USERS, Attributes, UserInfo, user_named
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.transport.authorization import deny, note_denied
 
 __all__ = ["VERBS", "Access", "AuthenticatedCaller", "attributes_of", "forbidden", "named_in"]
 
-_IMPERSONATE: Final = "impersonate-"
 #: Request metadata that identifies the caller in addition to the certificate.
 _HEADERS: Final = frozenset({"authorization", "impersonate-user", "impersonate-group", "impersonate-uid"})
 #: Maximum number of cached tokens; each takes about a kilobyte.
@@ -217,7 +216,7 @@ class Access:
             ApiError: Unauthorized, or Forbidden if the caller may not impersonate the requested user.
         """
         caller = await self.authenticated(request)
-        headers = [pair for pair in request.headers if pair[0].startswith(_IMPERSONATE)]
+        headers = [pair for pair in request.headers if pair[0].startswith(impersonation.PREFIX)]
         return await self._impersonated(caller, headers) if headers else caller
 
     async def flow_user(self, request: Request) -> UserInfo:
@@ -291,32 +290,16 @@ class Access:
     async def _impersonated(
         self, caller: AuthenticatedCaller, headers: Iterable[tuple[str, str]]
     ) -> AuthenticatedCaller:
-        name, groups = "", []
-        for header, value in headers:
-            match header.removeprefix(_IMPERSONATE):
-                case "user":
-                    name = value
-                case "group":
-                    groups.append(value)
-                case _:
-                    raise bad_request(
-                        f"{header}: only the headers Impersonate-User and Impersonate-Group are supported"
-                    )
-        if not name:
-            raise bad_request("Impersonate-Group: Invalid value: requires the header Impersonate-User")
-        namespace, account = service_account(name)
-        attributes = Attributes("impersonate", resource="users", name=name)
-        if account:
-            attributes = Attributes("impersonate", resource="serviceaccounts", namespace=namespace, name=account)
-        for one in (attributes, *(Attributes("impersonate", resource="groups", name=group) for group in groups)):
+        wanted = impersonation.requested_user(headers)
+        for one in impersonation.permissions(wanted):
             if not await self.why(caller.user, one):
                 note_denied("user", str(caller), "impersonate", f"cannot be {one.name}")
                 raise forbidden(caller.user, one)
-        user = user_named(name, groups)
+        user = replace(wanted, groups=user_named(wanted.name, wanted.groups).groups)
         if not self._settings.implied_groups:
             user = replace(user, groups=tuple(group for group in user.groups if group != USERS))
         return AuthenticatedCaller(
-            user, ADMINS not in user.groups, f"{name} (asked by {caller.record or caller.user.name})"
+            user, ADMINS not in user.groups, f"{user.name} (asked by {caller.record or caller.user.name})"
         )
 
     async def why(self, user: UserInfo, attributes: Attributes, *, local: bool = False) -> str:

@@ -2,7 +2,7 @@
 
 Tokens are JSON Web Tokens with the claims that Kubernetes uses; ``token_keys`` describes their signatures. Deleting a
 service account invalidates its tokens. Deleting the pod, node or Secret that a token is bound to invalidates that
-token.
+token. A pod's token also names the pod's node, but is not bound to the node.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ class ServiceAccountTokens:
         return f"{signed}.{base64url(key.sign(signed.encode()))}"
 
     async def _bound(self, namespace: str, account: str, bound: Mapping[str, str]) -> dict[str, dict[str, str]]:
-        """Return the claim that names the object of a ``boundObjectRef``."""
+        """Return the claims that name the object of a ``boundObjectRef``, and the node of a pod."""
         claim, name = bound.get("kind", "").lower(), bound.get("name", "")
         kind, group = self._holders.get(claim), bound.get("apiVersion", "").rpartition("/")[0]
         if kind is None or kind.kind != bound["kind"] or group or check_path_segment(name):
@@ -122,7 +122,12 @@ class ServiceAccountTokens:
                 f'Operation cannot be fulfilled on {kind.kind} "{name}": the object with that name has a different uid'
             )
             raise ConflictError(Code.ABORTED, text, reason="Conflict", subject=ErrorSubject(kind.kind, name))
-        return {claim: {"name": name, "uid": holder.metadata.uid}}
+        claims = {claim: {"name": name, "uid": holder.metadata.uid}}
+        if claim == "pod" and (node_name := holder.spec.nodeName):
+            # The read of the pod has brought this replica up to date.
+            node = await self._store.get(self._holders["node"], "", node_name, serializable=True)
+            claims["node"] = {"name": node_name} | ({} if node is None else {"uid": node.message().metadata.uid})
+        return claims
 
     async def user_of(self, token: str, audiences: Sequence[str] = ()) -> tuple[UserInfo, list[str]]:
         """Verify a token. Return its user, and which of ``audiences`` (default: this API's) it is valid for.
@@ -144,6 +149,8 @@ class ServiceAccountTokens:
         own, extra = claims["kubernetes.io"], {"authentication.kubernetes.io/credential-id": (f"JTI={claims['jti']}",)}
         namespace, account = own["namespace"], own["serviceaccount"]
         bound = {claim: own[claim] for claim in self._holders if "uid" in own.get(claim, ())}
+        if "pod" in bound:
+            bound.pop("node", None)
         for kind, one in ((self._accounts, account), *((self._holders[claim], one) for claim, one in bound.items())):
             stored = await self._store.get(kind, namespace if kind.namespaced else "", one["name"])
             if stored is None or stored.message().metadata.uid != one["uid"]:
@@ -151,8 +158,10 @@ class ServiceAccountTokens:
         # The claim of a token that a Secret contains has no uid.
         if "secret" in own and "secret" not in bound and not await self._holds(namespace, own["secret"]["name"], token):
             raise unauthorized()
-        for claim in bound.keys() - {"secret"}:
-            extra |= {f"authentication.kubernetes.io/{claim}-{name}": (own[claim][name],) for name in ("name", "uid")}
+        for claim in ("pod", "node"):
+            extra |= {
+                f"authentication.kubernetes.io/{claim}-{key}": (text,) for key, text in own.get(claim, {}).items()
+            }
         return replace(user_named(claims["sub"]), uid=account["uid"], extra=extra), asked_for
 
     def has_own_issuer(self, token: str) -> bool:

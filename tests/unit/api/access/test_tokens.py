@@ -22,6 +22,7 @@ from controlplane.base.identity import member
 from controlplane.base.revocations import SIGNING_KEYS, Revocations
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd import rpc_pb2 as etcd
+from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1 import api_pb2 as pb
 from controlplane.pb.quarterdeck.v1.api_pb2_grpc import ResourcesStub
 from controlplane.transport.authorization import AuthorizationInterceptor
@@ -245,3 +246,18 @@ async def test_a_restore_revives_no_revoked_signing_key(tokens, algorithm) -> No
         for one in snapshot:
             await kv.put(etcd.PutRequest(key=one.key, value=one.value))
         assert await refused(tokens.user_of(stolen)) == "Unauthorized"
+
+
+async def test_a_pods_token_names_its_node_and_outlives_it(gate: Gate, tokens: ServiceAccountTokens) -> None:
+    node = await gate.cluster.create(Node(metadata={"name": "n1"}))
+    made = pod("p")
+    made.spec.serviceAccountName, made.spec.nodeName = "robot", "n1"
+    await gate.cluster.create(made)
+    spec = {"boundObjectRef": {"kind": "Pod", "name": "p"}}
+    before, _ = await tokens.issue("default", "robot", spec)
+    await gate.cluster.api.delete(pb.DeleteRequest(resource="nodes", name="n1"))
+    after, _ = await tokens.issue("default", "robot", spec)
+    for token, uid in ((before, (node.metadata.uid,)), (after, None)):
+        user, _ = await tokens.user_of(token)
+        assert user.extra["authentication.kubernetes.io/node-name"] == ("n1",)
+        assert user.extra.get("authentication.kubernetes.io/node-uid") == uid
