@@ -33,6 +33,7 @@ from controlplane.controllers.cluster.flow_schemas import FlowSchemas
 from controlplane.controllers.indexes import add_leader_indexes
 from controlplane.controllers.manager import ControllerFactory, ControllerManager
 from controlplane.controllers.network.api_service import ApiServiceController
+from controlplane.controllers.network.service_cidr import DefaultServiceCidr
 from controlplane.controllers.nodes.agent_status import AgentStatus
 from controlplane.controllers.nodes.kubelet_lifecycle import KubeletLifecycle
 from controlplane.controllers.nodes.node_ipam import NodeIpam
@@ -127,6 +128,7 @@ def leader_controllers(
             lambda env: ApiServiceController(
                 env, replicas.find, service_cidr=service_cidr, ports=ports, tls=tls, hosts=replicas.hosts
             ),
+            lambda env: DefaultServiceCidr(env, service_cidr),
             FlowSchemas,
             *more,
         ),

@@ -2,5 +2,6 @@
 form.
 
 ``load_balancer`` publishes the addresses of nodes, and ``api_service`` those of the replicas.
-``endpointslice_mirroring`` creates slices from Endpoints that users write.
+``endpointslice_mirroring`` creates slices from Endpoints that users write. ``service_cidr`` publishes the range of
+Service addresses.
 """

@@ -14,12 +14,14 @@ from controlplane.client.shared import SharedInformers
 from controlplane.controllers.manager import ControllerManager
 from controlplane.controllers.network.api_service import ApiReplica, ApiServiceController
 from controlplane.controllers.network.endpointslice import EndpointSliceController
+from controlplane.controllers.network.service_cidr import DefaultServiceCidr
 from controlplane.kube.api_service import replica_hosts
-from controlplane.kube.encoding.messages import as_message
+from controlplane.kube.encoding.messages import as_message, as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.pb.k8s.networking_v1_pb2 import ServiceCIDR
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.proxy.table import Frontend, ServiceTable
 from tests.fakes.world import RecordedEvents
@@ -42,6 +44,7 @@ class Leader:
             self.caches,
             [
                 EndpointSliceController,
+                lambda env: DefaultServiceCidr(env, "127.96.0.0/16"),
                 lambda env: ApiServiceController(env, self.find, service_cidr="127.96.0.0/16", ports=ports, tls=tls),
             ],
             events=self.events,
@@ -207,3 +210,21 @@ async def test_where_low_ports_need_root_the_service_has_a_high_one() -> None:
 async def test_without_tls_the_port_is_named_http() -> None:
     async with leader(kubernetes(), tls=False) as r:
         assert ((await r.service()).spec.ports[0].name, len(await r.endpoints())) == ("http", 3)
+
+
+async def test_the_default_service_cidr_is_ready_and_returns_after_its_deletion() -> None:
+    row = info_of(ServiceCIDR).as_type
+    async with leader() as r:
+        for _ in range(2):
+            found = as_message(await r.client.get(row, "kubernetes"), ServiceCIDR)
+            assert found.spec.cidrs == ["127.96.0.0/16"]
+            assert [(one.type, one.status) for one in found.status.conditions] == [("Ready", "True")]
+            await r.client.delete(row, "kubernetes")
+            await r.live(0.5)
+
+
+async def test_a_default_service_cidr_with_another_range_is_kept_and_not_ready() -> None:
+    other = ServiceCIDR(metadata={"name": "kubernetes"}, spec={"cidrs": ["10.0.0.0/24"]})
+    async with leader(as_unstructured(other, "networking.k8s.io/v1")) as r:
+        found = as_message(await r.client.get(info_of(ServiceCIDR).as_type, "kubernetes"), ServiceCIDR)
+        assert (found.spec, list(found.status.conditions)) == (other.spec, [])
