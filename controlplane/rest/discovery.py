@@ -5,6 +5,8 @@ Clients can request it for each group and version, or for all of them at once ("
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import platform
 from collections.abc import Iterable, Sequence
@@ -144,6 +146,8 @@ def resources(kinds: ServedKinds, api_version: str) -> dict[str, Any]:
             row["shortNames"] = list(kind.short_names)
         if kind.categories:
             row["categories"] = list(kind.categories)
+        if "watch" in verbs_of_kind:  # the other kinds are not stored
+            row["storageVersionHash"] = _storage_version_hash(kind)
         found.append(row)
         for name, of, taken, verbs in subresources(kind):
             group, version = _split(of)
@@ -158,6 +162,13 @@ def resources(kinds: ServedKinds, api_version: str) -> dict[str, Any]:
                 }
             )
     return {"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": api_version, "resources": found}
+
+
+def _storage_version_hash(kind: Kind) -> str:
+    """A value that changes with the version in which new objects are stored. Storage migrators watch it."""
+    stored = kind.stored_kind or kind
+    name = "/".join((*_split(stored.stored_version or stored.api_version), stored.kind))
+    return base64.b64encode(hashlib.sha256(name.encode()).digest()[:8]).decode()
 
 
 def aggregated(kinds: ServedKinds, extensions: Sequence[ExtensionApi] = (), *, core: bool) -> bytes:

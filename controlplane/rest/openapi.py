@@ -19,7 +19,7 @@ from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
 from controlplane.base.encoding import varint
 from controlplane.base.limits import MIB
-from controlplane.kube.encoding.schema import REFERENCE, definition, kubernetes_version, published_kinds
+from controlplane.kube.encoding.schema import REFERENCE, custom, definition, kubernetes_version, published_kinds
 from controlplane.pb.k8s import openapi_v2_pb2 as v2
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 from controlplane.rest import openapi_v2
@@ -29,7 +29,7 @@ from controlplane.rest.parameters import PATCH_TYPES
 __all__ = ["V2_CONTENT_TYPE", "digest", "document", "document_text", "index", "schemas", "v2_document"]
 
 #: Increase this whenever the form of the documents changes.
-_EDITION: Final = "5"
+_EDITION: Final = "6"
 _KIND_KEY: Final = "x-kubernetes-group-version-kind"
 _PARAMETERS: Final = ("fieldValidation", "dryRun")
 _DEFINITIONS_TAG: Final = varint(v2.Document.DEFINITIONS_FIELD_NUMBER << 3 | 2)
@@ -77,12 +77,13 @@ def document(kinds: ServedKinds, path: str) -> dict[str, Any] | None:
     found = next((one for one in group_versions(kinds) if _path(one) == path), None)
     if found is None:
         return None
-    paths = {_object_path(kind): {"patch": _v3_patch(kind)} for kind, _ in rows(kinds, found)}
+    served = [kind for kind, _ in rows(kinds, found)]
+    paths = {_object_path(kind): {"patch": _v3_patch(kind)} for kind in served}
     return {
         "openapi": "3.0.0",
         "info": {"title": "Quarterdeck", "version": found.rpartition("/")[2]},
         "paths": paths,
-        "components": {"schemas": schemas(found, kinds)},
+        "components": {"schemas": schemas(found, served)},
     }
 
 
@@ -140,7 +141,10 @@ def _custom_piece(kind: Kind, protobuf: bool) -> bytes:
     key = (_name(kind), _schema_digest(kind), protobuf)
     piece = _custom_pieces.get(key)
     if piece is None:
-        piece = _piece(_name(kind), _custom(kind), protobuf)
+        node = _custom(kind)
+        if node.get("x-kubernetes-preserve-unknown-fields"):  # version 2 can only say that it is an object
+            node = {"type": "object", _KIND_KEY: node[_KIND_KEY]}
+        piece = _piece(_name(kind), node, protobuf)
         _custom_pieces.keep(key, piece, len(piece))
     return piece
 
@@ -211,6 +215,12 @@ def _name(kind: Kind) -> str:
 def _custom(kind: Kind) -> dict[str, Any]:
     schema = kind.schema() if kind.schema is not None else None
     node = schema.node if schema is not None else {"x-kubernetes-preserve-unknown-fields": True}
+    if "properties" in node:  # as in Kubernetes, a definition cannot describe these two fields differently
+        standard = custom({}).node["properties"]
+        node = {
+            **node,
+            "properties": {**node["properties"], **{name: standard[name] for name in ("apiVersion", "kind")}},
+        }
     return {"type": "object", **node, _KIND_KEY: [_names(kind)]}
 
 

@@ -160,7 +160,7 @@ class ObjectTexts:
             "kind": TABLE,
             "apiVersion": form.api_version,
             "metadata": meta,
-            "columnDefinitions": tables.definitions(kind) if headed else [],
+            "columnDefinitions": tables.definitions(kind) if headed else None,
         }
         return _closed(head, "rows", rows)
 

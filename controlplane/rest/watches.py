@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from controlplane.api.registry import Kind
@@ -56,16 +57,17 @@ class EventWriter:
             if (text := event.encodings.get(self._format)) is not None:
                 texts.append(text)
             elif event.object is not None:
-                texts.append(self._written(api_pb2.WatchEvent.Type.Name(event.type), await self._object(event.object)))
+                text = await self._object(event.object, self._form)
+                texts.append(self._written(api_pb2.WatchEvent.Type.Name(event.type), text))
                 if self._format:
                     event.encodings[self._format] = texts[-1]
             elif self._bookmarks:
                 texts.append(self._written("BOOKMARK", await self._bookmark(event.revision)))
         return (b"".join(texts),) if self._framed else texts
 
-    async def _object(self, stored: Stored) -> bytes:
+    async def _object(self, stored: Stored, form: ResponseForm) -> bytes:
         headed, self._headed = self._headed, False
-        return await self._texts.one(self._form, stored, headed=headed)
+        return await self._texts.one(form, stored, headed=headed)
 
     async def _bookmark(self, revision: int) -> bytes:
         annotations, self._is_list = _INITIAL_EVENTS_END if self._is_list else {}, False
@@ -73,7 +75,10 @@ class EventWriter:
             obj = self._kind.new_object()
             obj.metadata.annotations.update(annotations)
             obj.metadata.resourceVersion = str(revision)
-            return await self._object(Stored.of(self._kind, obj))
+            # The end of the initial objects must be visible even in a Table whose rows have no objects.
+            is_hidden = annotations and self._form.include == "None"
+            form = replace(self._form, include="Metadata") if is_hidden else self._form
+            return await self._object(Stored.of(self._kind, obj), form)
         meta: dict[str, Any] = {"resourceVersion": str(revision)}
         if annotations:
             meta["annotations"] = annotations

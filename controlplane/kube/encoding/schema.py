@@ -160,7 +160,7 @@ def _object_properties(node: Mapping[str, Any]) -> dict[str, Any]:
     The schema of a custom kind does not define these fields, but it can restrict the object's name.
     """
     own, every = node.get("properties", {}), definition(_SMALL_KIND)["properties"]
-    meta = every["metadata"]
+    meta = {**every["metadata"], "description": "Standard object's metadata."}
     if "default" in own.get("metadata", {}):
         meta = {**meta, "default": own["metadata"]["default"]}
     if narrowed := own.get("metadata", {}).get("properties"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from typing import Any
 
 import pytest
@@ -13,7 +14,8 @@ from controlplane.api.registry import Kind
 from controlplane.kube.encoding.schema import REFERENCE, custom
 from controlplane.pb.k8s.openapi_v2_pb2 import Document
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from controlplane.rest.openapi import _references, digest, document, document_text, schemas, v2_document
+from controlplane.rest.discovery import resources
+from controlplane.rest.openapi import _references, digest, document, document_text, index, schemas, v2_document
 from tests.unit.rest.server_support import Site
 from tests.wire_format import duplicates
 
@@ -119,3 +121,37 @@ async def test_kubectl_before_1_27_reads_the_fields_and_the_parameters_of_a_patc
     containers = {one.name: one.value for one in spec.properties.additional_properties}["containers"]
     assert (spec.required, containers.type.value) == (["containers"], ["array"])
     assert {one.name: one.value.yaml for one in containers.vendor_extension}["x-kubernetes-patch-merge-key"] == '"name"'
+
+
+def test_a_custom_kind_has_the_standard_descriptions_of_its_common_fields() -> None:
+    schema = custom({"type": "object", "properties": {"apiVersion": {"type": "string"}}})
+    found = schemas("example.org/v1", [dataclasses.replace(tab(), schema=lambda: schema)])["org.example.v1.Tab"]
+    assert found["properties"]["metadata"]["description"].startswith("Standard object's metadata")
+    assert found["properties"]["apiVersion"]["description"].startswith("APIVersion defines")
+
+
+def test_version_2_describes_a_kind_with_unknown_fields_as_any_object() -> None:
+    schema = custom({"type": "object", "x-kubernetes-preserve-unknown-fields": True, "required": ["spec"]})
+    found = v2_definitions(dataclasses.replace(tab(), schema=lambda: schema))["org.example.v1.Tab"]
+    assert found.keys() == {"type", "x-kubernetes-group-version-kind"}
+
+
+def test_no_document_has_an_empty_collection_that_go_clients_would_drop() -> None:
+    """Regression: the groups of reviews had no schemas, so `kubectl explain tokenreviews` failed too."""
+    kinds = ServedKinds()
+    for path in index(kinds)["paths"]:
+        text = json.dumps(document(kinds, path))
+        assert set(re.findall(r'"([^" ]+)": (?:\{\}|\[\])', text)) == {"schema"}, path
+
+
+def test_the_storage_version_hash_follows_the_stored_version() -> None:
+    kinds = ServedKinds()
+    kinds.set_custom([tab(), dataclasses.replace(tab(), api_version="example.org/v2")])
+
+    def hashes(api_version: str) -> dict[str, str | None]:
+        return {row["name"]: row.get("storageVersionHash") for row in resources(kinds, api_version)["resources"]}
+
+    core = hashes("v1")
+    assert (core["pods"], core["pods/status"], core["bindings"]) == ("xPOwRZ+Yhw8=", None, None)
+    assert hashes("events.k8s.io/v1")["events"] == core["events"]
+    assert hashes("example.org/v2") == hashes("example.org/v1")
