@@ -3,7 +3,7 @@
 Paths, JSON and errors are those of etcd's own gateway (etcd documentation, "gRPC gateway"; grpc-gateway's runtime). A
 request is ``POST /v3/...`` with a JSON body. Field names are those of the protocol, bytes are base64, and 64-bit
 numbers are strings. A stream sends one line ``{"result": ...}`` for each message. An error is ``{"error", "message",
-"code"}``.
+"code"}``. A stream also accepts a WebSocket, which carries one JSON document in each message.
 
 The gateway calls the handlers of the gRPC services in this process, with the same interceptors as on the gRPC port:
 metrics, errors, permissions.
@@ -18,10 +18,11 @@ import asyncio
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import grpc
-from aiohttp import web
+from aiohttp import WSMsgType, web
 from google.protobuf import descriptor_pool, json_format
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
@@ -144,13 +145,20 @@ class Gateway:
 
     def routes(self) -> list[web.RouteDef]:
         """The routes for the HTTP server."""
-        return [web.post(path, self._handler(_method(method))) for path, method in ROUTES.items() if _known(method)]
+        methods = {path: _method(method) for path, method in ROUTES.items() if _known(method)}
+        return [
+            web.route(verb, path, self._handler(method))
+            for path, method in methods.items()
+            for verb in (("POST", "GET") if method.server_streaming else ("POST",))
+        ]
 
     def _handler(self, method: MethodDescriptor) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         name = f"/{method.containing_service.full_name}/{method.name}"
         request_type: type[Message] = GetMessageClass(method.input_type)
 
         async def handle(request: web.Request) -> web.StreamResponse:
+            if request.method != "POST" and "Upgrade" not in request.headers:
+                return web.Response(status=405, headers={"Allow": "POST"}, text="use POST, or open a WebSocket\n")
             try:
                 auth = self._authenticate(request)
             except PermissionError as error:
@@ -165,7 +173,8 @@ class Gateway:
                 return _failure(Code.RESOURCE_EXHAUSTED, f"this gateway already has {_STREAMS_MAX} open streams")
             self._streams += 1
             try:
-                return await _stream(handler, request, request_type, context, many=method.client_streaming)
+                serve = _stream if request.method == "POST" else _websocket
+                return await serve(handler, request, request_type, context, many=method.client_streaming)
             finally:
                 self._streams -= 1
 
@@ -263,7 +272,7 @@ async def _stream(
     context.writer = write
     try:
         if many:
-            await _with_requests(handler.stream_stream, request, message_type, context)
+            await _with_requests(handler.stream_stream, _documents(request.content), message_type, context)
         else:
             await handler.unary_stream(_parse(await _read(request), message_type), context)
     except _BadJsonError as error:
@@ -279,17 +288,45 @@ async def _stream(
     return response
 
 
+async def _websocket(
+    handler: Any, request: web.Request, message_type: type[Message], context: LocalContext, *, many: bool
+) -> web.StreamResponse:
+    socket = web.WebSocketResponse(compress=False, max_msg_size=BODY_BYTES_MAX)
+    await socket.prepare(request)
+
+    async def texts() -> AsyncIterator[str]:
+        while (message := await socket.receive()).type in (WSMsgType.TEXT, WSMsgType.BINARY):
+            yield message.data
+        raise ConnectionResetError("the client has closed the WebSocket")
+
+    async def call(messages: AsyncIterator[Message], context: LocalContext) -> None:
+        await (
+            handler.stream_stream(messages, context) if many else handler.unary_stream(await anext(messages), context)
+        )
+        await socket.close()
+
+    context.writer = lambda message: socket.send_json({"result": _plain(message)})
+    with suppress(ConnectionError):
+        try:
+            await _with_requests(call, texts(), message_type, context)
+        except _BadJsonError as error:
+            await socket.send_json(_stream_error(Code.INVALID_ARGUMENT, str(error)))
+        except grpc.aio.AbortError:
+            await socket.send_json(_stream_error(_code(context), context.message))
+    return socket
+
+
 async def _with_requests(
     call: Callable[[AsyncIterator[Message], LocalContext], Coroutine[Any, Any, None]],
-    request: web.Request,
+    texts: AsyncIterator[str],
     message_type: type[Message],
     context: LocalContext,
 ) -> None:
-    """Run a handler on the messages in the body. An error in the body ends the call."""
+    """Run a handler on the JSON messages of a client. An invalid message ends the call."""
     messages: asyncio.Queue[Message | None] = asyncio.Queue(_QUEUED_MAX)
 
     async def feed() -> None:
-        async for text in _documents(request.content):
+        async for text in texts:
             await messages.put(_parse(text, message_type))
         await messages.put(None)
 
@@ -347,14 +384,18 @@ async def _end(response: web.StreamResponse, code: Code, message: str) -> web.St
     as the last line."""
     if not response.prepared:
         return _failure(code, message)
-    status = _HTTP_STATUS.get(code, 500)
-    error = {"grpc_code": int(code), "http_code": status, "message": message, "http_status": _REASONS.get(status, "")}
     try:
-        await response.write(json.dumps({"error": error}, separators=(",", ":")).encode() + b"\n")
+        await response.write(json.dumps(_stream_error(code, message), separators=(",", ":")).encode() + b"\n")
         await response.write_eof()
     except ConnectionError:
-        _log.debug("event=stream_gone status=%d", status)
+        _log.debug("event=stream_gone code=%d", code)
     return response
+
+
+def _stream_error(code: Code, message: str) -> dict[str, Any]:
+    status = _HTTP_STATUS.get(code, 500)
+    error = {"grpc_code": int(code), "http_code": status, "message": message, "http_status": _REASONS.get(status, "")}
+    return {"error": error}
 
 
 _REASONS: Final = {

@@ -239,3 +239,31 @@ async def test_every_route_that_is_in_the_protocol_is_served(site: Site) -> None
             assert response.status in (404, 405)  # 404 means a service that this build does not have
     async with site.http.get(site.url("/v3/kv/range")) as response:
         assert response.status == 405
+
+
+async def test_a_watch_over_a_websocket_gets_events_and_errors(site: Site) -> None:
+    async with site.http.ws_connect(site.url("/v3/watch")) as socket:
+        await socket.send_json({"create_request": {"key": b64("k")}})
+        assert (await socket.receive_json())["result"]["created"]
+        async with site.http.post(site.url("/v3/kv/put"), json={"key": b64("k")}):
+            assert (await socket.receive_json())["result"]["events"][0]["kv"]["key"] == b64("k")
+        await socket.send_str("{")
+        assert [message.json()["error"]["http_code"] async for message in socket] == [400]
+    async with site.http.get(site.url("/v3/watch")) as answer:
+        assert answer.status == 405
+
+
+async def test_closing_a_websocket_ends_its_watch(site: Site) -> None:
+    async with site.http.ws_connect(site.url("/v3/watch")) as socket:
+        await socket.send_json({"create_request": {"key": b64("k")}})
+        await socket.receive_json()
+        assert WATCH_STREAMS.count == 1
+    async with asyncio.timeout(30):
+        while WATCH_STREAMS.count:  # noqa: ASYNC110 - no event signals this
+            await asyncio.sleep(0.001)
+
+
+async def test_a_websocket_needs_a_certificate_too() -> None:
+    async with Site(required_certificate) as site:
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="401"):
+            await site.http.ws_connect(site.url("/v3/watch"))
