@@ -34,7 +34,7 @@ from prometheus_client.core import GaugeMetricFamily
 from controlplane.base.exposition import SharedRendering, merged, metrics_text
 from controlplane.base.identity import ADMINS, MEMBERS, METRICS_READERS
 from controlplane.base.listener import bind_http
-from controlplane.base.options import split_address
+from controlplane.base.options import parse_timeout_s, split_address
 from controlplane.base.paced_port import PacedPort
 from controlplane.base.paced_transport import PACED, PacedTransport
 from controlplane.base.process import KUBERNETES, Check, CheckOutcomes, version
@@ -68,6 +68,8 @@ _HIDDEN = b"# Series with a namespace are omitted: they need the certificate tha
 
 #: Default ports. Clients may include them in Origin and omit them in Host.
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+#: Headers that reveal a browser's WebSocket handshake even if the user has changed the User-Agent.
+_OF_BROWSERS = ("Accept-Language", "Pragma", "Sec-Fetch-Mode")
 
 
 class _BuildInfo:
@@ -235,13 +237,12 @@ class ObservabilityServer:
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         """Let a pipelined request wait for its turn, and refuse requests from web pages of other sites. A browser lets
-        any page send requests to this port, and names the page's site in the Origin header. Other programs do not send
-        this header."""
+        any page send requests to this port, and names the page's site in the Origin header."""
         transport: object = request.transport
         if isinstance(transport, PacedTransport) and (turn := transport.next_request()) is not None:
             await turn
         origin = request.headers.get("Origin")
-        if origin is None or _is_our_own(origin, request):
+        if origin is None or _is_our_own(origin, request) or _is_websocket_library(request):
             return await handler(request)
         if request.secure and _is_on_loopback(origin) and self._serves_pages(request):
             return await handler(request)
@@ -255,7 +256,8 @@ class ObservabilityServer:
         text = await metrics_text(self._registry)
         return merged(text, more) if more else text
 
-    async def _version(self, _request: web.Request) -> web.Response:
+    async def _version(self, request: web.Request) -> web.Response:
+        _check_timeout(request)
         return json_response(
             {
                 "gitVersion": f"v{version()}",
@@ -277,6 +279,7 @@ class ObservabilityServer:
         self, path: str, checks: Mapping[str, Check]
     ) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
         async def handle(request: web.Request) -> web.StreamResponse:
+            _check_timeout(request)
             chosen = dict(checks)
             alone = request.match_info.get("check")
             if alone is not None:
@@ -342,6 +345,23 @@ def json_response(value: Any, *, status: int = 200) -> web.Response:
     """Return a response with a JSON value. The content type has no charset, because Go clients compare the whole
     header."""
     return web.Response(body=json.dumps(value).encode(), status=status, headers={"Content-Type": "application/json"})
+
+
+def _is_websocket_library(request: web.Request) -> bool:
+    """Whether a request is a WebSocket handshake that no browser has sent. Some libraries must invent an Origin.
+
+    A page cannot add Upgrade to another request, and cannot remove any header that its browser adds to a handshake.
+    """
+    headers = request.headers
+    is_browser = headers.get("User-Agent", "").startswith("Mozilla/") or any(name in headers for name in _OF_BROWSERS)
+    return request.method == "GET" and headers.get("Upgrade", "").lower() == "websocket" and not is_browser
+
+
+def _check_timeout(request: web.Request) -> None:
+    try:
+        parse_timeout_s(request.query.get("timeout", ""))
+    except ValueError as error:
+        raise web.HTTPBadRequest(text=f"{error}\n") from error
 
 
 def _is_on_loopback(origin: str) -> bool:

@@ -5,9 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from controlplane.base.errors import ConfigError
+
+_TIMEOUT_CHARS_MAX = 400
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -48,6 +51,19 @@ def parse_duration_s(text: str) -> float:
     if (total_ns := _sum_ns(text, _GO_UNITS_NS)) is None:
         raise ValueError(f"{text[:40]!r} is not a duration such as 30s or 1m30s")
     return total_ns / 10**9
+
+
+@lru_cache(maxsize=64)  # clients repeat a few values; a text that is refused is not kept
+def parse_timeout_s(text: str) -> float | None:
+    """Parse the parameter ``timeout`` of a URL. Returns None unless it is positive. Raises ValueError."""
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
+    try:
+        seconds = parse_duration_s(unsigned if len(text) <= _TIMEOUT_CHARS_MAX else "") if text else 0
+    except ValueError as error:
+        raise ValueError(
+            f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s"
+        ) from error
+    return seconds if seconds and not text.startswith("-") else None
 
 
 def parse_seconds(value: str | float, unit_s: float = 1) -> float:

@@ -52,7 +52,7 @@ class HttpFlow:
         """Wait until a request may start. Its body is not read before.
 
         Raises:
-            ApiError: TooManyRequests.
+            ApiError: TooManyRequests, or the parameter ``timeout`` is invalid.
         """
         traced, query = request[REQUEST], request.query
         user = _UNCHECKED if self._access is None else await self._access.flow_user(traced)
@@ -66,6 +66,7 @@ class HttpFlow:
         is_long = operation.subresource in _LONG_RUNNING or (
             operation.url.startswith("/v3") and "/kv/" not in operation.url
         )
+        timeout_s = None if is_long or operation.verb == "watch" else parameters.timeout_s(request)
         size_bytes = (request.content_length or _UNKNOWN_BODY_BYTES) if request.body_exists and not is_long else 0
         request_class = self._control.classify(
             user, operation, is_list=operation.url.endswith("/kv/range"), variant=variant
@@ -79,7 +80,7 @@ class HttpFlow:
         traced.ticket = self._control.start_now(request_class, size_bytes)
         if traced.ticket is None:
             traced.begin_step("queue")
-            traced.ticket = await self._control.wait(request_class, size_bytes, parameters.timeout_s(request))
+            traced.ticket = await self._control.wait(request_class, size_bytes, timeout_s)
             traced.restart_deadline()
             traced.begin_step("authentication")
         if is_long:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Any, Final
 
 from aiohttp import web
@@ -15,7 +14,7 @@ from controlplane.api.registry import Kind, KindTable
 from controlplane.api.request import Request
 from controlplane.api.stored.selectors import required_value
 from controlplane.base.errors import Code
-from controlplane.base.options import parse_duration_s
+from controlplane.base.options import parse_timeout_s
 from controlplane.kube.errors import ApiError, ErrorSubject, bad_request
 from controlplane.kube.users import Attributes
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -51,9 +50,8 @@ PATCH_TYPES: Final = {
 }
 _EMPTY_NAMESPACE: Final = re.compile(r"^(/api/v1/|/apis/[^/]+/[^/]+/)namespaces//")
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}")
-#: Maximum length of a request id that a client chooses, and of its timeout.
+#: Maximum length of a request id that a client chooses.
 _ID_MAX: Final = 64
-_DURATION_MAX: Final = 400
 _VERBS_OF_ONE: Final = {"GET": "get", "HEAD": "get", "POST": "create", "PUT": "update"}
 _VERBS_OF_MANY: Final = {"GET": "list", "POST": "create", "DELETE": "deletecollection"}
 
@@ -181,20 +179,10 @@ def number(request: web.Request, name: str) -> int | None:
 
 def timeout_s(request: web.Request) -> float | None:
     """The time limit that the client has set with a duration such as ``timeout=1m30s``, or None."""
-    text = request.query.get("timeout")
-    return _duration_s(text) if text else None
-
-
-@lru_cache(maxsize=64)  # clients repeat a few values; a text that is refused is not kept
-def _duration_s(text: str) -> float | None:
-    unsigned = text[1:] if text.startswith(("+", "-")) else text
     try:
-        seconds = parse_duration_s(unsigned if len(text) <= _DURATION_MAX else "")
+        return parse_timeout_s(request.query.get("timeout", ""))
     except ValueError as error:
-        raise bad_request(
-            f"invalid timeout specified in the request URL: {text[:64]!r} is not a duration such as 30s"
-        ) from error
-    return seconds if seconds and not text.startswith("-") else None
+        raise bad_request(str(error)) from error
 
 
 # -- the headers ------------------------------------------------------------------------------------------------------

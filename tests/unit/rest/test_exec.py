@@ -126,3 +126,19 @@ async def test_a_command_that_has_ended_is_no_failure_when_its_call_breaks_off(s
     Core"."""
     _, result = await site.run(f"p/exec?command=exit-then-break&{OUTPUTS}")
     assert result["details"]["causes"] == [{"reason": "ExitCode", "message": "3"}]
+
+
+async def test_a_websocket_library_may_send_an_origin(site: Site) -> None:
+    url = site.url("p/exec?command=exit&command=0&stderr=1")
+    async with site.http.ws_connect(url, protocols=["channel.k8s.io"], origin="http://localhost") as socket:
+        assert [message.data async for message in socket] == [b"\x02err"]
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"User-Agent": "Mozilla/5.0"}, {"Pragma": "no-cache"}, {"Accept-Language": "en"}, {"Sec-Fetch-Mode": "websocket"}],
+)
+async def test_a_web_page_may_not_open_a_websocket(site: Site, headers: dict[str, str]) -> None:
+    url = site.url("p/exec?command=exit&command=0&stderr=1")
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+        await site.http.ws_connect(url, protocols=[V4], origin="http://localhost", headers=headers)
