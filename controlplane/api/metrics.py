@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 from functools import lru_cache
 from typing import Final
@@ -24,6 +25,7 @@ __all__ = [
     "WATCH_EVENTS",
     "WEBHOOK_FAILURES_IGNORED",
     "WEBHOOK_SECONDS",
+    "code_after",
     "count_request",
     "forget_resources",
     "http_code",
@@ -34,6 +36,8 @@ __all__ = [
 ]
 
 COMPONENT: Final = "apiserver"
+#: Clients choose the duration of these requests, so it is not recorded.
+_LONG_RUNNING: Final = ("WATCH", "CONNECT")
 _LABELS: Final = ("verb", "group", "version", "resource", "subresource", "scope", "component")
 
 REQUESTS: Final = LabeledCounter(
@@ -92,8 +96,18 @@ def http_code_of(error: StatusError) -> int:
     return chosen or _HTTP.get(error.code, 500)
 
 
+def code_after(error: BaseException, *, is_stream: bool = False) -> int:
+    """Return the code of a request that an exception has ended. A disconnect is the normal end of a stream."""
+    if isinstance(error, (asyncio.CancelledError, ConnectionError)):
+        return 200 if is_stream else 499
+    return http_code_of(error) if isinstance(error, StatusError) else 500
+
+
 def count_request(labels: tuple[str, ...], dry_run: str, code: int, took_s: float) -> None:
     """Record a finished request with its HTTP code. ``labels`` come from :func:`labels_of`."""
+    if labels[0] in _LONG_RUNNING:
+        REQUESTS.labels(*labels, dry_run, str(code)).value += 1
+        return
     requests, seconds, sli_seconds = _series(labels, dry_run, code)
     requests.value += 1
     seconds.observe(took_s)

@@ -149,6 +149,11 @@ class Request:
         """
         return self._deadline_s - self._clock.monotonic()
 
+    @property
+    def served_s(self) -> float:
+        """The duration of the finished steps, without the waits for flow control and for the client's body."""
+        return self._step_began_s - self._began_s - self.steps.get("queue", 0.0) - self.steps.get("body", 0.0)
+
     def restart_deadline(self) -> None:
         """Set the deadline to ``REQUEST_S_MAX`` from now.
 
@@ -188,8 +193,7 @@ class Request:
     def end(self, code: int | None) -> None:
         """End the request, and log it if it was slow, unless it only waited for flow control.
 
-        ``code`` is the HTTP status of the answer. It is None if the client has disconnected, or if the request has
-        failed unexpectedly.
+        ``code`` is the HTTP status of the answer. It is 499 if the client has disconnected, and None if it is unknown.
         """
         self.leave_flow_control()
         self.begin_step("")

@@ -177,14 +177,9 @@ class ResourceService:
         """
         call, access = self._calls[name], self._api.access
         path = call.path
-        kind = self._kind_of(message, call.resource)
         asked = self._asked(request, path, message)
         if not request.operation.verb:
-            request.operation = _operation(name, call, kind, message)
-        labels = metrics.labels_of(call.verb, _subresource(call, message), kind, one=call.one)
-        dry_run = "All" if hasattr(message, "options") and message.options.dry_run else ""
-        begin_s = self._clock.monotonic()
-        code = 500
+            request.operation = _operation(name, call, self._kind_of(message, call.resource), message)
         inflight = metrics.inflight(writes=call.writes)
         inflight.value += 1
         try:
@@ -203,15 +198,10 @@ class ResourceService:
                     request.answers_with(answer.size_bytes)
                     if reads_peers(request.identity, message):
                         answer = reduced_list(await answer.serialized())
-            code = 200
             return answer
-        except StatusError as error:
-            code = metrics.http_code_of(error)
-            raise
         finally:
             inflight.value -= 1
             request.begin_step("answer")
-            metrics.count_request(labels, dry_run, code, self._clock.monotonic() - begin_s)
 
     def _date_automatic_retry(self, options: api_pb2.WriteOptions, request: Request) -> None:
         """Set ``born_index`` for a retry by gRPC's retry policy, which repeats the bytes of the first attempt. With the
@@ -339,22 +329,22 @@ class ResourceService:
     def _unary(self, name: str, message_type: type[Message]) -> Any:
         async def handle(message: Any, context: _Context) -> Message | Stored | ObjectEvent | bytes:
             request = self._request_of(context)
-            code = None
-            try:
-                with _rich_errors():
-                    call = self._calls[name]
-                    await self._enter(
-                        request, _operation(name, call, self._kind_of(message, call.resource), message), message
-                    )
+            call, code = self._calls[name], 200
+            kind = self._kind_of(message, call.resource)
+            with _rich_errors():
+                try:
+                    await self._enter(request, _operation(name, call, kind, message), message)
                     answer = await self.answer(name, message, request, context)
-                code = 200
-                return await answer.serialized() if isinstance(answer, Page) else answer
-            except StatusError as error:
-                code = metrics.http_code_of(error)
-                raise
-            finally:
-                request.keep_list_until_sent(context)
-                request.end(code)
+                    return await answer.serialized() if isinstance(answer, Page) else answer
+                except BaseException as error:
+                    code = metrics.code_after(error)
+                    raise
+                finally:
+                    request.keep_list_until_sent(context)
+                    request.end(code)
+                    labels = metrics.labels_of(call.verb, _subresource(call, message), kind, one=call.one)
+                    dry_run = "All" if hasattr(message, "options") and message.options.dry_run else ""
+                    metrics.count_request(labels, dry_run, code, request.served_s)
 
         return grpc.unary_unary_rpc_method_handler(
             handle, request_deserializer=message_type.FromString, response_serializer=_as_bytes
@@ -362,17 +352,23 @@ class ResourceService:
 
     def _streaming(self, name: str, message_type: type[Message]) -> Any:
         async def handle(message: Any, context: _Context) -> None:
-            request = self._request_of(context)
-            try:
-                with _rich_errors():
+            request, code = self._request_of(context), 200
+            with _rich_errors():
+                try:
                     if name == "Watch" and (kind := self._kind_of(message)) is not None:
                         await self._enter(request, attributes_of(kind, "watch", message.namespace, ""), message)
                     else:
                         await self._enter(request, Attributes("post", url=f"/{SERVICE_NAMES[0]}/{name}"), None)
                         request.leave_flow_control()
                     await self.stream(name, message, request, _EventMessages(context) if name == "Watch" else context)
-            finally:
-                request.leave_flow_control()
+                except BaseException as error:
+                    code = metrics.code_after(error, is_stream=True)
+                    raise
+                finally:
+                    request.leave_flow_control()
+                    part = _POD_STREAMS.get(name, "")
+                    verb, kind = ("CONNECT", _PODS) if part else ("WATCH", self._kind_of(message))
+                    metrics.count_request(metrics.labels_of(verb, part, kind, one=bool(part)), "", code, 0.0)
 
         make = grpc.stream_stream_rpc_method_handler if name in _BOTH_WAYS else grpc.unary_stream_rpc_method_handler
         return make(handle, request_deserializer=message_type.FromString, response_serializer=_as_bytes)
@@ -398,6 +394,7 @@ class ResourceService:
 
 #: Calls in which the client also sends a stream.
 _BOTH_WAYS: Final = ("Exec", "Forward")
+_POD_STREAMS: Final = {"Logs": "log", "Exec": "exec", "Forward": "portforward"}
 
 
 def add_services(

@@ -6,7 +6,7 @@ applies the same checks, and converts the answer to JSON. ``controlplane.api`` v
 Start with ``server``, which has the routes, and ``objects``, which serves the requests for objects.
 
 - Requests: ``parameters``, ``options``, ``bodies``, ``deletion``, ``log_options``; their wait for a seat: ``flow``.
-- Answers: ``negotiation``, ``tables``, ``watches``, ``messages``, ``status``.
+- Answers: ``negotiation``, ``tables``, ``watches``, ``messages``, ``status``; their count: ``request_metrics``.
 - Descriptions of the API: ``discovery``, ``openapi``, ``openapi_v2``, ``issuer``.
 - Special resources: ``scale``, ``special_writes``, ``reviews``, ``usage``.
 - Streams to containers: ``exec``, ``forward``, ``upgrade``, ``spdy``, ``kubelets``, ``kubelet_streams``.

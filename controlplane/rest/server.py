@@ -51,6 +51,7 @@ from controlplane.rest.negotiation import WHOLE, form_of, in_wanted_format
 from controlplane.rest.objects import ObjectApi, warned
 from controlplane.rest.parameters import REQUEST, RequestTarget, target_of
 from controlplane.rest.proxy import Proxy, proxy_target
+from controlplane.rest.request_metrics import code_after, count_request
 from controlplane.transport.tls import DENIED, identity_in
 
 __all__ = ["Authenticate", "KubernetesApi"]
@@ -142,7 +143,7 @@ class KubernetesApi:
 
     @works_on(lambda said: f"{said['request'].method} {said['request'].path}")
     async def _answer(self, request: web.Request) -> web.StreamResponse:
-        code = None
+        code = 500
         try:
             response = await self._recorded(request, self._answer_plainly)
             await in_wanted_format(request, response)
@@ -151,8 +152,12 @@ class KubernetesApi:
             if code == 401:
                 DENIED.labels("nobody", SERVICE_NAMES[0]).inc()
             return response
+        except BaseException as error:
+            code = code_after(request, error)
+            raise
         finally:
             request[REQUEST].end(code)
+            count_request(request, self.kinds, code)
 
     async def _recorded(
         self, request: web.Request, answer: Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -227,6 +232,9 @@ class KubernetesApi:
             return await self._review(request, self._access, review)
         target = target_of(self.kinds, api_version, parts)
         is_known = target is not None if parts else discovery.serves(self.kinds, api_version)
+        # Every user may ask for a review, and clients try its older versions until the answer is not 404.
+        if not is_known and any(api_version.startswith(f"{kind.group}/") for kind in reviews.REVIEWS):
+            raise status.no_such_resource()
         if top == "apis" and self.refresh is not None and not is_known:
             await self._check_stranger(request)
             await self.refresh()

@@ -218,3 +218,25 @@ async def test_an_apply_or_update_creates_only_the_objects_that_the_caller_may_c
     await site.gate.let({"verbs": ["create"], "resourceNames": ["mine"], **leases}, "default", "creator")
     assert (await write("mine"), await write("other")) == (201, 403)
     assert await site.gate.cluster.names("leases", namespace="default") == ["mine"]
+
+
+async def test_impersonating_a_uid_or_an_extra_needs_its_own_permission(site: Site) -> None:
+    headers = {"Impersonate-User": "bob", "Impersonate-Uid": "7", "Impersonate-Extra-Example.org%2fTeam-Name": "a"}
+    for group, resource, name in (
+        ("", "users", "bob"),
+        ("authentication.k8s.io", "userextras/example.org/team-name", "a"),
+        ("authentication.k8s.io", "uids", "7"),
+    ):
+        _, refused = await site.ask("alice", "POST", WHO, {}, **headers)
+        assert f'cannot impersonate resource "{resource}"' in refused["message"]
+        rule = {"verbs": ["impersonate"], "apiGroups": [group], "resources": [resource], "resourceNames": [name]}
+        await site.gate.let(rule, "", name)
+    user = (await site.ask("alice", "POST", WHO, {}, **headers))[1]["status"]["userInfo"]
+    assert (user["username"], user["uid"], user["extra"]) == ("bob", "7", {"example.org/team-name": ["a"]})
+    assert (await site.ask("alice", "GET", PODS, Impersonate_Uid="7"))[0] == 400
+
+
+async def test_every_user_learns_that_an_old_version_of_a_review_is_not_served(site: Site) -> None:
+    """Clients try several versions, and continue only after 404."""
+    site.api.refresh = lambda: asyncio.sleep(0)
+    assert (await site.ask("alice", "POST", WHO.replace("/v1/", "/v1alpha1/"), {}))[0] == 404

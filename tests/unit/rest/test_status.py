@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
+
 from prometheus_client import REGISTRY
 
+from controlplane.api.metrics import REQUESTS
 from controlplane.pb.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.unit.api.support import Cluster
 from tests.unit.rest.server_support import MAPS, Site, config_map
@@ -41,3 +45,36 @@ async def test_a_full_range_of_service_addresses_is_a_server_error() -> None:
             service = {"metadata": {"name": f"s{number}"}, "spec": {"ports": [{"port": 80}]}}
             codes.add((await site.ask("POST", SERVICES, {"apiVersion": "v1", "kind": "Service", **service}))[0])
     assert codes == {201, 500}
+
+
+def requests() -> Counter[str]:
+    found: Counter[str] = Counter()
+    for sample in (sample for family in REQUESTS.collect() for sample in family.samples):
+        found["{verb} {resource}/{subresource} {code}".format(**sample.labels)] += int(sample.value)
+    return found
+
+
+async def test_every_request_counts_once_with_its_code() -> None:
+    async with Site() as site:
+        before = requests()
+        for body in (config_map("a"), config_map("b"), b"{"):
+            await site.ask("POST", MAPS, body)
+        await site.ask("DELETE", MAPS)
+        await site.ask("GET", f"{MAPS}/a/invented")
+        await site.ask("GET", "/api/v1/namespaces/default/pods/p/log")  # this replica has no agents
+        (await site.http.get(site.url("/api/v1/watch/configmaps"))).close()
+        async with asyncio.timeout(30):
+            while (requests() - before).total() < 7:  # noqa: ASYNC110 - no event signals the disconnect
+                await asyncio.sleep(0.001)
+    assert requests() - before == {
+        "POST configmaps/ 201": 2, "POST configmaps/ 400": 1, "DELETE configmaps/ 200": 1, "GET / 404": 1,
+        "CONNECT pods/log 501": 1, "WATCH configmaps/ 200": 1,
+    }  # fmt: skip
+
+
+async def test_an_invalid_timeout_is_refused_on_every_kind_of_path() -> None:
+    async with Site() as site:
+        for path in ("/version", "/readyz", "/apis", "/openapi/v3", MAPS):
+            for timeout, code in (("soon", 400), ("0s", 200), ("3m", 200)):
+                async with site.http.get(site.url(f"{path}?timeout={timeout}")) as answer:
+                    assert (answer.status, "invalid timeout" in await answer.text()) == (code, code == 400)
