@@ -109,6 +109,7 @@ class ObservabilityServer:
             accepts an Origin on loopback, because browsers open these applications through ``kubectl proxy``.
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
+        wrap_version: wraps the routes of ``/version``, for example in flow control.
         tls: context for clients that use TLS. None: such connections are closed.
         private_metrics: series with a namespace need the certificate of Prometheus, a replica or an administrator.
         outcomes: metrics that count the results of the checks.
@@ -127,6 +128,7 @@ class ObservabilityServer:
         serves_pages: Callable[[web.Request], bool] = lambda _request: False,
         body_bytes_max: int = 64 * 1024,
         versions: Mapping[str, str] | None = None,
+        wrap_version: Callable[[Iterable[web.RouteDef]], Iterable[web.RouteDef]] = tuple,
         tls: ssl.SSLContext | None = None,
         outcomes: Sequence[CheckOutcomes] = (KUBERNETES,),
         private_metrics: bool = False,
@@ -139,7 +141,8 @@ class ObservabilityServer:
         self._warnings = dict(warnings or {})
         self._registry = registry
         self._more_metrics = more_metrics
-        self._routes = tuple(routes)
+        # Some Kubernetes clients add the slash.
+        self._routes = (*wrap_version(web.get(path, self._version) for path in ("/version", "/version/")), *routes)
         self._serves_pages = serves_pages
         self._body_bytes_max = body_bytes_max
         self._versions = dict(versions or {})
@@ -224,8 +227,6 @@ class ObservabilityServer:
         if self._private_metrics:
             app.middlewares.append(_hide_workloads)
         app.router.add_get("/metrics", self._metrics)
-        app.router.add_get("/version", self._version)
-        app.router.add_get("/version/", self._version)  # some Kubernetes clients use this path
         app.router.add_get("/health", self._health)
         for path, checks in (("/livez", self._live), ("/healthz", self._live), ("/readyz", self._ready)):
             app.router.add_get(path, self._handler(path, checks))

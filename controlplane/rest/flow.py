@@ -23,7 +23,7 @@ from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.rest import parameters
 from controlplane.rest.parameters import REQUEST
 
-__all__ = ["DUMP_PATHS", "HttpFlow"]
+__all__ = ["DUMP_PATHS", "FLOW_HEADERS", "HttpFlow"]
 
 DUMP_PATHS: Final = tuple(DUMP_PREFIX + name for name in DUMPS)
 #: The headers that name the FlowSchema and the priority level of a request.

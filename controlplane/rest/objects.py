@@ -123,6 +123,12 @@ class ObjectApi:
         self._texts = ObjectTexts(clock)
         self._execs = ExecClients()
         self._forwards = PortForwards()
+        self._watch_limits: set[asyncio.Timeout] = set()
+
+    def end_watches(self) -> None:
+        """End all open watches as if their time limits had expired."""
+        for limit in self._watch_limits:
+            _expire(limit)
 
     async def serve(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Answer a request for an object or a collection. A failure is answered with its Status."""
@@ -305,10 +311,13 @@ class ObjectApi:
                         await begin_response(request, response)
                     await response.write(data)
 
+        limit = asyncio.timeout(timeout_s or None)
         try:
-            async with asyncio.timeout(timeout_s or None) as limit:
+            async with limit:
+                if method == "Watch":
+                    self._watch_limits.add(limit)
                 if isinstance(response, MessageStream):
-                    response.on_close = lambda: limit.reschedule(0)
+                    response.on_close = lambda: _expire(limit)
                 with self._flow.stream(request, response):
                     # With a task of its own, a message need not resume all coroutines of the HTTP server.
                     call = self._call(method, asked, request, _HttpStream(request, response, send))
@@ -316,6 +325,7 @@ class ObjectApi:
         except TimeoutError:
             pass  # the time limit that the client requested has expired
         except ApiError as error:
+            self._watch_limits.discard(limit)  # the write below may wait
             if not response.prepared:
                 raise
             if failed is not None:
@@ -326,6 +336,7 @@ class ObjectApi:
                 request.transport.abort()
             return response
         finally:
+            self._watch_limits.discard(limit)
             if isinstance(response, MessageStream):
                 response.on_close = None  # the time limit has ended and can no longer be changed
         await begin_response(request, response)
@@ -549,6 +560,11 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
     if found is None:
         raise status.no_such_method()
     return found
+
+
+def _expire(limit: asyncio.Timeout) -> None:
+    if not limit.expired():
+        limit.reschedule(0)
 
 
 def _form_for(request: web.Request, verb: str, kind: Kind) -> ResponseForm:

@@ -46,7 +46,7 @@ from controlplane.rest import (
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.audit import AuditRecorder
 from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
-from controlplane.rest.flow import DUMP_PATHS, HttpFlow
+from controlplane.rest.flow import DUMP_PATHS, FLOW_HEADERS, HttpFlow
 from controlplane.rest.negotiation import WHOLE, form_of, in_wanted_format
 from controlplane.rest.objects import ObjectApi, warned
 from controlplane.rest.parameters import REQUEST, RequestTarget, target_of
@@ -56,6 +56,7 @@ from controlplane.transport.tls import DENIED, identity_in
 
 __all__ = ["Authenticate", "KubernetesApi"]
 
+_DRAIN_POLL_S = 0.05
 
 #: Returns the client certificate of a connection, in the format of ``auth_context()`` in grpc.
 Authenticate = Callable[[web.BaseRequest], Mapping[str, Sequence[bytes]]]
@@ -104,6 +105,8 @@ class KubernetesApi:
         self._rand = rand or SystemRand()
         self._flow = HttpFlow(service.flow, access, clock)
         self._objects = ObjectApi(service, self._flow, clock)
+        #: The arrival time of each open request.
+        self._open: dict[int, float] = {}
 
     @property
     def versions(self) -> dict[str, str]:
@@ -129,6 +132,7 @@ class KubernetesApi:
                 response = await route.handler(request)
                 if isinstance(response, web.Response) and isinstance(response.body, bytes):
                     request[REQUEST].answers_with(len(response.body))
+                    response.headers.update(request[FLOW_HEADERS])
                 return response
 
             async def handle(request: web.Request) -> web.StreamResponse:
@@ -141,9 +145,17 @@ class KubernetesApi:
 
         return [around(route) for route in routes]
 
+    async def drain(self, age_s: float) -> None:
+        """Wait until each request that is open now has ended, or is ``age_s`` old. Then end the watches without an
+        error, so that their clients resume them elsewhere and need not list again."""
+        begin_s = self._clock.monotonic()
+        while any(self._clock.monotonic() - age_s < arrived_s <= begin_s for arrived_s in self._open.values()):
+            await self._clock.sleep(_DRAIN_POLL_S)
+        self._objects.end_watches()
+
     @works_on(lambda said: f"{said['request'].method} {said['request'].path}")
     async def _answer(self, request: web.Request) -> web.StreamResponse:
-        code = 500
+        code, self._open[id(request)] = 500, self._clock.monotonic()
         try:
             response = await self._recorded(request, self._answer_plainly)
             await in_wanted_format(request, response)
@@ -156,6 +168,7 @@ class KubernetesApi:
             code = code_after(request, error)
             raise
         finally:
+            del self._open[id(request)]
             request[REQUEST].end(code)
             count_request(request, self.kinds, code)
 

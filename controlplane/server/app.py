@@ -24,7 +24,7 @@ import shutil
 import signal
 import socket
 import ssl
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from types import ModuleType
@@ -105,6 +105,7 @@ from controlplane.transport.tls import Reloader, TlsFiles, server_context
 
 if TYPE_CHECKING:
     from controlplane.rest.audit import AuditRecorder
+    from controlplane.rest.server import KubernetesApi
     from controlplane.server.leader_tasks import (
         Appointer,
         Forwarding,
@@ -123,6 +124,8 @@ _SERVICES = (
 )
 _READ_CHECK_TIMEOUT_MS = 2_000
 _SERVER_GRACE_S = 0.3
+#: After the shutdown delay, an open request of the Kubernetes API delays the stop until it is this old.
+_DRAINED_AGE_S = 10.0
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
 #: How many times a replica that knows a leader repeats that wait.
@@ -350,6 +353,7 @@ class App:
         flow = FlowInterceptor(self.flow, self.api.access.holder_of)
         maintenance = MaintenanceInterceptor(self.group, partial(self._timeline.note, "maintenance"))
         self._early = PendingConnections()
+        self._kubernetes: KubernetesApi | None = None
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
             clock=self._machine_clock,
@@ -488,7 +492,7 @@ class App:
         self._forwarding = forwarding = later.Forwarding(
             self.api, self.kv, self.informers, self._clock, self._rand, self.tls
         )
-        kubernetes = later.KubernetesApi(
+        self._kubernetes = kubernetes = later.KubernetesApi(
             self._service,
             self.api.served_kinds,
             certificate_behind,
@@ -511,7 +515,7 @@ class App:
         await self._serve_http(
             later.ObservabilityServer,
             routes,
-            kubernetes.versions,
+            kubernetes,
             serves_pages=later.is_proxied,
             body_bytes_max=later.gateway.BODY_BYTES_MAX,
         )
@@ -640,7 +644,7 @@ class App:
         self,
         server: type[ObservabilityServer],
         routes: Iterable[Any],
-        versions: Mapping[str, str],
+        kubernetes: KubernetesApi,
         *,
         serves_pages: Callable[[Any], bool],
         body_bytes_max: int,
@@ -654,7 +658,8 @@ class App:
             routes=routes,
             serves_pages=serves_pages,
             body_bytes_max=body_bytes_max,
-            versions={**self.backend.versions, **versions},
+            versions={**self.backend.versions, **kubernetes.versions},
+            wrap_version=kubernetes.recorded,
             registry=self._registry,
             more_metrics=self._more_metrics,
             ready={
@@ -729,6 +734,18 @@ class App:
         if self._config.shutdown_delay_ms and sum(not one.learner for one in self.group.status().members) > 1:
             self._stopping = True  # the leader now removes this replica from the endpoints of the Service
             await self._clock.sleep(self._config.shutdown_delay_ms / 1000)
+            await self._drain()
+
+    async def _drain(self) -> None:
+        """Send connected clients elsewhere, and finish their requests while the store still works. Kubernetes' clients
+        do not repeat a write that breaks."""
+        self.sessions.close()
+        if isinstance(self._server, H2Server):
+            for connection in list(self._server.connections):
+                connection.drain()
+        await self._clock.sleep(_SERVER_GRACE_S)  # for requests that were sent before the GOAWAY arrived
+        if self._kubernetes is not None:
+            await self._kubernetes.drain(_DRAINED_AGE_S)
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
+from controlplane.base.options import split_address
 from controlplane.server.api_replicas import CHANNEL
 from controlplane.testing.replicas import InProcessReplicas
+from controlplane.transport.h2.connection import STOPPING
+from controlplane.transport.h2.frames import PREFACE, FrameKind, frame
+from tests.unit.rest.server_support import MAPS, Site, config_map
 
 
 @pytest.mark.slow
@@ -30,3 +37,40 @@ async def test_a_replica_withdraws_before_it_stops_unless_it_is_alone(tmp_path: 
                 await app.group.call("r1", CHANNEL, b"", timeout_ms=60_000)
     finally:
         await replicas.stop()
+
+
+@pytest.mark.slow
+async def test_a_stopping_replica_sends_clients_away_and_finishes_their_writes(tmp_path: Path) -> None:
+    """Regression: the store stopped before clients were told to leave, so their writes failed."""
+    replicas = InProcessReplicas(2, tmp_path, clock=SystemClock(), agents=None, shutdown_delay_ms=1)
+    await replicas.start()
+    app, stop = replicas.running["r1"].app, asyncio.Event()
+    address = app._config.listen_client or app._config.me.client
+    reader, writer = await asyncio.open_connection(*split_address(address))
+    writer.write(PREFACE + frame(FrameKind.SETTINGS, 0, 0))
+    waiting = asyncio.create_task(app.wait(stop))
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b" "
+        stop.set()
+        await reader.readuntil(STOPPING.encode())  # the text of the GOAWAY
+        await asyncio.wait({waiting}, timeout=0.6)
+        assert not waiting.done()
+        yield json.dumps(config_map("late")).encode()
+
+    try:
+        async with asyncio.timeout(60), aiohttp.ClientSession(f"http://{address}") as http:
+            async with http.get("/version") as answer:
+                assert "X-Kubernetes-PF-FlowSchema-UID" in answer.headers
+            async with http.post(MAPS, data=body(), headers={"Content-Type": "application/json"}) as answer:
+                assert answer.status == 201
+            await waiting
+    finally:
+        writer.close()
+        await replicas.stop()
+
+
+async def test_draining_ends_old_watches_without_an_error() -> None:
+    async with Site() as site, site.http.get(site.url(f"{MAPS}?watch=1")) as watch, asyncio.timeout(60):
+        await site.api.drain(0)
+        assert await watch.read() == b""
