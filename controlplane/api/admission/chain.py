@@ -29,6 +29,7 @@ from controlplane.api.admission.pod_account import PodAccounts
 from controlplane.api.admission.pod_security import PodSecurity
 from controlplane.api.admission.priorities import PodPriorities
 from controlplane.api.admission.quotas import NamespaceLimits, QuotaCharge
+from controlplane.api.admission.resize_capacity import check_node_capacity
 from controlplane.api.admission.runtime_classes import RuntimeClasses
 from controlplane.api.admission.step import Action, Step, Write
 from controlplane.api.admission.token_secrets import TokenSecrets
@@ -133,6 +134,7 @@ class AdmissionChain:
                 "DefaultIngressClass",
                 mutate={"CREATE ingresses.networking.k8s.io": lambda write: self.ingress_classes.complete(write.new)},
             ),
+            Step("PodResizeValidator", validate={"UPDATE pods/resize": partial(check_node_capacity, store)}),
             # MutatingAdmissionPolicy and MutatingAdmissionWebhook, which may call each other again; see ``reviews``.
             Step("", mutate={"CREATE,UPDATE,DELETE */*": self._ask_mutating_reviewers}),
             # Kubernetes does the following outside of admission. Webhooks must not change the results.

@@ -105,3 +105,10 @@ async def test_limit_ranges_apply(site: Site) -> None:
     await site.cluster.apply({"apiVersion": "v1", "kind": "LimitRange", "metadata": meta, "spec": spec})
     status, refused = await site.ask("PATCH", RESIZE, cpu("50m"), STRATEGIC)
     assert (status, "minimum cpu usage per Container is 100m" in refused["message"]) == (403, True), refused
+
+
+async def test_a_resize_beyond_the_allocatable_of_the_node_is_refused(site: Site) -> None:
+    await site.ask("POST", "/api/v1/nodes", {"metadata": {"name": "n1"}, "status": {"allocatable": {"cpu": "500m"}}})
+    status, refused = await site.ask("PATCH", RESIZE, cpu("501m"), STRATEGIC)
+    assert (status, refused["details"]["causes"]) == (403, [{"reason": "NodeCapacity"}])
+    assert (await site.ask("PATCH", RESIZE, cpu("500m"), STRATEGIC))[0] == 200
