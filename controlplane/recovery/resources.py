@@ -239,6 +239,7 @@ def is_derived(obj: Any) -> bool:
     """Whether a controller or an agent creates the object again by itself."""
     owned = any(reference.controller for reference in obj.metadata.ownerReferences)
     is_default = obj.metadata.annotations.get(AUTO_UPDATE) == "true"  # a FlowSchema or a priority level
+    is_default |= (_kind_name(obj), obj.metadata.name) == ("ServiceCIDR", "kubernetes")
     return owned or is_default or _kind_name(obj) in _DERIVED_KINDS or is_made_endpoints(obj) or _is_of_aggregator(obj)
 
 

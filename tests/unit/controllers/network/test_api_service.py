@@ -23,6 +23,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Endpoints, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.k8s.networking_v1_pb2 import ServiceCIDR
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.recovery.resources import is_derived
 from node.proxy.table import Frontend, ServiceTable
 from tests.fakes.world import RecordedEvents
 from tests.unit.api.support import Cluster, service
@@ -219,6 +220,7 @@ async def test_the_default_service_cidr_is_ready_and_returns_after_its_deletion(
             found = as_message(await r.client.get(row, "kubernetes"), ServiceCIDR)
             assert found.spec.cidrs == ["127.96.0.0/16"]
             assert [(one.type, one.status) for one in found.status.conditions] == [("Ready", "True")]
+            assert is_derived(await r.client.get(row, "kubernetes")), "an export must not carry it to another cluster"
             await r.client.delete(row, "kubernetes")
             await r.live(0.5)
 
