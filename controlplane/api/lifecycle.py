@@ -35,7 +35,6 @@ from controlplane.kube.errors import (
     FieldCause,
     InvalidError,
     UidConflictError,
-    bad_request,
 )
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.kube.names import GENERATED_SUFFIX_CHARS
@@ -93,8 +92,6 @@ def prepare_create(kind: Kind, obj: Any, *, now_s: int, rand: Rand, by_control_p
         _check_text(kind, obj)
     meta = obj.metadata
     faults = FieldErrors()
-    if meta.resourceVersion not in ("", ANY_VERSION):
-        raise bad_request("resourceVersion should not be set on objects to be created")
     if not meta.name and meta.generateName:
         meta.name = meta.generateName[: _GENERATED_NAME_MAX - GENERATED_SUFFIX_CHARS] + random_suffix(rand)
     if kind.namespaced and not meta.namespace:

@@ -30,7 +30,7 @@ from controlplane.api.ownership.recording import FieldWriter, keep_times, record
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.patches.other_versions import take_from_other_versions
 from controlplane.api.registry import Kind
-from controlplane.api.request import CONTROL_PLANE, Request
+from controlplane.api.request import ANY_VERSION, CONTROL_PLANE, Request
 from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import (
     Committed,
@@ -226,6 +226,8 @@ class Writes:
         except InvalidError as error:
             await self._chain.earlier_rules.forgive(write, sent, error)
         await self._chain.validate(write)
+        if sent.metadata.resourceVersion not in ("", ANY_VERSION):  # as in Kubernetes, other refusals come first
+            raise bad_request("resourceVersion should not be set on objects to be created")
         return plan
 
     async def modify(

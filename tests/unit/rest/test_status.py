@@ -78,3 +78,10 @@ async def test_an_invalid_timeout_is_refused_on_every_kind_of_path() -> None:
             for timeout, code in (("soon", 400), ("0s", 200), ("3m", 200)):
                 async with site.http.get(site.url(f"{path}?timeout={timeout}")) as answer:
                     assert (answer.status, "invalid timeout" in await answer.text()) == (code, code == 400)
+
+
+async def test_admission_refuses_a_new_object_before_its_resource_version_does() -> None:
+    copied = {"metadata": {"name": "a", "resourceVersion": "7"}}
+    async with Site() as site:
+        assert (await site.ask("POST", MAPS.replace("default", "missing"), copied))[0] == 404
+        assert (await site.ask("POST", MAPS, copied))[0] == 400
