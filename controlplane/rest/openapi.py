@@ -214,7 +214,7 @@ def _name(kind: Kind) -> str:
 
 def _custom(kind: Kind) -> dict[str, Any]:
     schema = kind.schema() if kind.schema is not None else None
-    node = schema.node if schema is not None else {"x-kubernetes-preserve-unknown-fields": True}
+    node: dict[str, Any] = schema.node if schema is not None else {"x-kubernetes-preserve-unknown-fields": True}
     if "properties" in node:  # as in Kubernetes, a definition cannot describe these two fields differently
         standard = custom({}).node["properties"]
         node = {

@@ -16,7 +16,7 @@ _VERB: Final = "impersonate"
 _AUTHENTICATION: Final = "authentication.k8s.io"
 
 
-def requested_user(headers: Iterable[tuple[str, str]]) -> UserInfo:
+def requested_user(headers: Iterable[tuple[str, str | bytes]]) -> UserInfo:
     """Return the user that the headers describe. Their names are in lower case. Raises ApiError: BadRequest."""
     name, uid, groups = "", "", []
     extra: dict[str, tuple[str, ...]] = {}
