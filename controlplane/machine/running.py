@@ -299,7 +299,7 @@ class MachineProcesses:
     def _stop_replica(self) -> None:
         left = self.processes.pid(REPLICA)
         with self._replacing():
-            self.processes.stop([REPLICA])
+            self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S)
         _reap(left)
 
     @contextmanager
