@@ -13,11 +13,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from controlplane.kube.pod_amounts import Amounts, amounts, of_pod
+from controlplane.kube.pod_amounts import Amounts, amounts, of_containers, of_pod
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
+from node.rules.restart import is_sidecar
 
-__all__ = ["ContainerSize", "Shortage", "find_shortage", "has_same_size", "with_size_of"]
+__all__ = ["ContainerSize", "Shortage", "find_shortage", "has_same_size", "protected_bytes", "with_size_of"]
 
 _RESIZABLE: Final = ("cpu", "memory")
 
@@ -95,6 +96,17 @@ def find_shortage(
         if requested[name] + used > capacity[name]:
             found.append(Shortage(name, *(_in_units(name, one) for one in (requested[name], used, capacity[name]))))
     return max(found, key=lambda shortage: shortage.is_permanent, default=None)
+
+
+def protected_bytes(pod: Pod, container: Container) -> int:
+    """Return the memory request that decides a container's OOM score. All containers share the unassigned part of the
+    pod's request. A sidecar counts at least as much as the smallest container, so that it is not killed first."""
+    spec = pod.spec
+    own, *others = (amounts(one.resources.requests).get("memory", 0) for one in (container, *spec.containers))
+    if is_sidecar(container):
+        own = max(own, min(others, default=0))
+    rest = amounts(spec.resources.requests).get("memory", 0) - of_containers(spec, "requests").get("memory", 0)
+    return (own + (rest // (len(spec.containers) + len(spec.initContainers)) if rest > 0 else 0)) // 10**9
 
 
 def has_same_size(pod: Pod, other: Pod) -> bool:

@@ -8,12 +8,14 @@ The pods of a service NAME run in the scope ``NAME-pods.scope``. Newer versions 
 service whose group has controllers enabled, so pods in that group would prevent the service's restart.
 
 The groups of an agent's containers are inside one group for all its pods. That group has a low weight and a memory
-limit, which leave processor time and memory for the rest of the machine.
+limit, which leave processor time and memory for the rest of the machine. A pod with ``spec.resources`` can have a group
+between the two, which exists while it has containers.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import logging
@@ -41,6 +43,7 @@ _CPU_PERIOD_US, _CPU_QUOTA_US_MIN = 100_000, 1_000
 #: The weight of all pods of an agent together. A session, a service and a thread each have 1024.
 PODS_SHARES = 512
 _PODS = "quarterdeck-pods-"
+_POD = "quarterdeck-pod-"
 #: The range of weights in version 1, and in version 2, where 100 corresponds to 1024.
 _SHARES_MIN, _SHARES_MAX, _WEIGHT_MAX = 2, 262_144, 10_000
 
@@ -109,6 +112,40 @@ class ControlGroups:
         """Return the path of the group of :meth:`for_pods`."""
         return self._parent / f"{_PODS}{hashlib.sha256(os.fsencode(state_dir)).hexdigest()[:12]}"
 
+    def for_pod(self, uid: str) -> ControlGroups:
+        """Create the group of one pod unless it exists, and return it as the new parent. Raises OSError."""
+        group = self._parent / f"{_POD}{uid}"
+        group.mkdir(exist_ok=True)
+        if self._unified:
+            controllers = (group / "cgroup.controllers").read_text().split()
+            (group / "cgroup.subtree_control").write_text(" ".join(f"+{one}" for one in controllers))
+        return ControlGroups(group, unified=self._unified)
+
+    def hold_pod(self, uid: str, bytes_max: int) -> None:
+        """Limit the memory of a pod, if it has a group. Raises OSError, also if the pod needs more memory now."""
+        group = self._parent / f"{_POD}{uid}"
+        if not bytes_max or not group.exists():
+            return
+        if self._unified:  # version 1 refuses such a limit, but version 2 would kill a container
+            used = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+            if int(used["anon"]) + int(used["shmem"]) > bytes_max:
+                raise OSError(errno.EBUSY, f"cannot set the pod's memory limit ({bytes_max}) below current usage")
+        ControlGroups(group, unified=self._unified).limit_all(bytes_max)
+
+    def slow_down_pod(self, uid: str, cpu_millis_max: int, shares: int) -> None:
+        """Set the CPU limit and the weight of a pod, if it has a group. Raises OSError.
+
+        Version 1 refuses a limit below that of a container. So call this before and after each container's change.
+        """
+        group = self._parent / f"{_POD}{uid}"
+        if group.exists():
+            self.weigh(shares, group)
+            try:
+                self._set_quota(group, cpu_millis_max)
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+
     def close(self) -> None:
         """Release the group of :meth:`for_pods`, and remove it if no container is left."""
         if self._lock >= 0:
@@ -167,15 +204,8 @@ class ControlGroups:
         group = self._parent / f"quarterdeck-{container_id}"
         is_new = not group.exists()
         group.mkdir(exist_ok=True)
-        quota_us = (
-            max(cpu_millis_max * _CPU_PERIOD_US // 1000, _CPU_QUOTA_US_MIN) if cpu_millis_max else self._no_limit()
-        )
         try:
-            if self._unified:
-                (group / "cpu.max").write_text(f"{quota_us} {_CPU_PERIOD_US}")
-            else:
-                (group / "cpu.cfs_period_us").write_text(str(_CPU_PERIOD_US))
-                (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+            self._set_quota(group, cpu_millis_max)
             if is_new:
                 join(group, pid)
         except OSError:
@@ -183,6 +213,14 @@ class ControlGroups:
                 group.rmdir()
             raise
         return group
+
+    def _set_quota(self, group: Path, millis_max: int) -> None:
+        quota_us = max(millis_max * _CPU_PERIOD_US // 1000, _CPU_QUOTA_US_MIN) if millis_max else self._no_limit()
+        if self._unified:
+            (group / "cpu.max").write_text(f"{quota_us} {_CPU_PERIOD_US}")
+        else:
+            (group / "cpu.cfs_period_us").write_text(str(_CPU_PERIOD_US))
+            (group / "cpu.cfs_quota_us").write_text(str(quota_us))
 
     def _no_limit(self) -> str:
         return "max" if self._unified else "-1"
@@ -211,16 +249,18 @@ def _remove_abandoned(pods: Path) -> None:
         descriptor = os.open(pods, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for group in (*pods.glob("quarterdeck-*"), pods):
+            for group in (*pods.glob(f"{_POD}*/quarterdeck-*"), *pods.glob("quarterdeck-*"), pods):
                 leave(group)
         finally:
             os.close(descriptor)
 
 
 def leave(group: Path) -> None:
-    """Remove the empty group of a container."""
+    """Remove the empty group of a container, and that of its pod if it is then empty."""
     with contextlib.suppress(OSError):  # already removed, or a killed process still in it: an empty group is harmless
         group.rmdir()
+        if group.parent.name.startswith(_POD):
+            group.parent.rmdir()
 
 
 def join(group: Path, pid: int) -> None:

@@ -53,7 +53,7 @@ async def check_limit(pid: int, bytes_max: int) -> None:
         ContainerRuntimeError: the container uses more memory than the limit.
     """
     if pid and bytes_max and (share := (await asyncio.to_thread(used_shares, {pid: bytes_max}))[pid]) > 1:
-        why = f"the memory limit of {bytes_max} bytes is below the current usage of {int(share * bytes_max)} bytes"
+        why = f"cannot set the memory limit ({bytes_max}) below current usage ({int(share * bytes_max)})"
         raise ContainerRuntimeError("ResizeError", why)
 
 

@@ -40,9 +40,11 @@ _PRIORITY_INTERVAL_S, _PRIORITY_RETRY_S, _PRIORITY_SHARE = 0.5, 0.1, 20
 
 
 class RunLimits:
-    """The limits of all runs of a node. ``reserved`` has the words of ``--reserve``."""
+    """The limits of all runs of a node. ``reserved`` has the words of ``--reserve``. With ``limits_pods``,
+    ``spec.resources`` also limits the sum of a pod's containers."""
 
-    def __init__(self, reserved: Collection[str] = ()) -> None:
+    def __init__(self, reserved: Collection[str] = (), *, limits_pods: bool = False) -> None:
+        self._limits_pods = limits_pods
         self._keeps_cpu, self._keeps_memory = "cpu" in reserved, "memory" in reserved
         self._memory_groups: ControlGroups | None = None
         self._cpu_groups: ControlGroups | None = None
@@ -96,34 +98,54 @@ class RunLimits:
             OSError: an existing control group refuses its new limit.
         """
         record = run.record
+        is_new = not (record.cpu_group or record.memory_group)
+        whole = ContainerSize(size.of_pod, size.of_pod) if size is not None and size.of_pod.ByteSize() else None
+        in_pod = self._limits_pods and is_new and whole is not None
+        self._limit_pod(record.pod_uid, whole, must=not is_new)
         if self._memory_groups is not None and record.memory_group:
             self._memory_groups.beside(record.memory_group, "").hold(record.id, record.pid, bytes_max)
         if self._cpu_groups is not None and record.cpu_group:
             self._cpu_groups.beside(record.cpu_group, "").slow_down(record.id, record.pid, millis_max)
-        run.update(cpu_group=record.cpu_group or self._cpu_group(record, millis_max))
+        run.update(cpu_group=record.cpu_group or self._cpu_group(record, millis_max, in_pod=in_pod))
         run.update(
-            memory_bytes_max=bytes_max, memory_group=record.memory_group or self._memory_group(run.record, bytes_max)
+            memory_bytes_max=bytes_max,
+            memory_group=record.memory_group or self._memory_group(run.record, bytes_max, in_pod=in_pod),
         )
+        self._limit_pod(record.pod_uid, whole, must=not is_new)
         if size is not None and self._keeps_cpu:
             shares = group_settings(size).cpu_shares
             run.update(cpu_millis=shares * 1000 // 1024)
             if self._cpu_groups is not None and run.record.cpu_group:
                 self._cpu_groups.weigh(shares, Path(run.record.cpu_group))
 
-    def _memory_group(self, record: ContainerRecord, bytes_max: int) -> str:
+    def _limit_pod(self, uid: str, whole: ContainerSize | None, *, must: bool) -> None:
+        """Give a pod's groups its size. Raises OSError if it ``must`` succeed; a container's start does not need it."""
+        try:
+            if whole is not None and self._cpu_groups is not None:
+                self._cpu_groups.slow_down_pod(uid, whole.limit("cpu"), group_settings(whole).cpu_shares)
+            if whole is not None and self._memory_groups is not None:
+                self._memory_groups.hold_pod(uid, whole.limit("memory"))
+        except OSError as error:
+            if must:
+                raise
+            log.warning("event=pod_limit_not_set pod=%s why=%s", uid, error)
+
+    def _memory_group(self, record: ContainerRecord, bytes_max: int, *, in_pod: bool) -> str:
         if self._memory_groups is None or not (bytes_max or self._keeps_memory):
             return ""
         try:
-            return str(self._memory_groups.beside("", record.cpu_group).hold(record.id, record.pid, bytes_max))
+            parent = self._memory_groups.for_pod(record.pod_uid) if in_pod else self._memory_groups
+            return str(parent.beside("", record.cpu_group).hold(record.id, record.pid, bytes_max))
         except OSError as error:
             log.warning("no control group, memory is measured container=%s why=%s", record.id, error)
             return ""
 
-    def _cpu_group(self, record: ContainerRecord, millis_max: int) -> str:
+    def _cpu_group(self, record: ContainerRecord, millis_max: int, *, in_pod: bool) -> str:
         if self._cpu_groups is None or not (millis_max or self._keeps_cpu):
             return ""
         try:
-            return str(self._cpu_groups.beside("", record.memory_group).slow_down(record.id, record.pid, millis_max))
+            parent = self._cpu_groups.for_pod(record.pod_uid) if in_pod else self._cpu_groups
+            return str(parent.beside("", record.memory_group).slow_down(record.id, record.pid, millis_max))
         except OSError as error:
             log.warning("no limit on processor time container=%s why=%s", record.id, error)
             return ""

@@ -58,7 +58,7 @@ async def test_a_running_program_gets_another_limit_but_none_below_its_usage(pro
     )
     info = await run(process_runtime, growing)
     await eventually(info.log_path.read_text)
-    with pytest.raises(ContainerRuntimeError, match="below the current usage"):
+    with pytest.raises(ContainerRuntimeError, match=r"memory limit \(\d+\) below current usage"):
         await process_runtime.update_resources(info.id, size("4Mi"))
     await process_runtime.update_resources(info.id, size("128Mi"))
     await process_runtime.update_resources(info.id, size("32Mi"))

@@ -12,7 +12,7 @@ import pytest
 from node.rules.pressure import Observation
 from node.runtime import priorities
 from node.runtime.available_memory import available_memory
-from node.runtime.control_groups import PODS_SHARES, ControlGroups
+from node.runtime.control_groups import PODS_SHARES, ControlGroups, leave
 from node.runtime.priorities import BusyContainer, nice_values
 
 MIB = 1 << 20
@@ -64,6 +64,30 @@ def test_containers_are_inside_one_group_for_all_pods(tmp_path: Path, unified: b
     pods.close()
     assert group.parent.parent == tmp_path
     assert {path.name: path.read_text() for path in group.parent.iterdir() if path.is_file()} == expected
+
+
+def test_the_group_of_a_pod_has_its_limits(tmp_path: Path) -> None:
+    top = ControlGroups(tmp_path, unified=False)
+    group = top.for_pod("a").slow_down("c1", os.getpid(), 100).parent
+    for uid in ("a", "without-group"):
+        top.hold_pod(uid, 4096)
+        top.slow_down_pod(uid, 250, 7)
+    names = ("memory.limit_in_bytes", "cpu.cfs_quota_us", "cpu.shares")
+    assert [(group / name).read_text() for name in names] == ["4096", "25000", "7"]
+    assert list(tmp_path.iterdir()) == [group]
+
+
+def test_a_pod_is_not_limited_below_its_usage(tmp_path: Path) -> None:
+    (group := tmp_path / "quarterdeck-pod-a").mkdir()
+    (group / "memory.stat").write_text("anon 3000\nshmem 2000\n")
+    with pytest.raises(OSError, match="below current usage"):
+        ControlGroups(tmp_path, unified=True).hold_pod("a", 4096)
+
+
+def test_the_group_of_a_pod_ends_with_its_last_container(tmp_path: Path) -> None:
+    (group := tmp_path / "quarterdeck-pod-a/quarterdeck-c1").mkdir(parents=True)
+    leave(group)
+    assert not list(tmp_path.iterdir())
 
 
 def test_the_empty_groups_of_killed_agents_are_removed(tmp_path: Path) -> None:
