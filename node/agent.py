@@ -195,6 +195,8 @@ class Agent:
             drop=self._pod_gone,
             allocatable=lambda: resources_of(config),
             read_node=lambda: self._client.get(Node, config.name),
+            allowed_sysctls=config.allowed_sysctls,
+            is_strict=config.strict_pods,
         )
         self._lone_start = LoneStart(config.name, self._layout, self._client, self._network, self.pods, clock, rand)
         self._host_ports = HostPorts(

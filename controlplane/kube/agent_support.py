@@ -4,16 +4,18 @@ The API stores every field of Kubernetes, because a kubelet can run the pod. The
 the node groups use this module to keep such a pod away from our agents. An agent uses it to refuse the pod, because the
 pod would not behave as its author expects. Fields that a pod can do without are in ``node.kubelet.ignored_fields``.
 
-Each function returns the first unsupported field, in words that can follow "does not support", or an empty string.
+Each check returns the first unsupported field, in words that can follow "does not support", or an empty string.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.volumes import BY_HAND, LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import (
     Container,
+    Node,
     PersistentVolume,
     PersistentVolumeClaim,
     PodSpec,
@@ -21,8 +23,21 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
 
-__all__ = ["unsupported_in_claim", "unsupported_in_pod", "unsupported_in_volume"]
+__all__ = [
+    "DECLARED_FEATURES",
+    "is_old_agent",
+    "unsupported_by_old_agents",
+    "unsupported_in_claim",
+    "unsupported_in_pod",
+    "unsupported_in_volume",
+]
 
+#: The ``status.declaredFeatures`` of an agent's Node, sorted. Agents up to 0.7.0 declare none.
+DECLARED_FEATURES: Final = (
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+)
 #: The sources of a pod's volumes that agents provide.
 _VOLUME_SOURCES: Final = frozenset(
     {
@@ -46,6 +61,22 @@ def unsupported_in_pod(spec: PodSpec) -> str:
     return "spec.resourceClaims" if spec.resourceClaims else ""
 
 
+def is_old_agent(node: Node) -> bool:
+    """Return whether an agent of 0.7.0 or earlier runs the node."""
+    return not node.status.declaredFeatures and runs_our_agent(node)
+
+
+def unsupported_by_old_agents(spec: PodSpec) -> str:
+    """Check a pod for the fields that only agents after 0.7.0 support."""
+    for container in (*spec.initContainers, *spec.containers):
+        if container.restartPolicyRules:
+            return "restartPolicyRules"
+        for variable in container.env:
+            if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
+                return "fileKeyRef"
+    return ""
+
+
 def _in_source(source: VolumeSource) -> str:
     if source.ephemeral.volumeClaimTemplate.spec.volumeMode == "Block":
         return "ephemeral.volumeClaimTemplate.spec.volumeMode (Block)"
@@ -58,9 +89,7 @@ def _in_container(container: Container) -> str:
     for index, variable in enumerate(container.env):
         if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
             return f"env[{index}].valueFrom.fileKeyRef"
-    if container.volumeDevices:
-        return "volumeDevices"
-    return "restartPolicyRules" if container.restartPolicyRules else ""
+    return "volumeDevices" if container.volumeDevices else ""
 
 
 def unsupported_in_volume(volume: PersistentVolume) -> str:

@@ -411,12 +411,14 @@ class Scheduler:
         pod = failure.candidate.pod
         self._events.event(pod, "Warning", "FailedScheduling", failure.message)
         present = next((c for c in pod.status.conditions if c.type == "PodScheduled"), None)
-        if present is not None and present.status == "False" and present.message == failure.message:
+        wanted = "False", failure.message, pod.metadata.generation
+        if present is not None and (present.status, present.message, present.observedGeneration) == wanted:
             return
         changed = Pod()
         changed.CopyFrom(pod)
         now_s = self._clock.wall_ms() // 1000
-        set_condition(changed.status, "PodScheduled", "False", "Unschedulable", failure.message, now_s)
+        condition = set_condition(changed.status, "PodScheduled", "False", "Unschedulable", failure.message, now_s)
+        condition.observedGeneration = pod.metadata.generation
         try:
             await self._client.update_status(changed)
         except (ConflictError, NotFoundError) as error:

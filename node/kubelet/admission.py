@@ -1,11 +1,13 @@
 """Decides whether the node accepts a new pod, with the reasons of a kubelet. The module has no side effects.
 
-Labels and resources are checked only if the pod's author has chosen the node. A scheduler has checked all other pods.
+Labels and resources are checked only if the pod's author has chosen the node. A scheduler has checked all other pods,
+so they are rejected only if they would not even fit on the empty node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from controlplane.kube.node_selection import selects_node
@@ -17,10 +19,18 @@ from node.rules.pressure import is_critical
 from node.rules.resize import Shortage, find_shortage
 from node.rules.static_pods import is_static
 
-__all__ = ["Rejection", "needs_node_object", "rejection_of"]
+__all__ = ["Rejection", "needs_node_object", "rejection_of", "unsafe_sysctls"]
 
 _OS: Final = "linux"
 _OS_LABEL: Final = "kubernetes.io/os"
+#: The sysctls that cannot affect other pods or the node.
+_SAFE_SYSCTLS: Final = (
+    "kernel.shm_rmid_forced", "net.ipv4.ip_local_port_range", "net.ipv4.ip_local_reserved_ports",
+    "net.ipv4.ip_unprivileged_port_start", "net.ipv4.ping_group_range", "net.ipv4.tcp_fin_timeout",
+    "net.ipv4.tcp_keepalive_intvl", "net.ipv4.tcp_keepalive_probes", "net.ipv4.tcp_keepalive_time",
+    "net.ipv4.tcp_notsent_lowat", "net.ipv4.tcp_rmem", "net.ipv4.tcp_slow_start_after_idle", "net.ipv4.tcp_syncookies",
+    "net.ipv4.tcp_wmem",
+)  # fmt: skip
 
 
 class Rejection(NamedTuple):
@@ -56,10 +66,12 @@ def rejection_of(
         return Rejection(
             "NodePorts", f"Predicate NodePorts failed: host port {port} is used by another pod of the node"
         )
-    if not pod.status.HasField("startTime") and (rejection := _for_another_os(pod)):
+    if pod.status.HasField("startTime"):
+        return None
+    if rejection := _for_another_os(pod):
         return rejection
     if _was_placed(pod):
-        return None
+        running, node = (), None
     if node is not None:
         if not selects_node(pod.spec, node):
             why = "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector"
@@ -71,6 +83,13 @@ def rejection_of(
         return Rejection("OutOfpods", Shortage("pods", 1, len(running), pods_max).message)
     shortage = find_shortage(pod, running, allocatable)
     return None if shortage is None else Rejection(f"OutOf{shortage.resource}", shortage.message)
+
+
+def unsafe_sysctls(pod: Pod, allowed: Sequence[str]) -> list[str]:
+    """Return the sysctls of a pod that are neither safe nor ``allowed``, which has names and patterns with ``*``."""
+    patterns = [one.replace("/", ".") for one in (*_SAFE_SYSCTLS, *allowed)]
+    names = [one.name for one in pod.spec.securityContext.sysctls]
+    return [name for name in names if not any(fnmatchcase(name.replace("/", "."), one) for one in patterns)]
 
 
 def _for_another_os(pod: Pod) -> Rejection | None:

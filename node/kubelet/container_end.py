@@ -23,7 +23,7 @@ log = logging.getLogger("quarterdeck.pods")
 
 #: The exit code of a program that was ended by SIGKILL.
 _KILLED: Final = 137
-#: The minimum time between SIGTERM and SIGKILL after a preStop hook.
+#: The minimum time between SIGTERM and SIGKILL after a preStop hook, or after the wait for other containers.
 _AFTER_HOOK_S_MIN: Final = 2.0
 
 
@@ -31,8 +31,8 @@ async def end_container(
     scope: PodScope, container: Container, info: ContainerInfo, grace_s: float, unrouted: asyncio.Event | None = None
 ) -> None:
     """Stop a container within ``grace_s`` seconds, or two seconds later if its hook was too slow. If ``grace_s`` is 0,
-    kill the container at once, without its hook. The signal waits for ``unrouted``, which must be set within the grace
-    period."""
+    kill the container at once, without its hook. The signal waits for ``unrouted``, which says that neither clients nor
+    other containers need this container any longer."""
     clock, runtime = scope.deps.clock, scope.deps.runtime
     remaining_s, hook = grace_s, ""
     began_s = clock.monotonic()
@@ -45,7 +45,7 @@ async def end_container(
     if unrouted is not None and not unrouted.is_set():
         waits_since_s = clock.monotonic()
         await run_until_first(unrouted.wait(), _ended(scope, info))
-        remaining_s = max(min(remaining_s, grace_s / 2), remaining_s - (clock.monotonic() - waits_since_s))
+        remaining_s = max(min(remaining_s, _AFTER_HOOK_S_MIN), remaining_s - (clock.monotonic() - waits_since_s))
     asked_s = clock.monotonic()
     await scope.call("stop_container", runtime.stop_container(info.id, remaining_s))
     if 0 < remaining_s <= clock.monotonic() - asked_s and _was_killed(scope, info):

@@ -1,4 +1,4 @@
-"""Runs one container of a pod, and restarts it according to its restart policy.
+"""Runs one container of a pod, and restarts it according to its restart rules and policy.
 
 - The worker starts a container only after a replica has confirmed that the pod belongs to this node. But it adopts a
   container that is already running.
@@ -14,11 +14,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Final
 
 from controlplane.base.clock import run_until_first
-from controlplane.pb.k8s.core_v1_pb2 import Container
+from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerStatus
 from node import metrics
 from node.kubelet.container_end import end_container
 from node.kubelet.pod_scope import PodScope
@@ -26,7 +27,7 @@ from node.kubelet.pod_status import ContainerView
 from node.kubelet.supervision import supervise
 from node.rules.reconcile import grace_s_of
 from node.rules.resize import ContainerSize
-from node.rules.restart import RestartBackoff, policy_of, restarts
+from node.rules.restart import RESTART_ALL, RestartBackoff, action_after, policy_of
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState
 from node.runtime.log_times import times_file
 
@@ -38,6 +39,8 @@ log = logging.getLogger("quarterdeck.pods")
 _RUNS_KEPT: Final = 2
 #: The pause before another attempt to resize a container.
 _RESIZE_RETRY_S: Final = 5.0
+#: The reason of a run that a restart of all containers has made obsolete.
+_RESET: Final = "RestartingAllContainers"
 
 
 class ContainerWorker:
@@ -49,6 +52,8 @@ class ContainerWorker:
         self._scope = scope
         self._redefined = asyncio.Event()
         self._is_replaced = False
+        #: Closing this lets the pod's next container start.
+        self._turn = ExitStack()
 
     def define(self, container: Container) -> None:
         """Set the container to its current definition in the pod's object."""
@@ -67,48 +72,75 @@ class ContainerWorker:
         # would interrupt its traffic.
         status = self._scope.pod.status
         statuses = (*status.initContainerStatuses, *status.containerStatuses)
-        before = next((s for s in statuses if s.name == self.container.name), None)
+        run = runs[-1]
+        before = next((s for s in statuses if s.containerID.endswith(f"://{run.id}")), ContainerStatus())
         view.size = self._allocated
-        if runs[-1].state is not ContainerState.RUNNING or before is None:
+        if run.state is not ContainerState.RUNNING:
+            if before.state.HasField("waiting") and before.lastState.terminated.reason == _RESET:
+                self.reset()
             return False
-        if before.HasField("resources") and before.containerID.endswith(f"://{runs[-1].id}"):
+        if not before.name:
+            # Agents up to 0.7.0 saved no results. They would have ended a run whose startup probe fails for so long.
+            probe, age_s = self.container.startupProbe, (self._scope.deps.clock.wall_ms() - run.started_at_ms) / 1000
+            view.started = age_s > probe.initialDelaySeconds + (probe.failureThreshold + 1) * probe.periodSeconds
+            return False
+        if before.HasField("resources"):
             view.size = ContainerSize(before.resources, status.resources)  # a resize may have been interrupted
         view.ready, view.started = before.ready, before.started
         return True
+
+    def reset(self) -> None:
+        """Let an ended container run again, whatever its restart policy, because all containers restart."""
+        view = self.view
+        if view.current is not None:
+            view.last = view.current = replace(view.current, reason=_RESET)
+            view.waiting_reason, view.waiting_message = _RESET, ""
+            view.ready = view.started = False
 
     @property
     def has_valid_run(self) -> bool:
         """Whether the container has a run that counts for the pod's initialisation. A reboot undoes the work of init
         containers, but the API lets a successful container run again only under the policy Always."""
         run, policy = self.view.current, policy_of(self._scope.pod, self.container)
-        return run is not None and not (run.is_before_reboot and policy == "Always")
+        return run is not None and run.reason != _RESET and not (run.is_before_reboot and policy == "Always")
 
     async def run_to_success(self) -> bool:
-        """Run the container as an init container. Return False if it failed and may not be restarted."""
-        policy = "Never" if policy_of(self._scope.pod, self.container) == "Never" else "OnFailure"
+        """Run the container as an init container. Return False if the initialisation cannot continue."""
         if not self.has_valid_run:
             self.view.last = self.view.current  # asks for a new run
         backoff = RestartBackoff()
         while True:
             ended = await self._one_run()
+            action = action_after(self._scope.pod, self.container, ended.exit_code)
+            if action == RESTART_ALL:
+                self._scope.restart_all()
+                return False
             if ended.exit_code == 0:
                 return True
-            if not restarts(policy, ended.exit_code):
+            if not action:
                 self._scope.changed()
                 return False
             await self._back_off(backoff, ended)
 
-    async def keep_running(self) -> None:
-        """Run the container, and restart it according to its restart policy. Return when it may not be restarted."""
-        policy = policy_of(self._scope.pod, self.container)
+    async def keep_running(self, order: asyncio.Lock | None = None) -> None:
+        """Run the container, and restart it according to its rules and policy. Return when it may not be restarted.
+
+        Each attempt of the first start holds ``order`` until it has failed, or until the postStart hook has ended.
+        """
         backoff = RestartBackoff()
         while True:
             self._is_replaced = False
-            ended = await self._one_run(may_be_replaced=True)
+            with self._turn:
+                ended = await self._one_run(order, may_be_replaced=True)
+            order = None
             if self._is_replaced:
                 self.view.last = self.view.current = ended
                 continue
-            if not restarts(policy, ended.exit_code) and not self._restarts_for_probe:
+            action = action_after(self._scope.pod, self.container, ended.exit_code)
+            if action == RESTART_ALL:
+                self._scope.restart_all()
+                return
+            if not action and not self._restarts_for_probe:
                 self._scope.changed()
                 return
             await self._back_off(backoff, ended)
@@ -191,12 +223,12 @@ class ContainerWorker:
             view.waiting_reason = view.waiting_message = ""
         view.last, view.current = ended, ended
 
-    async def _one_run(self, *, may_be_replaced: bool = False) -> ContainerInfo:
+    async def _one_run(self, order: asyncio.Lock | None = None, *, may_be_replaced: bool = False) -> ContainerInfo:
         """Wait for the end of the adopted run, or else of a new run. Return the ended run."""
         scope, view = self._scope, self.view
         new = view.current is None or view.current is view.last
         if new:
-            await self._start()
+            await self._start(order)
         elif view.current is not None and view.current.state is ContainerState.CREATED:
             # An agent ended after it had created this container, but before it started the container.
             await scope.call("stop_container", scope.deps.runtime.stop_container(view.current.id, 0))
@@ -209,7 +241,7 @@ class ContainerWorker:
         scope.changed()
         following = asyncio.create_task(self._follow_changes(current, may_be_replaced=may_be_replaced))
         try:
-            ended = await supervise(scope, self.container, view, current, new=new)
+            ended = await supervise(scope, self.container, view, current, new=new, after_hook=self._turn.close)
         finally:
             following.cancel()
             (failed,) = await asyncio.gather(following, return_exceptions=True)
@@ -223,7 +255,7 @@ class ContainerWorker:
         scope.changed()
         return view.current
 
-    async def _start(self) -> None:
+    async def _start(self, order: asyncio.Lock | None) -> None:
         scope, view = self._scope, self.view
         deps = scope.deps
         await scope.confirmed.wait()
@@ -241,7 +273,15 @@ class ContainerWorker:
             view.size, view.resize_error = ContainerSize.of(pod, container), ""
             view.ready = view.started = view.is_unhealthy = False
 
-        await scope.until_done(create, [view], lambda: self.container.image)
+        async def create_in_turn() -> None:
+            with ExitStack() as turn:
+                if order is not None:
+                    await order.acquire()
+                    turn.callback(order.release)
+                await create()
+                self._turn.push(turn.pop_all())
+
+        await scope.until_done(create_in_turn, [view], lambda: self.container.image)
         current = view.current
         assert current is not None
         if current.reason == "StartError":

@@ -23,6 +23,7 @@ import psutil
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.directories import disk_bytes, files_below, remove_tree
 from controlplane.base.limits import MIB
+from controlplane.kube.pod_amounts import of_pod
 from node.kubelet.consumption import Consumption, has_ended
 from node.kubelet.pod_scope import Events
 from node.kubelet.pod_worker import PodWorker
@@ -207,7 +208,7 @@ class Evictions:
             await self._clock.sleep(pause_s)
             began_s = self._clock.monotonic()
             for worker in list(self._pods.workers.values()):
-                limited = any("ephemeral-storage" in c.resources.limits for c in worker.pod.spec.containers)
+                limited = "ephemeral-storage" in of_pod(worker.pod.spec, "limits")
                 if limited and worker.running and not worker.observed.stopping:
                     message = over_storage_limit(worker.pod, *await self._walk(worker))
                     if message:
@@ -257,7 +258,8 @@ def observe(state_dir: Path) -> dict[str, Observation]:
 def _written(layout: Layout, worker: PodWorker) -> tuple[dict[str, int], int]:
     uid = worker.uid
     of_containers = {}
-    for container in worker.pod.spec.containers:
+    spec = worker.pod.spec
+    for container in (*(one for one in spec.initContainers if worker.is_running(one.name)), *spec.containers):
         log_files = layout.log(uid, container.name, 0).parent
         of_containers[container.name] = sum(map(disk_bytes, (layout.container_dir(uid, container.name), log_files)))
     logs = layout.logs(uid)

@@ -68,6 +68,7 @@ class PodScope:
         changed: is called when the status of the pod may have changed.
         make_sandbox: creates the pod's sandbox if it does not exist. It may have ended since the last container
             started.
+        restart_all: is called when a restart rule asks for new runs of all containers.
         confirmed: is set after a replica has confirmed that the pod still belongs to this node. Containers may start
             only after that.
         pulled_s: the seconds from the start of the first image pull to the end of the last one.
@@ -80,6 +81,7 @@ class PodScope:
     make_sandbox: Callable[[], Awaitable[None]]
     confirmed: asyncio.Event = field(default_factory=asyncio.Event)
     pulled_s: float = 0.0
+    restart_all: Callable[[], None] = lambda: None
     _pull_began_s: float | None = None
 
     @property

@@ -1,8 +1,8 @@
 """Creates a pod's status from the states of its containers, by Kubernetes' rules for phase and conditions. The module
 has no side effects.
 
-The agent sets the conditions PodReadyToStartContainers, Initialized, ContainersReady, Ready and those of a resize, and
-copies all others. A condition keeps its transition time while its status stays the same.
+The agent sets the conditions PodReadyToStartContainers, Initialized, ContainersReady, Ready, AllContainersRestarting and
+those of a resize, and copies all others. A condition keeps its transition time while its status is unchanged.
 """
 
 from __future__ import annotations
@@ -23,12 +23,21 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node.rules.resize import ContainerSize
-from node.rules.restart import ephemeral_containers, is_sidecar, policy_of, restarts
+from node.rules.restart import RESTART_ALL, action_after, ephemeral_containers, is_sidecar
 from node.runtime.base import ContainerInfo, ContainerState
 
-__all__ = ["RESIZE_PENDING", "ContainerView", "PodState", "build_status", "time_of", "usual_waiting_reason"]
+__all__ = [
+    "RESIZE_PENDING",
+    "RESTARTING",
+    "ContainerView",
+    "PodState",
+    "build_status",
+    "time_of",
+    "usual_waiting_reason",
+]
 
 RESIZE_PENDING: Final = "PodResizePending"
+RESTARTING: Final = "AllContainersRestarting"
 _RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
 
 
@@ -82,6 +91,7 @@ class PodState:
     accepted_at_ms: int
     ephemeral: Mapping[str, ContainerView] = field(default_factory=dict)
     has_sandbox: bool = False
+    #: The pod ends without being deleted, so only its Ready condition can remove it from the endpoints.
     stopping: bool = False
     #: All containers of the pod have ended for good.
     stopped: bool = False
@@ -93,6 +103,8 @@ class PodState:
     disrupted: bool = False
     #: The reason and the message of the condition PodResizePending; None: the desired size is allocated.
     resize_pending: tuple[str, str] | None = None
+    #: A restart rule has asked for new runs of all containers, and the old runs are being ended.
+    restarting: bool = False
 
 
 def time_of(wall_ms: int) -> Time:
@@ -120,6 +132,8 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             if c.name in view.ephemeral
         ],
     )
+    if view.stopped:
+        _end_waiting(pod, view, status)
     if pod_is_finished(pod):  # the phase is final, whoever has set it
         status.phase = pod.status.phase
     status.hostIPs.add(ip=view.host_ip)
@@ -137,11 +151,12 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     if pod.status.HasField("qosClass"):
         status.qosClass = pod.status.qosClass
     old = {c.type: c for c in (previous or pod.status).conditions}
-    for type_ in AGENT_CONDITIONS:
+    actions = [rule.action for c in (*pod.spec.initContainers, *pod.spec.containers) for rule in c.restartPolicyRules]
+    for type_ in (*AGENT_CONDITIONS, RESTARTING) if RESTART_ALL in actions else AGENT_CONDITIONS:
         status.conditions.append(_condition(type_, pod, view, status, old.get(type_), now_ms))
     _report_resize(pod, view, status, old, now_ms)
     # Keep the conditions that other components set, such as PodScheduled and readiness gates.
-    ours = {*AGENT_CONDITIONS, RESIZE_PENDING, _RESIZE_IN_PROGRESS}
+    ours = {*AGENT_CONDITIONS, RESTARTING, RESIZE_PENDING, _RESIZE_IN_PROGRESS}
     if view.disrupted and not any(c.type == "DisruptionTarget" and c.status == "True" for c in pod.status.conditions):
         ours.add("DisruptionTarget")
     status.conditions.extend(c for c in pod.status.conditions if c.type not in ours)
@@ -154,7 +169,26 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             message=view.failed_message,
             lastTransitionTime=before.lastTransitionTime if before.status == "True" else time_of(now_ms),
         )
+    for condition in status.conditions if pod.metadata.generation else ():
+        if condition.type in ours or condition.type == "PodScheduled":
+            condition.observedGeneration = pod.metadata.generation
     return status
+
+
+def _end_waiting(pod: Pod, view: PodState, status: PodStatus) -> None:
+    """Report the containers of a stopped pod as terminated if they were due to start. Containers behind an unfinished
+    init container stay waiting."""
+    stored = {one.name: one.state for one in (*pod.status.initContainerStatuses, *pod.status.containerStatuses)}
+    for one in status.containerStatuses if _initialized(pod, view) else status.initContainerStatuses[:1]:
+        if not one.state.HasField("waiting"):
+            continue
+        if one.name in stored and stored[one.name].HasField("terminated"):  # the node has lost the run's record
+            one.state.CopyFrom(stored[one.name])
+        else:
+            one.state.Clear()
+            ended = one.state.terminated
+            ended.exitCode, ended.reason = 137, "ContainerStatusUnknown"
+            ended.message = "the pod was stopped before this container was seen running"
 
 
 def _report_resize(pod: Pod, view: PodState, status: PodStatus, old: Mapping[str, PodCondition], now_ms: int) -> None:
@@ -178,7 +212,6 @@ def _report_resize(pod: Pod, view: PodState, status: PodStatus, old: Mapping[str
             status="True",
             reason=reason or None,
             message=message or None,
-            observedGeneration=pod.metadata.generation,
             lastTransitionTime=old[type_].lastTransitionTime if type_ in old else time_of(now_ms),
         )
 
@@ -195,16 +228,18 @@ def _phase_of_ended_by_node(view: PodState, before: str) -> str:
 
 
 def _phase(pod: Pod, view: PodState) -> str:
+    if view.restarting:
+        return "Pending" if any(v.current is None for v in view.main.values()) else "Running"
     for container in pod.spec.initContainers:
         ended = view.init[container.name].ended
-        if ended is not None and ended.exit_code != 0 and policy_of(pod, container) == "Never":
+        if ended is not None and ended.exit_code != 0 and not action_after(pod, container, ended.exit_code):
             return "Failed"
     if any(v.current is None for v in view.main.values()):
-        return "Pending"
+        return "Failed" if view.stopped else "Pending"
     over = []
     for container in pod.spec.containers:
         ended = view.main[container.name].ended
-        if ended is not None and (view.stopped or not restarts(policy_of(pod, container), ended.exit_code)):
+        if ended is not None and (view.stopped or not action_after(pod, container, ended.exit_code)):
             over.append(ended)
     sidecars = [view.init[c.name] for c in pod.spec.initContainers if is_sidecar(c)]
     if len(over) == len(view.main) and not any(sidecar.running for sidecar in sidecars):
@@ -238,6 +273,9 @@ def _condition(
     if type_ == "PodReadyToStartContainers":
         has_run = any(one.current is not None for one in (*view.init.values(), *view.main.values()))
         true = (view.has_sandbox or has_run) and not view.stopped and status.phase not in ("Succeeded", "Failed")
+    elif type_ == RESTARTING:
+        true = view.restarting
+        reason = "RestartAllContainersStarted" if true else ""
     elif type_ == "Initialized":
         true = _initialized(pod, view)
         if not true:
@@ -259,8 +297,6 @@ def _condition(
             reason, message = "ContainersNotReady", _named("unready", unready)
     value = "True" if true else "False"
     condition = PodCondition(type=type_, status=value)
-    if pod.metadata.generation:
-        condition.observedGeneration = pod.metadata.generation
     if reason:
         condition.reason = reason
     if message:

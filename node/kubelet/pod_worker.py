@@ -4,13 +4,14 @@ Each container has its own worker (``container_worker``, ``container_end``). The
 start (:meth:`begin`), the confirmation by a replica that the pod belongs to this node (:meth:`confirm`), changes of the
 pod's object (:meth:`update`), and the stop (:meth:`stop`). It calls ``on_change`` when :meth:`status` may have changed.
 
-The worker creates the sandbox, runs the init containers one after the other, and then runs all containers at once. Each
-container is restarted independently. At the stop, each container gets its preStop hook, SIGTERM, the grace period and
-SIGKILL, all containers at once. If the pod was ready, SIGTERM waits until its Services send it no more new connections.
+The worker creates the sandbox, runs the init containers one after the other, and then starts the containers in the
+order of the spec, each with its postStart hook. Each container is restarted independently, unless a restart rule kills
+them all and repeats this sequence. At the stop, all containers get their preStop hooks at once, and then SIGTERM, the
+grace period and SIGKILL. If the pod was ready, SIGTERM waits until its Services send it no more new connections.
 
-For an init container that is a sidecar, the worker only waits until it has started. Sidecars end after the other
-containers, in reverse order. Containers that already run when the worker begins are adopted, so that nothing is started
-twice.
+For an init container that is a sidecar, the worker only waits until it has started. Sidecars get SIGTERM after the
+other containers have ended, in reverse order. Containers that already run when the worker begins are adopted, so that
+nothing is started twice.
 
 A new size in the pod's object takes effect only after the node has allocated it (:meth:`allocate`, and ``resize``).
 
@@ -22,10 +23,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
+from controlplane.base.clock import run_until_first
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from node import metrics
@@ -33,19 +35,24 @@ from node.dns.pod_names import hostname_of, why_hostname_invalid
 from node.kubelet.container_end import end_container
 from node.kubelet.container_worker import ContainerWorker
 from node.kubelet.pod_scope import PodScope, WorkerDeps
-from node.kubelet.pod_status import RESIZE_PENDING, ContainerView, PodState, build_status, usual_waiting_reason
+from node.kubelet.pod_status import (
+    RESIZE_PENDING,
+    RESTARTING,
+    ContainerView,
+    PodState,
+    build_status,
+    usual_waiting_reason,
+)
 from node.kubelet.supervision import watching_the_end
 from node.rules.reconcile import LocalPod, grace_s_of
 from node.rules.resize import Shortage, has_same_size, with_size_of
-from node.rules.restart import ephemeral_containers, is_sidecar
+from node.rules.restart import RestartBackoff, ephemeral_containers, is_sidecar
 from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
 
 __all__ = ["PodWorker"]
 
 log = logging.getLogger("quarterdeck.pods")
 
-#: The minimum time for the end of a sidecar, if the other containers have used up the grace period.
-_SIDECAR_GRACE_S_MIN = 2.0
 #: The minimum time for the end of a StatefulSet's pod, unless its deletion is forced. ``kubectl delete`` reads the pod,
 #: and then begins to watch its name. If the pod has been replaced between the two, kubectl waits forever.
 _TERMINATING_S = 0.2
@@ -71,14 +78,19 @@ class PodWorker:
         self.assigned = pod
         pending = ((one.reason, one.message) for one in pod.status.conditions if one.type == RESIZE_PENDING)
         self._resize_pending = next(pending, None)
+        #: The monotonic time since which the desired size has waited for room.
+        self.resized_at_s = 0.0
+        self._restarting = asyncio.Event()
+        if any(one.type == RESTARTING and one.status == "True" for one in pod.status.conditions):
+            self._restarting.set()
         self._accepted_at_ms = accepted_at_ms
         self._deps = deps
         self._on_change = on_change
-        self._scope = PodScope(pod, ip, deps, self._changed, self._make_sandbox)
+        self._scope = PodScope(pod, ip, deps, self._changed, self._make_sandbox, restart_all=self._ask_for_restart)
         self._init = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.initContainers}
         self._main = {c.name: ContainerWorker(c, self._scope) for c in pod.spec.containers}
         self._sidecars = [self._init[c.name] for c in pod.spec.initContainers if is_sidecar(c)]
-        self._beside: dict[str, asyncio.Task[None]] = {}
+        self._beside: list[asyncio.Task[None]] = []
         self._ephemeral: dict[str, ContainerWorker] = {}
         self._debugging: dict[str, asyncio.Task[None]] = {}
         self._has_sandbox = False
@@ -107,7 +119,8 @@ class PodWorker:
 
     def begin(self) -> None:
         """Start to work. Adopt the containers that the runtime already has."""
-        self._adopt()
+        self._add_ephemeral()
+        self._adopt({*self._init, *self._main, *self._ephemeral})
         status = self.pod.status
         if status.phase == "Failed" and status.reason:
             # An earlier agent of this node has ended the pod for good.
@@ -122,6 +135,8 @@ class PodWorker:
         """Handle a change of the pod's object. The images of containers, labels, the deletion time and conditions can
         change, and ephemeral containers can be added. The pod keeps its allocated size."""
         deadline_s = self.pod.spec.activeDeadlineSeconds
+        if not self.awaits_allocation:
+            self.resized_at_s = self._deps.clock.monotonic()
         self.assigned = pod
         self._define(with_size_of(pod, self.pod))
         self._run_ephemeral()
@@ -229,10 +244,12 @@ class PodWorker:
         """Whether a container of the pod is running."""
         return any(worker.view.running for worker in self._workers())
 
+    def is_running(self, name: str) -> bool:
+        """Return whether the container with this name is running."""
+        return (worker := self._worker(name)) is not None and worker.view.running
+
     def status(self) -> PodStatus:
         """Return the current status of the pod."""
-        # Its deletion removes a pod from the endpoints. It stays ready, so that it serves if no other pod does.
-        still_serves = not self._unrouted.is_set() and self.pod.metadata.HasField("deletionTimestamp")
         view = PodState(
             init={name: worker.view for name, worker in self._init.items()},
             main={name: worker.view for name, worker in self._main.items()},
@@ -241,7 +258,8 @@ class PodWorker:
             host_ip=self._deps.host_ip,
             accepted_at_ms=self._accepted_at_ms,
             has_sandbox=self._has_sandbox,
-            stopping=self._stop.is_set() and not still_serves,
+            stopping=self._stop.is_set() and not self.pod.metadata.HasField("deletionTimestamp"),
+            restarting=self._restarting.is_set() and not self._stop.is_set(),
             stopped=self._stopped.is_set(),
             failed_reason=self._failed[0],
             failed_message=self._failed[1],
@@ -283,11 +301,10 @@ class PodWorker:
 
     # -- running --------------------------------------------------------------------------------------------------
 
-    def _adopt(self) -> None:
-        self._add_ephemeral()
+    def _adopt(self, names: Collection[str]) -> None:
         runs: dict[str, list[ContainerInfo]] = {}
         for info in self._deps.runtime.list_containers():
-            if info.pod_uid == self.uid:
+            if info.pod_uid == self.uid and info.name in names:
                 runs.setdefault(info.name, []).append(info)
         for name, infos in runs.items():
             worker = self._worker(name)
@@ -340,19 +357,54 @@ class PodWorker:
             raise
 
     async def _run_containers(self) -> None:
-        unfinished = [worker.view for worker in self._workers() if worker.view.ended is None]
+        unfinished = [one.view for one in self._workers() if one.view.ended is None and not one.view.waiting_reason]
         await self._scope.until_done(self._make_sandbox, unfinished)
         self._has_sandbox = True
         if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
             self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")
         self._run_ephemeral()
+        clock, backoff = self._deps.clock, RestartBackoff()
+        while True:
+            began_s, order = clock.monotonic(), asyncio.Lock()
+            await run_until_first(self._run_in_order(order), self._until_restart(order))
+            if not self._restarting.is_set():
+                break
+            await self._reset_containers()
+            await clock.sleep(backoff.after_run(clock.monotonic() - began_s))
+        self._changed()
+
+    async def _run_in_order(self, order: asyncio.Lock) -> None:
         async with TaskGroup() as beside:
-            if not await self._initialise(beside):
-                return
-            async with TaskGroup() as group:
-                for worker in self._main.values():
-                    group.create_task(worker.keep_running())
-            await self._end_sidecars()
+            if await self._initialise(beside):
+                async with TaskGroup() as group:
+                    for worker in self._main.values():
+                        group.create_task(worker.keep_running(order))
+            while self._beside:
+                self._beside.pop().cancel()
+        if not self._restarting.is_set():
+            await self._end_in_order([one for one in self._alive() if one.name in self._init], grace_s_of(self.pod))
+            for worker in self._sidecars:
+                self._show_ended(worker)
+
+    def _ask_for_restart(self) -> None:
+        if self.status().phase not in ("Succeeded", "Failed"):  # the sidecars of a finished pod have exited, too
+            self._restarting.set()
+            self._changed()
+
+    async def _until_restart(self, order: asyncio.Lock) -> None:
+        """Return when all containers must restart. As with a kubelet, the starts that are under way finish first."""
+        await self._restarting.wait()
+        await self._scope.confirmed.wait()
+        await order.acquire()
+
+    async def _reset_containers(self) -> None:
+        """Kill all containers except ephemeral ones, without hooks. The sandbox and the volumes stay."""
+        self._beside.clear()
+        await self._end_in_order([one for one in self._alive() if one.name not in self._ephemeral], 0)
+        self._adopt({*self._init, *self._main})  # a cancelled worker may have missed its newest run
+        for worker in self._workers():
+            worker.reset()
+        self._restarting.clear()
         self._changed()
 
     async def _make_sandbox(self) -> None:
@@ -390,12 +442,11 @@ class PodWorker:
         past = any(worker.has_valid_run for worker in self._main.values())  # adopted after its initialisation
         for worker in self._init.values():
             if worker in self._sidecars:
-                self._beside[worker.container.name] = beside.create_task(worker.keep_running())
+                self._beside.append(beside.create_task(worker.keep_running()))
                 while not worker.view.started and not past:
                     self._news.clear()
                     await self._news.wait()
             elif not past and not await worker.run_to_success():
-                await self._end_sidecars()
                 return False
         return True
 
@@ -428,19 +479,10 @@ class PodWorker:
         ]
 
     async def _take_down(self) -> None:
-        clock, sidecars = self._deps.clock, [worker.container.name for worker in self._sidecars]
-        deadline_s = clock.monotonic() + self._grace_s
         async with TaskGroup() as beside:
             leaving = beside.create_task(self._leave_endpoints())
-            async with TaskGroup() as group:
-                for info in self._alive():
-                    if info.name not in sidecars:
-                        group.create_task(self._end(info, self._grace_s))
+            await self._end_in_order(self._alive(), self._grace_s)
             leaving.cancel()
-        self._unrouted.set()
-        for worker in reversed(self._sidecars):
-            remaining_s = max(deadline_s - clock.monotonic(), min(self._grace_s, _SIDECAR_GRACE_S_MIN))
-            await self._end_sidecar(worker, remaining_s)
         if self._hurry is not None:
             await self._hurry
         for worker in (*self._workers(), *self._ephemeral.values()):
@@ -450,26 +492,29 @@ class PodWorker:
         if not self._unrouted.is_set() and self._deps.leave_endpoints is not None:
             await self._deps.leave_endpoints(self.pod, self._grace_s)
             self._unrouted.set()
-            self._changed()
 
-    async def _end_sidecars(self) -> None:
-        """End the sidecars, after the other containers have ended for good."""
-        for worker in reversed(self._sidecars):
-            if worker.container.name in self._beside:
-                task = self._beside.pop(worker.container.name)
-                task.cancel()
-                await asyncio.gather(task, return_exceptions=True)
-            await self._end_sidecar(worker, grace_s_of(self.pod))
-            self._show_ended(worker)
+    async def _end_in_order(self, runs: list[ContainerInfo], grace_s: float) -> None:
+        """Start all preStop hooks at once. Signal the sidecars in reverse order, after the others have ended."""
+        turns = {worker.container.name: asyncio.Event() for worker in reversed(self._sidecars)}
+        async with TaskGroup() as group:
+            ends = {
+                run.name: group.create_task(self._end(run, grace_s, turns.get(run.name, self._unrouted)))
+                for run in runs
+            }
+            for name in ends.keys() - turns.keys():
+                await ends[name]
+            for name, turn in turns.items():
+                turn.set()
+                if name in ends:
+                    await ends[name]
 
     async def _end_ephemeral(self) -> None:
         """End the ephemeral containers, because the pod has ended."""
         await self._start_no_more_ephemeral()
-        for info in self._alive():
-            if info.name in self._ephemeral:
-                await self._end(info, grace_s_of(self.pod))
+        await self._end_in_order([one for one in self._alive() if one.name in self._ephemeral], grace_s_of(self.pod))
         for worker in self._ephemeral.values():
             self._show_ended(worker)
+            self._changed()
 
     async def _start_no_more_ephemeral(self) -> None:
         self._has_sandbox = False
@@ -477,17 +522,15 @@ class PodWorker:
             task.cancel()
         await asyncio.gather(*self._debugging.values(), return_exceptions=True)
 
-    async def _end_sidecar(self, worker: ContainerWorker, grace_s: float) -> None:
-        for info in self._alive():
-            if info.name == worker.container.name:
-                await self._end(info, grace_s)
-
-    async def _end(self, info: ContainerInfo, grace_s: float) -> None:
+    async def _end(self, info: ContainerInfo, grace_s: float, turn: asyncio.Event) -> None:
         worker = self._worker(info.name)
         container = worker.container if worker is not None else Container(name=info.name)
         self._scope.event("Normal", "Killing", f"Stopping container {container.name}")
         async with watching_the_end(self._scope, container, worker.view if worker else ContainerView(), info):
-            await end_container(self._scope, container, info, grace_s, self._unrouted)
+            await end_container(self._scope, container, info, grace_s, turn)
+        if worker is not None and self._alive():  # the last container's end is reported together with the pod's
+            self._show_ended(worker)
+            self._changed()
 
     def _show_ended(self, worker: ContainerWorker) -> None:
         """Update the state of a container that has ended for good."""

@@ -16,10 +16,10 @@ from google.protobuf.message import DecodeError
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.kube.objects import pod_is_finished
-from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
 from node import metrics
-from node.kubelet.admission import needs_node_object, rejection_of
+from node.kubelet.admission import Rejection, needs_node_object, rejection_of, unsafe_sysctls
 from node.kubelet.pod_scope import WorkerDeps
 from node.kubelet.pod_worker import PodWorker
 from node.layout import Layout, UnsafeNameError, read_json, write_atomic, write_json
@@ -61,6 +61,8 @@ class NodePods:
         allocatable: returns the node's allocatable resources by name.
         read_node: reads the node's object, for pods that no scheduler has checked. Raises StatusError. None: the
             labels and extended resources in that object are not checked.
+        allowed_sysctls: the unsafe sysctls that pods may set.
+        is_strict: whether a pod with another unsafe sysctl is rejected. Otherwise it gets a warning.
     """
 
     def __init__(
@@ -73,7 +75,11 @@ class NodePods:
         drop: Callable[[str], None],
         allocatable: Callable[[], Mapping[str, str]] = dict,
         read_node: Callable[[], Awaitable[Node]] | None = None,
+        allowed_sysctls: Sequence[str] = (),
+        is_strict: bool = False,
     ) -> None:
+        self._allowed_sysctls = allowed_sysctls
+        self._is_strict = is_strict
         self._layout = layout
         self._deps = deps
         self._ips = ips
@@ -86,6 +92,7 @@ class NodePods:
         self._node_wanted = asyncio.Event()
         self.desired = DesiredPods()
         self.workers: dict[str, PodWorker] = {}
+        self._saved: dict[str, PodStatus] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
         self._shutting_down = False
@@ -326,7 +333,7 @@ class NodePods:
             self._wake.set()
             return
         running = [one.pod for one in self.workers.values() if one.phase not in _OVER and not one.observed.stopping]
-        rejection = rejection_of(pod, running, self._allocatable(), self._node_for.get(uid))
+        rejection = rejection_of(pod, running, self._allocatable(), self._node_for.get(uid)) or self._check_sysctls(pod)
         self._begin(pod, ip, now_ms)
         if rejection is not None:
             reason, message = rejection.reason, f"Pod was rejected: {rejection.message}"
@@ -336,18 +343,31 @@ class NodePods:
             self.evict(self.workers[uid], why)  # the pod has not run yet
         self.workers[uid].confirm()
 
+    def _check_sysctls(self, pod: Pod) -> Rejection | None:
+        if names := ", ".join(unsafe_sysctls(pod, self._allowed_sysctls)):
+            why = f"the agent's --allowed-unsafe-sysctls lacks {names}"
+            if self._is_strict and not pod.status.HasField("startTime"):
+                return Rejection("SysctlForbidden", f"forbidden sysctl: {why}")
+            self._deps.events.event(pod, "Warning", "UnsafeSysctl", f"--strict-pods would reject this pod: {why}")
+        return None
+
     def _allocate(self) -> None:
-        """Allocate the desired sizes for which the node has room. Pods with a high priority come first."""
+        """Allocate the desired sizes for which the node has room: by priority, then Guaranteed pods first, and then in
+        the order of the requests."""
+
+        def rank(one: PodWorker) -> tuple[int, bool, float]:
+            return -one.pod.spec.priority, one.pod.status.qosClass != "Guaranteed", one.resized_at_s
+
         waiting = [one for one in self.workers.values() if one.awaits_allocation and one.uid in self.desired.pods]
-        for worker in sorted(waiting, key=lambda one: -one.pod.spec.priority):
+        for worker in sorted(waiting, key=rank):
             others = (one.pod for one in self.workers.values() if one is not worker and one.phase not in _OVER)
             shortage = find_shortage(worker.assigned, others, self._allocatable(), worker.pod)
             if shortage is None:
                 worker.allocate()
-                self._keep(worker, with_status=True)
+                self._keep(worker)
                 asyncio.get_running_loop().call_soon(self._allocate)  # the pod may have made room for others
             elif worker.defer_resize(shortage):
-                self._keep(worker, with_status=True)
+                self._keep(worker)
 
     def _begin(self, pod: Pod, ip: str, accepted_at_ms: int) -> None:
         worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
@@ -360,14 +380,15 @@ class NodePods:
         worker.update(pod)
         self._keep(worker)
 
-    def _keep(self, worker: PodWorker, *, with_status: bool = False) -> None:
-        """Save the object of a pod with its allocated size.
+    def _keep(self, worker: PodWorker) -> None:
+        """Save the object of a pod with its allocated size and its current status.
 
-        With ``with_status``, also save the current status, so that the next agent can finish a resize. The status is
-        always saved if the node has ended the pod, so that no agent runs the pod again.
+        From the status, the next agent learns the results of probes, unfinished resizes and restarts, and that the pod
+        has ended. A static pod has no final status, because only its file decides whether it runs.
         """
         pod, status = worker.pod, worker.status()
-        if with_status or (status.phase == "Failed" and status.reason and not is_static(pod)):
+        self._saved[worker.uid] = status
+        if status.phase not in _OVER or not (is_static(pod) or (pod_is_finished(pod) and not status.reason)):
             pod = Pod(metadata=pod.metadata, spec=pod.spec, status=status)
         try:
             self._save(pod)
@@ -384,7 +405,9 @@ class NodePods:
         meta = worker.pod.metadata
         observed = worker.observed
         status = worker.status()
-        if observed.stopped and status.reason:
+        has_run = any(one.containerID for one in (*status.initContainerStatuses, *status.containerStatuses))
+        matters = (observed.stopped and status.reason) or (has_run and not observed.stopping)
+        if matters and status != self._saved.get(uid):
             self._keep(worker)  # save this before it is reported
         # After a node shutdown, a pod usually keeps its object, so that users can see the reason. But if a controller
         # replaces the pod, the object is no longer useful.
@@ -423,6 +446,7 @@ class NodePods:
     def _forget(self, uid: str) -> None:
         """Remove a pod whose worker has ended, and which is no longer assigned."""
         metrics.forget_pod(self.workers.pop(uid).pod)
+        self._saved.pop(uid, None)
         self._drop(uid)
         task = asyncio.get_running_loop().create_task(self._remove_all(uid))
         self._forgetting[uid] = task

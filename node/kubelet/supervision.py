@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
@@ -36,15 +36,22 @@ _GRACE_S_MIN: Final = 2.0
 
 
 async def supervise(
-    scope: PodScope, container: Container, view: ContainerView, current: ContainerInfo, *, new: bool
+    scope: PodScope,
+    container: Container,
+    view: ContainerView,
+    current: ContainerInfo,
+    *,
+    new: bool,
+    after_hook: Callable[[], None] = lambda: None,
 ) -> ContainerInfo:
     """Probe a running container until it has ended, and return its final state. Meanwhile ``view`` contains the results
     of the probes.
 
     Args:
         new: whether the container was just started, and not adopted. Only then does its postStart hook run.
+        after_hook: is called when that hook has succeeded, or at once without a hook.
     """
-    async with _beside(scope, current, _RunProbes(scope, container, view, current).run(new=new)):
+    async with _beside(scope, current, _RunProbes(scope, container, view, current).run(after_hook, new=new)):
         return await scope.deps.runtime.wait(current.id)
 
 
@@ -81,11 +88,12 @@ class _RunProbes:
         self._current = current
         self._target = ProbeTarget(ip=scope.ip, container=container, container_id=current.id)
 
-    async def run(self, *, new: bool) -> None:
+    async def run(self, after_hook: Callable[[], None], *, new: bool) -> None:
         scope, container, view = self._scope, self._container, self._view
         if new and container.lifecycle.HasField("postStart") and not await _post_start(scope, container, self._target):
             await end_container(scope, container, self._current, _grace_s(scope, Probe()))
             return
+        after_hook()
         if container.HasField("startupProbe") and not view.started:
             await self._probe(ProbeKind.STARTUP, container.startupProbe)
             if not view.started:

@@ -12,6 +12,7 @@ from typing import Final
 import psutil
 
 from controlplane.base.process import version
+from controlplane.kube.agent_support import DECLARED_FEATURES
 from controlplane.kube.objects import SHUTTING_DOWN
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Taint
 from controlplane.pb.k8s.resource_pb2 import Quantity
@@ -48,6 +49,7 @@ def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, press
     status.addresses.add(type="Hostname", address=config.name)
     status.conditions.extend(NodeCondition(type=one) for one in pressures)
     status.daemonEndpoints.kubeletEndpoint.Port = agent_port
+    status.declaredFeatures.extend(DECLARED_FEATURES)
     info = status.nodeInfo
     info.machineID = _read("/etc/machine-id")
     info.systemUUID = info.machineID

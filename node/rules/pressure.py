@@ -16,6 +16,7 @@ from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import parse_seconds
+from controlplane.kube import pod_amounts
 from controlplane.kube.quantity import to_whole
 from controlplane.kube.tolerations import tolerates
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
@@ -222,7 +223,7 @@ def why_evicted(found: MetThreshold, use: ContainerUsage) -> str:
     _, what, resource = SIGNALS[found.threshold.signal]
     text = f"The node was low on resource: {what}. Threshold quantity: {_shown(found.quantity, resource)}, "
     text += f"available: {_shown(found.available, resource)}. "
-    for container in use.pod.spec.containers if resource else ():
+    for container in (*use.pod.spec.initContainers, *use.pod.spec.containers) if resource else ():
         used, asked = use.used.get(container.name, 0), _amount(container, "requests", resource)
         if used > asked:
             text += f"Container {container.name} was using {_shown(used, resource)}, request is "
@@ -238,14 +239,12 @@ def over_storage_limit(pod: Pod, of_containers: Mapping[str, int], of_pod: int) 
         of_containers: the bytes that each container has written, including its logs.
         of_pod: the bytes of all containers and of the pod's volumes on the disk.
     """
-    limits: Sequence[tuple[Container, int]] = [
-        (container, _amount(container, "limits", "ephemeral-storage")) for container in pod.spec.containers
-    ]
-    for container, limit in limits:
+    for container in (*pod.spec.initContainers, *pod.spec.containers):
+        limit = _amount(container, "limits", "ephemeral-storage")
         if limit and of_containers.get(container.name, 0) > limit:
             text = container.resources.limits["ephemeral-storage"].string
             return f'Container {container.name} exceeded its local ephemeral storage limit "{text}". '
-    total = sum(limit for _, limit in limits)
+    total = _total(pod, "limits", "ephemeral-storage")
     if total and of_pod > total:
         shown = _shown(total, "ephemeral-storage")
         return f"Pod ephemeral local storage usage exceeds the total limit of containers {shown}. "
@@ -253,8 +252,12 @@ def over_storage_limit(pod: Pod, of_containers: Mapping[str, int], of_pod: int) 
 
 
 def requested(pod: Pod, resource: str) -> int:
-    """Return the sum of the requests of a pod's containers."""
-    return sum(_amount(container, "requests", resource) for container in pod.spec.containers)
+    """Return the request of a whole pod."""
+    return _total(pod, "requests", resource)
+
+
+def _total(pod: Pod, part: str, resource: str) -> int:
+    return -(-pod_amounts.of_pod(pod.spec, part).get(resource, 0) // 10**9)
 
 
 def _amount(container: Container, part: str, resource: str) -> int:

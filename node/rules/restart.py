@@ -15,7 +15,9 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, Pod
 __all__ = [
     "BACKOFF_MAX_S",
     "BACKOFF_RESET_S",
+    "RESTART_ALL",
     "RestartBackoff",
+    "action_after",
     "ephemeral_containers",
     "is_sidecar",
     "policy_of",
@@ -25,6 +27,7 @@ __all__ = [
 BACKOFF_BASE_S: Final = 1.0
 BACKOFF_MAX_S: Final = 300.0
 BACKOFF_RESET_S: Final = 600.0
+RESTART_ALL: Final = "RestartAllContainers"
 
 
 def is_sidecar(init_container: Container) -> bool:
@@ -51,6 +54,15 @@ def policy_of(pod: Pod, container: Container) -> str:
 def restarts(policy: str, exit_code: int) -> bool:
     """Return whether a container is restarted under a policy."""
     return policy == "Always" or (policy == "OnFailure" and exit_code != 0)
+
+
+def action_after(pod: Pod, container: Container, exit_code: int) -> str:
+    """Return what follows a container's exit: Restart, RestartAllContainers, or an empty text for nothing. The first
+    matching rule decides, or else the restart policy."""
+    for rule in container.restartPolicyRules:
+        if (exit_code in rule.exitCodes.values) == (rule.exitCodes.operator == "In"):
+            return rule.action
+    return "Restart" if restarts(policy_of(pod, container), exit_code) else ""
 
 
 class RestartBackoff:

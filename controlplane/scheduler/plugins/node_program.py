@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
-from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.agent_support import is_old_agent, unsupported_by_old_agents, unsupported_in_pod
 from controlplane.kube.node_kinds import needs_host_programs, runs_only_images, runs_our_agent
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.scheduler.plugins.base import Exclusion, PendingPod, Plugin
@@ -19,12 +19,15 @@ class _Program(Enum):
     ONLY_IMAGES = auto()
     #: The node runs our agent, which cannot run all that a kubelet can.
     OUR_AGENT = auto()
+    OLD_AGENT = auto()
 
 
 class _Needs(NamedTuple):
     host_programs: bool
     #: The field of the pod or of its volumes that our agents cannot run; empty if there is none.
     unsupported: str
+    #: The field that needs an upgraded agent.
+    too_new: str
 
 
 class NodeProgram(Plugin[_Needs]):
@@ -34,7 +37,8 @@ class NodeProgram(Plugin[_Needs]):
     def pod_key(pod: PendingPod) -> _Needs | None:
         host_programs = needs_host_programs(pod.spec)
         unsupported = unsupported_in_pod(pod.spec) or pod.claims.unsupported
-        return _Needs(host_programs, unsupported) if host_programs or unsupported else None
+        too_new = unsupported_by_old_agents(pod.spec)
+        return _Needs(host_programs, unsupported, too_new) if host_programs or unsupported or too_new else None
 
     @staticmethod
     def node_facts(node: Node) -> Iterator[Hashable]:
@@ -42,6 +46,8 @@ class NodeProgram(Plugin[_Needs]):
             yield _Program.ONLY_IMAGES
         if runs_our_agent(node):
             yield _Program.OUR_AGENT
+            if is_old_agent(node):
+                yield _Program.OLD_AGENT
 
     def filter(self, nodes: int) -> Iterator[Exclusion]:
         if self.key.host_programs:
@@ -49,3 +55,8 @@ class NodeProgram(Plugin[_Needs]):
         if self.key.unsupported:
             reason = f"node(s) run Quarterdeck's agent, which does not support {self.key.unsupported}"
             yield reason, self.snapshot.having(_Program.OUR_AGENT)
+        elif self.key.too_new:
+            yield (
+                f"node(s) need an upgrade of their agent for {self.key.too_new}",
+                self.snapshot.having(_Program.OLD_AGENT),
+            )

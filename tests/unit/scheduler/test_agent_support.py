@@ -6,7 +6,12 @@ import pytest
 
 from controlplane.cloud.node_groups import decide, waits
 from controlplane.cloud.provider import NodeGroup
-from controlplane.kube.agent_support import unsupported_in_claim, unsupported_in_pod, unsupported_in_volume
+from controlplane.kube.agent_support import (
+    DECLARED_FEATURES,
+    unsupported_in_claim,
+    unsupported_in_pod,
+    unsupported_in_volume,
+)
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, PersistentVolumeClaim, PodSpec
 from controlplane.pb.k8s.storage_v1_pb2 import StorageClass
@@ -34,7 +39,7 @@ def with_csi(name):
             "spec.volumes[0].ephemeral.volumeClaimTemplate.spec.volumeMode (Block)",
         ),
         ({"initContainers": [{"volumeDevices": [{}]}]}, "spec.initContainers[0].volumeDevices"),
-        ({"containers": [{}, {"restartPolicyRules": [{}]}]}, "spec.containers[1].restartPolicyRules"),
+        ({"containers": [{}, {"restartPolicyRules": [{}]}]}, ""),
         (
             {"containers": [{"env": [{"valueFrom": {"fileKeyRef": {}}}]}]},
             "spec.containers[0].env[0].valueFrom.fileKeyRef",
@@ -99,6 +104,14 @@ def test_the_scheduler_names_the_field_and_chooses_a_kubelet():
         "spec.volumes[0].csi (driver d.example.com)."
     )
     assert where(table(agent, with_kubelet()), with_csi("p"), with_csi("q")) == ["k", "k"]
+
+
+def test_a_pod_with_restart_rules_waits_for_an_upgraded_agent():
+    old, new, waiting = with_runtime("a"), with_runtime("b"), pod("p")
+    new.status.declaredFeatures.extend(DECLARED_FEATURES)
+    waiting.spec.containers[0].restartPolicyRules.add(action="Restart")
+    assert "need an upgrade of their agent for restartPolicyRules" in why(table(old), waiting)
+    assert where(table(old, new), waiting) == ["b"]
 
 
 def test_pods_that_differ_only_in_an_unsupported_field_are_not_of_one_class():

@@ -27,7 +27,7 @@ STICK = "example.com/stick"
 class Agent:
     """The pods of a node with room for two pods. ``node`` is None while the control plane cannot be reached."""
 
-    def __init__(self, layout):
+    def __init__(self, layout, **settings):
         self.clock = VirtualClock()
         self.runtime = FakeRuntime(self.clock)
         self.node = Node(metadata={"labels": {"zone": "a"}}, status={"capacity": {STICK: {"string": "1"}}})
@@ -44,6 +44,7 @@ class Agent:
             drop=lambda _uid: None,
             allocatable=lambda: {"pods": "2"},
             read_node=self.read_node,
+            **settings,
         )
 
     def report(self, report):
@@ -80,6 +81,23 @@ def pod_with(name="a", **spec):
     made = make_pod(name)
     made.spec.MergeFrom(PodSpec(**spec))
     return made
+
+
+@pytest.mark.parametrize(
+    ("name", "is_strict", "outcome", "warning"),
+    [
+        ("kernel.msgmax", True, "SysctlForbidden", "SysctlForbidden"),
+        ("kernel.msgmax", False, "Running", "UnsafeSysctl"),
+        ("kernel/shm_rmid_forced", True, "Running", ""),
+        ("net.core.somaxconn", True, "Running", ""),
+    ],
+)
+async def test_only_a_strict_node_rejects_unsafe_sysctls(layout, name, is_strict, outcome, warning):
+    agent = Agent(layout, is_strict=is_strict, allowed_sysctls=["net.core.*"])
+    await agent.gets(pod_with(securityContext={"sysctls": [{"name": name}]}))
+    await agent.pods.abandon()
+    assert agent.outcomes() == [outcome]
+    assert "".join(reason for reason, text in agent.warnings if name in text) == warning
 
 
 async def test_a_pod_with_an_unsupported_volume_waits_with_the_reason(agent):
