@@ -1,8 +1,8 @@
 """Creates a pod's status from the states of its containers, by Kubernetes' rules for phase and conditions. The module
 has no side effects.
 
-The agent sets the conditions PodReadyToStartContainers, Initialized, ContainersReady, Ready, AllContainersRestarting and
-those of a resize, and copies all others. A condition keeps its transition time while its status is unchanged.
+The agent sets the conditions PodReadyToStartContainers, Initialized, ContainersReady, Ready, AllContainersRestarting
+and those of a resize, and copies all others. A condition keeps its transition time while its status stays the same.
 """
 
 from __future__ import annotations
