@@ -27,7 +27,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from node.dns.cluster_names import DOMAIN
 from node.dns.dns_server import PORT
 from node.layout import Layout
-from node.runtime.base import Mount
+from node.runtime.base import HOST_IMAGE, Mount
 
 __all__ = [
     "PodNames",
@@ -50,8 +50,11 @@ _HOSTNAME_MAX: Final = 63
 _FQDN_MAX: Final = 64
 #: musl asks all resolvers at once and accepts the first answer, so there may be no other resolver beside the node's.
 _ONE_BY_ONE: Final = platform.libc_ver()[0] == "glibc"
-#: Lines of every ``hosts`` file. A pod with its own network does not get the host's names.
-_LOCALHOST: Final = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n"
+#: The lines with which a kubelet begins the ``hosts`` file of a pod that has its own network.
+_LOCALHOST: Final = (
+    "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
+    "fe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
+)
 #: The first line of ``hosts``. It tells users and programs that the file is managed.
 _MANAGED: Final = "# Kubernetes-managed hosts file."
 _MANAGED_HOST: Final = "# Kubernetes-managed hosts file (host network)."
@@ -182,12 +185,17 @@ def _names_of(pod: Pod) -> tuple[str, ...]:
 
 
 def hosts_file(pod: Pod, ip: str, host: str) -> str:
-    """Return the content of ``hosts``: first the pod's names, then the content of the host's file."""
-    entries = [(alias.ip, *alias.hostnames) for alias in pod.spec.hostAliases]
-    if not pod.spec.hostNetwork:
-        entries.insert(0, (ip, *_names_of(pod)))
-    lines = [" ".join(words) for words in entries if len(_words(words)) == len(words) > 1]
-    return "\n".join((_MANAGED_HOST if pod.spec.hostNetwork else _MANAGED, *lines, host))
+    """Return the content of ``hosts`` in a kubelet's format. ``host`` is the host's file, if the pod gets it."""
+    aliases = "".join(_hosts_line(alias.ip, *alias.hostnames) for alias in pod.spec.hostAliases)
+    if aliases:
+        aliases = f"\n# Entries added by HostAliases.\n{aliases}"
+    if pod.spec.hostNetwork:
+        return f"{_MANAGED_HOST}\n{host or _LOCALHOST}{aliases}"
+    return f"{_MANAGED}\n{_LOCALHOST}{_hosts_line(ip, *_names_of(pod))}{aliases}{host}"
+
+
+def _hosts_line(*words: str) -> str:
+    return "\t".join(words) + "\n" if len(_words(words)) == len(words) > 1 else ""
 
 
 def service_lines(services: Iterable[Service], namespace: str) -> str:
@@ -264,8 +272,11 @@ class PodNames:
 
     def _hosts(self, pod: Pod, ip: str) -> str:
         spec = pod.spec
-        is_own = self._own_network and not spec.hostNetwork
-        text = hosts_file(pod, ip, _LOCALHOST if is_own else _read(self._etc / "hosts") or _LOCALHOST)
+        # The machine's programs have the machine's configuration, which may use its names.
+        of_machine = spec.hostNetwork or any(
+            one.image == HOST_IMAGE for one in (*spec.initContainers, *spec.containers)
+        )
+        text = hosts_file(pod, ip, _read(self._etc / "hosts") if of_machine else "")
         asks_cluster = spec.dnsPolicy in ("", "ClusterFirst") and not spec.hostNetwork
         if self._reached(pod) or not (asks_cluster or spec.dnsPolicy == "ClusterFirstWithHostNet"):
             return text

@@ -124,9 +124,9 @@ def test_hosts_has_the_pod_its_aliases_and_what_the_host_knows(names: Names) -> 
     names.pod.spec.hostname, names.pod.spec.subdomain = "db-0", "db"
     names.pod.spec.hostAliases.add(ip="10.0.0.9", hostnames=["old", "older"])
     files = names.files()
-    assert files["hosts"].splitlines() == [
-        "# Kubernetes-managed hosts file.",
-        "127.128.0.2 db-0.db.default.svc.cluster.local db-0", "10.0.0.9 old older", "127.0.0.1 localhost"
+    assert files["hosts"].splitlines()[7:] == [
+        "127.128.0.2\tdb-0.db.default.svc.cluster.local\tdb-0", "", "# Entries added by HostAliases.",
+        "10.0.0.9\told\tolder", "127.0.0.1 localhost",
     ]  # fmt: skip
     assert files["hostname"] == "db-0\n"
 
@@ -135,7 +135,7 @@ def test_on_the_hosts_network_a_pod_has_the_hosts_name(names: Names) -> None:
     names.pod.spec.hostNetwork = True
     names.pod.spec.hostAliases.add(ip="10.0.0.9", hostnames=["old"])
     first = "# Kubernetes-managed hosts file (host network).\n"
-    assert names.files() == {"hosts": f"{first}10.0.0.9 old\n127.0.0.1 localhost\n"}
+    assert names.files() == {"hosts": f"{first}127.0.0.1 localhost\n\n# Entries added by HostAliases.\n10.0.0.9\told\n"}
 
 
 def test_an_nsswitch_conf_that_does_is_left_alone(names: Names) -> None:
@@ -167,7 +167,7 @@ def test_without_a_resolver_of_the_node_hosts_has_the_services(names: Names) -> 
     names.services = [a_service("cart", "127.1.0.1"), a_service("db", "127.1.0.2", "b"), a_service("peers", "None")]
     assert "cart" not in names.files()["hosts"]
     names.agent = ""
-    host, *services = names.files()["hosts"].splitlines()[2:]
+    host, *services = names.files()["hosts"].splitlines()[8:]
     assert host == "127.0.0.1 localhost"
     assert services == [
         "127.1.0.1 cart.default.svc.cluster.local cart.default.svc cart.default cart",

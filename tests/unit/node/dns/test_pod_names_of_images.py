@@ -12,7 +12,15 @@ from node.layout import Layout
 from node.runtime.base import Mount
 from tests.unit.node.support import make_pod
 
-FIRST = "# Kubernetes-managed hosts file.\n"
+HOSTS = """# Kubernetes-managed hosts file.
+127.0.0.1\tlocalhost
+::1\tlocalhost ip6-localhost ip6-loopback
+fe00::0\tip6-localnet
+fe00::0\tip6-mcastprefix
+fe00::1\tip6-allnodes
+fe00::2\tip6-allrouters
+10.88.0.5\ta
+"""
 
 
 @pytest.fixture
@@ -51,16 +59,15 @@ def test_a_pod_asks_its_nodes_resolver_alone(layout: Layout, etc: Path, pod: Pod
         "search default.svc.cluster.local svc.cluster.local cluster.local example.com\n"
         "options ndots:5\n"
     )
-    assert found["/etc/hosts"].startswith(f"{FIRST}10.88.0.5 a\n")
-    assert "cart" not in found["/etc/hosts"]
+    assert found["/etc/hosts"] == HOSTS
 
 
 def test_only_on_the_hosts_network_a_pod_has_the_hosts_names(layout: Layout, etc: Path, pod: Pod) -> None:
     own = files(layout, etc, pod, "192.0.2.7")
-    assert own["/etc/hosts"].startswith(f"{FIRST}10.88.0.5 a\n127.0.0.1 localhost\n")
+    assert own["/etc/hosts"] == HOSTS
     assert own.keys() == {"/etc/resolv.conf", "/etc/hosts"}, "its runtime makes the hostname"
     hosts = files(layout, etc, pod, "127.0.0.1", own_network=False)
-    assert (hosts["/etc/hosts"], hosts["/etc/hostname"]) == (f"{FIRST}10.88.0.5 a\n192.0.2.9 machine\n", "a\n")
+    assert (hosts["/etc/hosts"], hosts["/etc/hostname"]) == (HOSTS, "a\n")
     pod.spec.hostNetwork, pod.spec.dnsPolicy = True, "ClusterFirstWithHostNet"
     shared = files(layout, etc, pod, "127.0.0.1")
     assert "nameserver 127.0.0.1\n" in shared["/etc/resolv.conf"]

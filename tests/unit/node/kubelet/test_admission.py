@@ -219,7 +219,8 @@ def test_every_ignored_field_exists():
 )
 def test_the_host_name_follows_the_pod(spec, hostname, names):
     pod = pod_with(**spec)
-    assert (hostname_of(pod), hosts_file(pod, "10.0.0.1", "").splitlines()[1]) == (hostname, f"10.0.0.1 {names}")
+    assert hostname_of(pod) == hostname
+    assert hosts_file(pod, "10.0.0.1", "").splitlines()[-1].split() == ["10.0.0.1", *names.split()]
 
 
 async def test_a_pod_whose_fqdn_is_too_long_for_a_host_name_does_not_start(agent):
