@@ -5,7 +5,7 @@
   ``last_words``.
 - A start: ``starting``, ``pod_namespaces``, ``mounts`` and ``helper_link`` talk to the program in ``helper``.
 - Commands, probes and hooks: ``entering``, ``execute``.
-- Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``.
+- Networks: ``routed_networks``, ``pod_networks`` with ``network_helper``, ``pod_sockets``.
 - Limits: ``run_limits``, ``control_groups``, ``priorities``, ``memory``, ``available_memory``.
 - Output: ``logs``, ``log_times``, ``log_watcher``. ``pod_logs`` keeps the directories for log collectors.
 - Linux: ``procs``, ``signals``, ``kernel``.

@@ -30,7 +30,16 @@ from node.runtime.base import Mount
 from node.runtime.helper.spec import TERMINAL
 from node.runtime.pod_namespaces import SharedNamespaces
 
-__all__ = ["ImageRoot", "MountNamespaces", "ProcessStart", "beside", "enter", "packed", "python_environment"]
+__all__ = [
+    "ImageRoot",
+    "MountNamespaces",
+    "ProcessStart",
+    "beside",
+    "enter",
+    "helper_command",
+    "packed",
+    "python_environment",
+]
 
 log = logging.getLogger("quarterdeck.runtime")
 
@@ -117,7 +126,7 @@ def beside(
     """
     optional = [[seccomp]] if seccomp else []  # the helpers of earlier releases refuse a further group
     with _told(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), *optional)) as told:
-        yield [sys.executable, "-IS", "-X", "utf8", str(_HELPER), str(told), "--"], told
+        yield helper_command(str(told), "--"), told
 
 
 @contextmanager
@@ -152,6 +161,11 @@ def enter(pid: int, kind: str, cwd: str) -> list[str]:
             own.append(f"--{name}={theirs}")
     follow = [procs.tool("nsenter", "enters a container's file systems"), f"--mount=/proc/{pid}/ns/mnt", *own, "--"]
     return [*follow, procs.tool("env", "sets a working directory"), f"--chdir={cwd}"]
+
+
+def helper_command(*arguments: str) -> list[str]:
+    """Return the command line of the helper. ``helper.main`` describes the arguments."""
+    return [sys.executable, "-IS", "-X", "utf8", str(_HELPER), *arguments]
 
 
 def python_environment() -> dict[str, str]:
@@ -255,7 +269,7 @@ class MountNamespaces:
             status, theirs = (one.detach() for one in socket.socketpair(type=socket.SOCK_SEQPACKET))
             opened.callback(os.close, theirs)
             env = {**marks, **python_environment()}
-            argv = [sys.executable, "-IS", "-X", "utf8", str(_HELPER), str(told), str(theirs)]
+            argv = helper_command(str(told), str(theirs))
             users = start.shared.pod_users if start.shared else self.kind
             if users == "subordinate" and not start.network and not joined:  # otherwise the user namespace exists
                 argv = [*subordinate_ids.find().as_root, *argv]
@@ -277,7 +291,7 @@ class MountNamespaces:
 
     def check_pids(self) -> str:
         """Return the reason why containers cannot have their own PID namespaces on this machine. Empty if they can."""
-        argv = [sys.executable, "-IS", str(_HELPER), "--try-pids", self.kind]
+        argv = helper_command("--try-pids", self.kind)
         done = subprocess.run(argv, env=python_environment(), capture_output=True, check=False)
         if done.stdout:  # the helper has forked a child of this process
             os.waitpid(int(done.stdout), 0)

@@ -19,12 +19,11 @@ import errno
 import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from controlplane.network.commands import NetworkError, run_command
 from controlplane.network.plan import POD_LINKS
@@ -33,16 +32,14 @@ from node.layout import Layout
 from node.runtime.base import NO_SANDBOX, ContainerRuntimeError, SandboxConfig, Tell
 from node.runtime.network_helper import set_sysctls
 from node.runtime.pod_networks import open_network
+from node.runtime.pod_sockets import THIS_NETWORK, in_new_thread
 from node.runtime.procs import ProcessIdentity
 
 __all__ = ["RoutedNetworks", "Routing"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
-T = TypeVar("T")
-
 _NEWNET: Final = 0x40000000
-_THIS_NETWORK: Final = "/proc/thread-self/ns/net"
 _SETTINGS: Final = Path("/proc/sys/net")
 _GROUP_MAX: Final = 2**31 - 1
 
@@ -101,7 +98,7 @@ class RoutedNetworks:
                 namespace = open_network(program) if program is not None else None
             except (FileNotFoundError, ProcessLookupError):  # the program has just ended
                 namespace = None
-            if namespace is not None and not os.path.samestat(os.fstat(namespace), os.stat(_THIS_NETWORK)):
+            if namespace is not None and not os.path.samestat(os.fstat(namespace), os.stat(THIS_NETWORK)):
                 self._namespaces[uid] = namespace
                 continue
             if namespace is not None:
@@ -154,12 +151,12 @@ class RoutedNetworks:
 
     async def _works(self) -> bool:
         if self._trial is None:
-            self._trial = _in_new_thread(_supports_veth)
+            self._trial = in_new_thread(_supports_veth)
         return await asyncio.shield(self._trial)
 
     async def _add(self, config: SandboxConfig, routing: Routing) -> None:
         sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
-        creation = _in_new_thread(lambda: self._create(config.uid, IPv4Address(config.ip), routing, sysctls))
+        creation = in_new_thread(lambda: self._create(config.uid, IPv4Address(config.ip), routing, sysctls))
         try:
             await asyncio.shield(creation)
         except (NetworkError, OSError) as error:
@@ -169,11 +166,11 @@ class RoutedNetworks:
 
     def _create(self, uid: str, address: IPv4Address, routing: Routing, sysctls: Mapping[str, str]) -> None:
         """Create a network. The calling thread stays in it. Raises NetworkError, OSError."""
-        machine = os.open(_THIS_NETWORK, os.O_RDONLY)
+        machine = os.open(THIS_NETWORK, os.O_RDONLY)
         namespace = -1
         try:
             _call("unshare", _NEWNET)
-            namespace = os.open(_THIS_NETWORK, os.O_RDONLY)
+            namespace = os.open(THIS_NETWORK, os.O_RDONLY)
             _call("setns", machine, _NEWNET)
             _connect(namespace, address, routing)
             _call("setns", namespace, _NEWNET)
@@ -188,15 +185,6 @@ class RoutedNetworks:
             raise
         finally:
             os.close(machine)
-
-
-def _in_new_thread(work: Callable[[], T]) -> asyncio.Future[T]:
-    """Run a function in a thread that ends afterwards. So the function may move its thread to another namespace."""
-    executor = ThreadPoolExecutor(1)
-    try:
-        return asyncio.wrap_future(executor.submit(work))
-    finally:
-        executor.shutdown(wait=False)
 
 
 def _call(function: str, *arguments: int) -> None:

@@ -113,7 +113,7 @@ class AgentServer(AgentServicer):
         self._exec = ExecServer(
             lambda start: self._container_id(start.namespace, start.pod, start.container), runtime, clock
         )
-        self._connections = Connections(pods)
+        self._connections = Connections(pods, runtime)
         self._usage = usage or UsageMeter(pods, runtime, clock)
         self._https: HttpsApi | None = None
         if tls is not None:

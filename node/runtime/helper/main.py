@@ -3,6 +3,7 @@
     python -IS mount_helper.py SPEC STATUS         start a container; both arguments are descriptors, see ``spec``
     python -IS mount_helper.py SPEC -- COMMAND…    run a command in a container, and print errors
     python -IS mount_helper.py --try-pids KIND     print an error if containers cannot have their own PID namespaces
+    python -IS mount_helper.py --socket FAMILY     send a TCP socket of the network namespace at stdin through stdout
 
 A process cannot move itself to another PID namespace. So the helper forks the container's first process as a child of
 the agent, and exits. For a command, the helper stays as the command's parent.
@@ -11,6 +12,7 @@ the agent, and exits. For a command, the helper stays as the command's parent.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # the module ``signal`` takes much longer to import
+import _socket
 import errno
 import fcntl
 import os
@@ -47,10 +49,20 @@ def main() -> None:
     os.umask(_UMASK)
     if sys.argv[1] == "--try-pids":
         _try_pids(sys.argv[2])
+    elif sys.argv[1] == "--socket":
+        _send_socket(int(sys.argv[2]), AgentSocket(1))
     elif sys.argv[2] == "--":
         _run_command(int(sys.argv[1]), sys.argv[3:])
     else:
         _run_container(StartSpec(int(sys.argv[1])), AgentSocket(int(sys.argv[2])))
+
+
+def _send_socket(family: int, agent: AgentSocket) -> None:
+    try:
+        namespaces.join_network(linux.at(0))
+        agent.tell("socket", descriptors=(_socket.socket(family).detach(),))
+    except OSError as error:
+        _fail(agent.descriptor, str(error))
 
 
 # -- containers --------------------------------------------------------------------------------------------------------

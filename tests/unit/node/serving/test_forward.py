@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from controlplane.base.errors import Code, StatusError
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ForwardInput, ForwardOutput, ForwardStart
+from node.runtime import pod_sockets
+from node.runtime.base import ContainerInfo, ContainerState
 from node.serving.forward import Connections
+from tests.unit.node.runtime.pod_networks_support import FIRST, Host, host, serves
 from tests.unit.node.serving.forward_support import listening
 
-
-def find(namespace: str, name: str) -> Any:
-    return SimpleNamespace(ip="127.0.0.1") if (namespace, name) == ("default", "web") else None
+__all__ = ["host"]
 
 
-async def forward(port: int, *inputs: ForwardInput, pod: str = "web") -> bytes:
+async def forward(
+    port: int, *inputs: ForwardInput, pod: str = "web", ip: str = "127.0.0.1", runtime: Any = None, **spec: Any
+) -> bytes:
     """Return the pod's answer."""
 
     async def all_inputs() -> AsyncIterator[ForwardInput]:
@@ -28,12 +34,15 @@ async def forward(port: int, *inputs: ForwardInput, pod: str = "web") -> bytes:
         for one in inputs:
             yield one
 
+    def find(_namespace: str, name: str) -> Any:
+        return SimpleNamespace(ip=ip, pod=Pod(metadata={"uid": ip}, spec=spec)) if name == "web" else None
+
     said: list[ForwardOutput] = []
 
     async def write(output: ForwardOutput) -> None:
         said.append(output)
 
-    await Connections(SimpleNamespace(find=find)).carry(all_inputs(), write)
+    await Connections(SimpleNamespace(find=find), runtime).carry(all_inputs(), write)
     assert [one.connected for one in (said[0], said[-1])] == [True, False]
     return b"".join(one.data for one in said)
 
@@ -68,3 +77,28 @@ async def test_it_leads_to_pods_of_this_node_and_says_what_does_not_listen() -> 
             with pytest.raises(StatusError, match=why) as refused:
                 await forward(port, pod=pod)
             assert refused.value.code is code
+
+
+async def test_only_a_pod_with_host_network_leads_to_the_machines_localhost() -> None:
+    async def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"machine")
+
+    in_our_network = ContainerInfo("1", FIRST, "main", 0, "host", ContainerState.RUNNING, os.getpid())
+    runtime = SimpleNamespace(list_containers=lambda: [in_our_network])
+    async with listening(greet) as port:
+        assert await forward(port, ip=FIRST, runtime=runtime, hostNetwork=True) == b"machine"
+        with pytest.raises(StatusError, match="Connection refused"):
+            await forward(port, ip=FIRST, runtime=runtime)
+
+
+@pytest.mark.slow
+async def test_servers_on_the_pods_localhost_and_address_are_reached(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if host.kind == "user":  # as for an agent without root
+        monkeypatch.setattr(pod_sockets, "setns", Mock(side_effect=PermissionError))
+    await host.run(FIRST, "echo $0 >index.html; busybox httpd -p 127.0.0.1:81; exec busybox httpd -f -p $0:8080")
+    await serves(FIRST, 8080)
+    request = ForwardInput(data=b"GET / HTTP/1.0\r\n\r\n"), ForwardInput(eof=True)
+    for port in (81, 8080):
+        assert (await forward(port, *request, ip=FIRST, runtime=host.runtime)).endswith(f"{FIRST}\n".encode())
