@@ -94,6 +94,7 @@ class AgentNetwork:
             handover=config.state_dir / "dns.sock",
         )
         if self._machines is not None:
+            proxy.on_sync(self._follow_zone)
             self._addresses = AddressReporter(
                 client,
                 config.state_dir,
@@ -140,6 +141,11 @@ class AgentNetwork:
             containers=self._containers,
             silence=self._silence,
         )
+
+    def _follow_zone(self) -> None:
+        node = self._machines.node(self._config.name) if self._machines is not None else None
+        if node is not None and self._proxy is not None:
+            self._proxy.set_zone(node.metadata.labels.get(ZONE_LABEL, ""))
 
     def _report_service(self, service: Service, reason: str, message: str) -> None:
         self._events.event(service, "Warning", reason, message)

@@ -42,6 +42,9 @@ log = logging.getLogger("quarterdeck.proxy")
 _BY_SERVICE: Final = "service"
 _BY_ADDRESS: Final = "address"
 _BY_NAMESPACE: Final = "in-namespace"
+#: The label of Services that another proxy serves, and that of EndpointSlices which are only for DNS.
+_OTHER_PROXY: Final = "service.kubernetes.io/service-proxy-name"
+_HEADLESS: Final = "service.kubernetes.io/headless"
 _RETRY_S: Final = 5.0
 #: The interval of checks while nothing changes.
 _LOOK_S: Final = 30.0
@@ -126,6 +129,12 @@ class ServiceProxy(ABC):
         """Update all Services, because facts of this node have changed."""
         self._dirty.set()
 
+    def set_zone(self, zone: str) -> None:
+        """Prefer the endpoints with hints for this zone."""
+        if zone != self._table.place.zone:
+            self._table.place = replace(self._table.place, zone=zone)
+            self._note(queue_key(one) for one in self._services.list())
+
     def check_table(self) -> None:  # noqa: B027 - only a proxy with rules in the kernel needs it
         """Restore the rules if another program has changed them."""
 
@@ -202,11 +211,10 @@ class ServiceProxy(ABC):
 
     def _slice_changed(self, old: EndpointSlice | None, new: EndpointSlice | None) -> None:
         place = self._table.place
-        # An agent does not know its Node's labels, but each endpoint contains the zone of its node.
+        # Not every agent knows its Node's labels, but each endpoint contains the zone of its node.
         for endpoint in new.endpoints if new is not None and place.node else ():
-            if endpoint.nodeName == place.node and endpoint.zone and endpoint.zone != place.zone:
-                self._table.place = replace(place, zone=endpoint.zone)
-                self._note(queue_key(one) for one in self._services.list())
+            if endpoint.nodeName == place.node and endpoint.zone:
+                self.set_zone(endpoint.zone)
                 break
         self._note(service_key(one) for one in (old, new) if one is not None)
 
@@ -245,7 +253,9 @@ class ServiceProxy(ABC):
         for key in changed:
             namespace, name = split_key(key)
             service = self._services.get(name, namespace)
-            slices = self._slices.by_index(_BY_SERVICE, key)
+            if service is not None and _OTHER_PROXY in service.metadata.labels:
+                service = None
+            slices = [one for one in self.slices(name, namespace) if _HEADLESS not in one.metadata.labels]
             frontends |= self._table.put(key, service, slices)
             if service is not None and (service.spec.externalIPs or service.spec.type == "LoadBalancer"):
                 self._report_ports_of_api(service)

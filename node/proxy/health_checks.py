@@ -1,8 +1,7 @@
 """Serves ``healthCheckNodePort``, through which a load balancer learns whether this node has endpoints of a Service.
 
-The answer is that of kube-proxy: status 200 and the number of endpoints. A node without endpoints does not listen,
-which a load balancer treats like a negative answer. So several agents of one machine can share the port, and the load
-balancer reaches an agent that has endpoints.
+The answer is that of kube-proxy: the number of endpoints, with status 503 if there is none. The agents of a local
+cluster share a loopback address. There, a node without endpoints does not listen, so that clients reach another agent.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class HealthChecks:
     async def update(self, key: str, port: int, endpoints: int) -> None:
         """Set the port of a Service, and its number of endpoints on this node. Port 0: the Service has no such port."""
         before = self._there.get(key, (0, 0))[0]
-        wanted = port if endpoints and self._ip else 0
+        wanted = port if self._ip and (endpoints or not self._ip.startswith("127.")) else 0
         if wanted:
             self._there[key] = port, endpoints
         else:
@@ -99,5 +98,5 @@ class HealthChecks:
         service = {"namespace": namespace, "name": name}
         body = json.dumps({"service": service, "localEndpoints": count, "serviceProxyHealthy": True}).encode()
         status = b"200 OK" if count else b"503 Service Unavailable"
-        head = b"HTTP/1.1 %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\nConnection: close\r\n\r\n"
-        return head % (status, len(body)) + body
+        head = b"HTTP/1.1 %s\r\nContent-Type: application/json\r\nContent-Length: %d\r\nConnection: close\r\n"
+        return head % (status, len(body)) + b"X-Load-Balancing-Endpoint-Weight: %d\r\n\r\n" % count + body

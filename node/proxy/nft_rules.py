@@ -9,7 +9,8 @@ connection passes these rules. The kernel remembers the result for the others.
   clients from the set after the timeout.
 - Without endpoints, connections are refused, as by a closed port.
 - Connections to addresses for external clients get this node's address as their source, so that answers return through
-  this node. Under the policy Local, the endpoint is on this node, and sees the client's address.
+  this node. Under the policy Local, the endpoint is on this node, and sees the client's address. If the node has no
+  endpoint, the frontend is in the map ``shortcuts``, which only the node's own programs and pods use.
 - Connections between containers of this node also get this node's address, and so do all connections that leave through
   the interface on which they arrived. Otherwise a pod could not connect to itself, and a network bridge would send
   answers directly to the client. The second rule does not need the pod range, because a container runtime may have its
@@ -26,6 +27,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from controlplane.network.plan import MASQUERADE_MARK as _MARK
+from controlplane.network.plan import POD_LINKS
 from controlplane.network.plan import proxy_table as table_name
 from node.proxy.table import Frontend, ServicePort, is_ipv4
 
@@ -70,19 +72,11 @@ def full_table(table: str, ports: Mapping[Frontend, ServicePort], pods: str) -> 
     """Return the commands that replace the whole table. ``pods`` is the range of this node's pods, and empty if it is
     unknown."""
     own = f"    ct status dnat ip saddr {pods} ip daddr {pods} masquerade\n" if pods else ""
+    lookup = "meta l4proto { tcp, udp, sctp } ip daddr . meta l4proto . th dport vmap"
+    from_pods = f"ip saddr {pods}" if pods else f'iifname "{POD_LINKS}*"'
     chains = [
-        (
-            "prerouting",
-            "nat",
-            "dstnat",
-            "    meta l4proto { tcp, udp, sctp } ip daddr . meta l4proto . th dport vmap @frontends\n",
-        ),
-        (
-            "output",
-            "nat",
-            "-100",
-            "    meta l4proto { tcp, udp, sctp } ip daddr . meta l4proto . th dport vmap @frontends\n",
-        ),
+        ("prerouting", "nat", "dstnat", f"    {lookup} @frontends\n    {from_pods} {lookup} @shortcuts\n"),
+        ("output", "nat", "-100", f"    {lookup} @frontends\n    {lookup} @shortcuts\n"),
         (
             "postrouting",
             "nat",
@@ -96,7 +90,7 @@ def full_table(table: str, ports: Mapping[Frontend, ServicePort], pods: str) -> 
         ("output", "filter", "filter", _REFUSE),
     ]
     text = [remove_table(table), f"table ip {table} {{\n"]
-    text += [f"  map frontends {{\n    {_KEY} : verdict\n  }}\n"]
+    text += [f"  map {name} {{\n    {_KEY} : verdict\n  }}\n" for name in ("frontends", "shortcuts")]
     text += [f"  set refused {{\n    {_KEY}\n  }}\n"]
     text += [
         f"  chain {kind}_{hook} {{\n    type {kind} hook {hook} priority {priority}\n{rules}  }}\n"
@@ -122,7 +116,7 @@ def change(table: str, changes: Iterable[Change]) -> str:
 def _removed(frontend: Frontend, old: ServicePort) -> Iterator[str]:
     chain, key = _chain(frontend), _key(frontend)
     if _endpoints(old):
-        yield f"delete element @@ frontends {{ {key} }}"
+        yield f"delete element @@ {_map(old)} {{ {key} }}"
         yield f"flush chain @@ {chain}"
         yield f"delete chain @@ {chain}"
     elif old.takes_part:
@@ -158,7 +152,7 @@ def _added(frontend: Frontend, new: ServicePort) -> Iterator[str]:
         yield (
             f"add rule @@ {chain} meta l4proto {protocol} dnat ip to numgen random mod {len(endpoints)} map {{ {to} }}"
         )
-    yield f"add element @@ frontends {{ {key} : goto {chain} }}"
+    yield f"add element @@ {_map(new)} {{ {key} : goto {chain} }}"
 
 
 def _forgotten(frontend: Frontend, old: ServicePort, new: ServicePort | None) -> Iterator[str]:
@@ -173,6 +167,10 @@ def _forgotten(frontend: Frontend, old: ServicePort, new: ServicePort | None) ->
             yield f"delete set @@ {own}"
 
 
+def _map(port: ServicePort) -> str:
+    return "shortcuts" if port.remote else "frontends"
+
+
 def _chain(frontend: Frontend) -> str:
     return f"{frontend.protocol.lower()}/{frontend.ip}/{frontend.port}"
 
@@ -184,7 +182,7 @@ def _key(frontend: Frontend) -> str:
 def _endpoints(port: ServicePort) -> list[tuple[str, int]]:
     """Return the endpoints that this table supports. EndpointSlices of other address types may contain names and other
     addresses."""
-    return [endpoint for endpoint in port.endpoints if is_ipv4(endpoint[0]) and 0 < endpoint[1] < 65_536]
+    return [(ip, number) for ip, number in port.endpoints or port.remote if is_ipv4(ip) and 0 < number < 65_536]
 
 
 def _networks(texts: Iterable[str]) -> list[str]:

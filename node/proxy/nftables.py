@@ -88,7 +88,7 @@ class NftablesProxy(ServiceProxy):
         self._yielding: dict[Frontend, bool] = {}
         #: The silent machines when their connections were last dealt with.
         self._swept = SilentMachines()
-        self._guard = TableGuard(self.table, ["frontends", "refused"])
+        self._guard = TableGuard(self.table, ["frontends", "shortcuts", "refused"])
         self._is_in_doubt = False
 
     def check_table(self) -> None:
@@ -178,7 +178,7 @@ class NftablesProxy(ServiceProxy):
     async def _end_lost_connections(self, silence: SilentMachines, changes: Iterable[nft_rules.Change]) -> None:
         """Move or reset the TCP connections to silent machines. This reads all connections, so it happens only if the
         silent machines have changed, or a frontend that has used them."""
-        used = (ip for _, old, _ in changes if old is not None for ip, _ in old.endpoints)
+        used = (ip for _, old, _ in changes if old is not None for ip, _ in old.endpoints or old.remote)
         if silence.ranges == self._swept.ranges and not any(map(silence.is_silent, used)):
             return
         try:
@@ -192,7 +192,7 @@ class NftablesProxy(ServiceProxy):
     async def _forget_streams(self, changes: Iterable[nft_rules.Change]) -> None:
         """Send the datagrams of existing streams to new endpoints, if their endpoints were removed."""
         changed = {
-            (frontend.ip, frontend.port): new.ending.union(new.endpoints)
+            (frontend.ip, frontend.port): new.ending.union(new.endpoints, new.remote)
             for frontend, _, new in changes
             if frontend.protocol == "UDP" and new is not None
         }

@@ -7,7 +7,7 @@ effects as with kube-proxy:
 - Connections go to ready endpoints. If there are none, they go to endpoints that are terminating, but still serving.
   UDP streams stay with an endpoint until it stops serving, as TCP connections do.
 - Under the policy ``Local``, only endpoints of this node are used. A node without endpoints does not serve the
-  frontend.
+  frontend. The external policy does not apply to that node's own programs and pods, if the kernel forwards them.
 - If all endpoints have hints, the endpoints for this node are used. If there are none, those for its zone are used, if
   they exist.
 
@@ -80,6 +80,7 @@ class ServicePort:
             streams.
         yields: the frontend is a load balancer at this node's address, which leaves the port to a program that uses it.
         lacks_ready: the policy is Local, and this node has no ready endpoint.
+        remote: the endpoints for clients on this node, if the external policy Local leaves ``endpoints`` empty.
     """
 
     namespace: str
@@ -94,6 +95,7 @@ class ServicePort:
     ending: frozenset[tuple[str, int]] = frozenset()
     yields: bool = False
     lacks_ready: bool = False
+    remote: tuple[tuple[str, int], ...] = ()
 
     @property
     def takes_part(self) -> bool:
@@ -227,6 +229,8 @@ def _ports_of(
         )
         lacks_ready = external and not any(one.ready and one.node == place.node for one in candidates)
         outside = replace(inside, endpoints=endpoints[external], external=True, local=external, lacks_ready=lacks_ready)
+        if external and not outside.endpoints:
+            outside = replace(outside, remote=_chosen(candidates, place, local=False))
         if port.nodePort and place.ip:
             found[Frontend(place.ip, port.nodePort, protocol)] = outside
             if place.api:

@@ -70,3 +70,12 @@ def test_only_ready_endpoints_of_the_node_count() -> None:
     ready = placed(("127.1.0.1", "n1"), ("127.1.0.2", "n2"), ready=True)
     ending = placed(("127.1.0.3", "n1"), ready=False, serving=True, terminating=True)
     assert endpoints_here([ready, ready, ending], "n1") == 1
+
+
+async def test_a_node_with_its_own_address_answers_503_without_endpoints() -> None:
+    checks, port = HealthChecks("localhost"), free_port(HOST)  # the name stands for an address outside 127.0.0.0/8
+    await checks.update("default/web", port, 0)
+    answer = await ask(port)
+    await checks.stop()
+    assert answer.startswith(b"HTTP/1.1 503 Service Unavailable\r\n")
+    assert b"\r\nX-Load-Balancing-Endpoint-Weight: 0\r\n\r\n" in answer

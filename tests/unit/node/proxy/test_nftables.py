@@ -498,7 +498,7 @@ def test_sctp_is_led_as_tcp_is() -> None:
     frontend, behind = Frontend(VIP, 80, "SCTP"), port(("10.1.0.1", 80))
     rule = "meta l4proto sctp dnat ip to numgen random mod 1 map { 0 : 10.1.0.1 . 80 }"
     assert f"add rule ip t sctp/10.96.0.1/80 {rule}" in nft_rules.change("t", [(frontend, None, behind)])
-    assert nft_rules.full_table("t", {frontend: behind}, "").count("meta l4proto { tcp, udp, sctp }") == 2
+    assert nft_rules.full_table("t", {frontend: behind}, "").count("meta l4proto { tcp, udp, sctp }") == 4
 
 
 def test_endpoints_that_stay_keep_their_clients() -> None:
@@ -527,3 +527,19 @@ async def test_an_agent_without_the_means_for_it_says_so(tmp_path: Path, monkeyp
 
 def test_tables_of_several_agents_have_names_of_their_own() -> None:
     assert nft_rules.table_name("node-1.a") == "quarterdeck_node_1_a"
+
+
+@pytest.mark.hosts
+@pytest.mark.slow
+async def test_under_the_policy_local_only_the_nodes_own_clients_reach_other_nodes(rig: Rig) -> None:
+    node, one, two = (rig.hosts.address(name) for name in ("node", "one", "two"))
+    rig.proxy._pods = lambda: f"{one}/32"
+    made = service(ip=VIP, type="NodePort", externalTrafficPolicy="Local")
+    made.spec.ports[0].nodePort = 30_080
+    await rig.api.create(made)
+    await rig.api.create(rig.slice("two"))
+    for client in ("node", "one"):
+        await rig.until(client, {f"{two} {node}"}, node, 30_080)
+    assert await rig.ask("two", node, 30_080) == ["refused"]
+    await rig.api.update(rig.slice("node"))
+    await rig.until("two", {f"{node} {two}"}, node, 30_080)

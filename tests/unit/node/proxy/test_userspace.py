@@ -245,3 +245,30 @@ async def test_a_node_learns_its_zone_from_its_own_endpoints(backends: tuple[lis
     await api.create(elsewhere)
     await until(port, {ips[1]})
     await proxy.stop()
+
+
+async def test_labels_and_the_zone_decide_which_endpoints_are_served(backends: tuple[list[str], int]) -> None:
+    (ips, target), port, api = backends, free_port(VIP), FakeApi()
+    made, behind = service(ip=VIP, port=port), endpoint_slice(*((ip, True) for ip in ips), port=target)
+    behind.metadata.name = "web-1"
+    for endpoint, zone in zip(behind.endpoints, "ab", strict=True):
+        endpoint.hints.forZones.add(name=zone)
+    api.put(behind)
+    api.put(made)
+    place = ProxyLocation(node="n1")
+    proxy = UserspaceProxy(api, clock=SystemClock(), rand=SeededRand(1), report=Reports(), place=place)
+    await proxy.start()
+    try:
+        for labelled, label in ((made, "service-proxy-name"), (behind, "headless")):
+            await until(port, set(ips))
+            labelled.metadata.labels[f"service.kubernetes.io/{label}"] = ""
+            api.put(labelled)
+            await until(port, {""})
+            assert proxy.get("web", "default") is not None, "DNS still knows the Service"
+            del labelled.metadata.labels[f"service.kubernetes.io/{label}"]
+            api.put(labelled)
+        await until(port, set(ips))
+        proxy.set_zone("b")
+        await until(port, {ips[1]})
+    finally:
+        await proxy.stop()
