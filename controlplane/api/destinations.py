@@ -16,6 +16,7 @@ from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.kube.objects import AGENT_HTTP_PORT
+from controlplane.network.plan import KUBELET_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -104,10 +105,12 @@ class Destinations:
         if not host:
             raise unavailable(f'node "{name}" has no InternalIP')
         kubelet_port = node.status.daemonEndpoints.kubeletEndpoint.Port
-        if port not in ("", str(kubelet_port)):
+        agent_port = node.metadata.annotations.get(AGENT_HTTP_PORT)
+        # Clients name the kubelet's usual port without reading the Node.
+        if port not in ("", str(kubelet_port)) and not (agent_port and port == str(KUBELET_PORT)):
             return NodeDestinations(node, Destination(scheme, _allowed(host), _number(port)))
         secure = Destination("https", _allowed(host), kubelet_port) if kubelet_port else None
-        if agent_port := node.metadata.annotations.get(AGENT_HTTP_PORT):
+        if agent_port:
             return NodeDestinations(
                 node, Destination("http", _allowed(host), _number(agent_port)), secure, is_agent=True
             )

@@ -1,7 +1,7 @@
 """Decides how the subresource ``proxy`` reaches a node: its port, the certificate, and the time limit.
 
-An agent has the kubelet's paths on two ports. The usage of containers comes from its HTTPS port, and everything else
-from its HTTP port.
+An agent has the kubelet's paths on two ports. Pods, their logs and their usage come from its HTTPS port, and
+everything else from its HTTP port.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from controlplane.rest.relay import HttpRelay, Outgoing
 __all__ = ["ProxyRoute", "route_to_node"]
 
 _USAGE_PATHS: Final = ("/metrics/cadvisor", "/metrics/probes", "/metrics/resource", "/stats/summary")
+_POD_PATHS: Final = ("/logs/", "/pods", "/runningpods")
 #: The time limit for the head of an agent's answer. Prometheus waits 10 s, and should still get the error.
 AGENT_S = 8.0
 #: The same for an agent or kubelet that has stopped sending heartbeats.
@@ -81,8 +82,13 @@ def route_to_node(
     if not ports.is_agent:
         return ProxyRoute(ports.asked, tls, server, limit_s)
     is_old = is_before_0_7(node.status.nodeInfo.kubeletVersion)
-    if path == "/metrics" and tls is not None and ports.secure is not None and not is_old:
-        return ProxyRoute(ports.secure, tls, server, limit_s)  # the plain port may omit series
+    if (
+        (path == "/metrics" or path.startswith(_POD_PATHS))
+        and tls is not None
+        and ports.secure is not None
+        and not is_old
+    ):
+        return ProxyRoute(ports.secure, tls, server, limit_s)  # the plain port omits private data
     if path not in _USAGE_PATHS or method != "GET":
         return ProxyRoute(ports.asked, None, server, limit_s)
     why_missing = f"{server} ({node.status.nodeInfo.kubeletVersion}) does not serve {path}; upgrade the agent"

@@ -1,15 +1,15 @@
 """The part of the kubelet's HTTPS API that the agent serves on its gRPC port and on port 10250: ``/metrics``, the
-paths below it, and ``/stats/summary``.
+paths below it, ``/stats/summary``, ``/healthz``, and those of ``pod_paths``.
 
-A caller presents a client certificate or a bearer token, and needs the permission to get ``nodes/metrics`` or
-``nodes/stats`` of this node. The replicas decide both, as for a kubelet. If no replica answers, the request is refused.
+A caller presents a client certificate or a bearer token, and needs the permission to get the path's subresource of this
+node. The replicas decide both, as for a kubelet. If no replica answers, the request is refused.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from aiohttp import web
@@ -32,11 +32,20 @@ _ALLOWED_S: Final = 60.0
 _ALLOWED_MAX: Final = 256
 #: Maximum number of concurrent reviews. It limits the load that unknown callers can cause on the replicas.
 _REVIEWS_MAX: Final = 8
+#: The subresources of which a caller needs one, by the first part of the path. Other paths need ``proxy``.
+_SUBRESOURCES: Final = {
+    "healthz": ("healthz", "proxy"),
+    "logs": ("log",),
+    "metrics": ("metrics",),
+    "pods": ("pods", "proxy"),
+    "runningpods": ("pods", "proxy"),
+    "stats": ("stats",),
+}
 
 #: The holder of a certificate, or a bearer token.
 _Credential = Subject | str
-#: A caller, and the subresource of the node that it reads.
-_Access = tuple[_Credential, str]
+#: A caller, and the subresources of the node of which it needs one.
+_Access = tuple[_Credential, tuple[str, ...]]
 #: The status and the text of an answer.
 _Refusal = tuple[int, str]
 
@@ -45,12 +54,17 @@ async def _no_metrics() -> bytes:
     return b""
 
 
+async def _alive(_request: web.Request) -> web.Response:
+    return web.Response(text="ok")
+
+
 class HttpsApi:
     """Serves the metrics of the node ``node`` on connections that the agent's gRPC server has accepted.
 
     Args:
-        usage: serves the usage of containers; None: only ``/metrics`` exists.
+        usage: serves the usage of containers; None: those paths do not exist.
         more_metrics: returns further metrics for ``/metrics``, in Prometheus' text format.
+        routes: further paths.
     """
 
     def __init__(
@@ -60,7 +74,9 @@ class HttpsApi:
         usage: UsagePaths | None,
         clock: Clock,
         more_metrics: Callable[[], Awaitable[bytes]] | None = None,
+        routes: Sequence[web.RouteDef] = (),
     ) -> None:
+        self._routes = routes
         self._node = node
         self._reviews = reviews
         self._usage = usage
@@ -74,7 +90,7 @@ class HttpsApi:
     async def start(self) -> Callable[[], asyncio.BaseProtocol]:
         """Return the factory of protocols for HTTP connections."""
         app = web.Application(middlewares=[self._guard])
-        app.router.add_get("/metrics", self._metrics)
+        app.router.add_routes([web.get("/metrics", self._metrics), web.get("/healthz", _alive), *self._routes])
         if self._usage is not None:
             app.router.add_routes(self._usage.metrics_routes())
             app.router.add_get("/stats/summary", self._usage.summary)
@@ -102,7 +118,7 @@ class HttpsApi:
     async def _guard(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        access = _credential_of(request), "stats" if request.path.startswith("/stats/") else "metrics"
+        access = _credential_of(request), _SUBRESOURCES.get(request.path[1:].partition("/")[0], ("proxy",))
         if self._clock.monotonic() >= self._allowed_until_s.get(access, float("-inf")):
             if access not in self._reviewing:  # concurrent requests of one caller share a review
                 if len(self._reviewing) >= _REVIEWS_MAX:
@@ -117,15 +133,18 @@ class HttpsApi:
 
     async def _review(self, access: _Access) -> _Refusal | None:
         """Ask the replicas whether a caller may read a subresource, and remember it if so."""
-        (credential, subresource), began_s = access, self._clock.monotonic()
-        permission = {"verb": "get", "resource": "nodes", "subresource": subresource, "name": self._node}
+        (credential, subresources), began_s = access, self._clock.monotonic()
+        permission = {"verb": "get", "resource": "nodes", "name": self._node}
         try:
             subject = await self._reviews.holder_of(credential) if isinstance(credential, str) else credential
             if subject is None:
                 return 401, "the token is not from this cluster, or it is no longer valid"
-            if not await self._reviews.allows(subject, permission):
-                log.warning("event=denied caller=%r method=nodes/%s", subject.name, subresource)
-                return 403, f'User "{subject.name}" cannot get resource "nodes/{subresource}"'
+            for subresource in subresources:
+                if await self._reviews.allows(subject, {**permission, "subresource": subresource}):
+                    break
+            else:
+                log.warning("event=denied caller=%r method=nodes/%s", subject.name, subresources[0])
+                return 403, f'User "{subject.name}" cannot get resource "nodes/{subresources[0]}"'
         except ReviewError as error:
             log.warning("event=review_failed why=%s", error)
             return 503, "no replica can check the caller; try again later"

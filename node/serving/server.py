@@ -10,6 +10,7 @@ import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final
 
 import grpc
@@ -50,6 +51,7 @@ from node.runtime.cri import logs as cri_logs
 from node.serving.exec import ExecServer
 from node.serving.forward import Connections
 from node.serving.https import HttpsApi
+from node.serving.pod_paths import pod_routes
 from node.serving.usage_paths import UsagePaths
 from node.storage.persistent_volumes import PersistentVolumes
 
@@ -91,6 +93,7 @@ class AgentServer(AgentServicer):
         usage: UsageMeter | None = None,
         usage_paths: UsagePaths | None = None,
         more_metrics: Callable[[], Awaitable[bytes]] | None = None,
+        pod_logs: Path | None = None,
     ) -> None:
         """
         Args:
@@ -102,6 +105,7 @@ class AgentServer(AgentServicer):
             volume_jobs: the backups and restores of this node; None: there are none.
             usage: measures containers. The server runs it. None: the server creates one.
             usage_paths, more_metrics: see :class:`HttpsApi`.
+            pod_logs: see :func:`pod_routes`.
         """
         self._volume_jobs = volume_jobs
         self._images = images
@@ -117,7 +121,9 @@ class AgentServer(AgentServicer):
         self._usage = usage or UsageMeter(pods, runtime, clock)
         self._https: HttpsApi | None = None
         if tls is not None:
-            self._https = HttpsApi(tls.identity.name, Reviews(replicas, tls), usage_paths, clock, more_metrics)
+            self._https = HttpsApi(
+                tls.identity.name, Reviews(replicas, tls), usage_paths, clock, more_metrics, pod_routes(pods, pod_logs)
+            )
         self._watching: list[asyncio.Task[None]] = []
         self._server: grpc.aio.Server | None = None
         self._kubelet_server: grpc.aio.Server | None = None

@@ -35,6 +35,9 @@ _PATHS = (
     ("`/metrics/resource`", "processor time and memory, for metrics-server", "open", "`nodes/metrics`"),
     ("`/metrics/probes`", "`prober_probe_total`, as in `/metrics`", "open", "`nodes/metrics`"),
     ("`/stats/summary`", "JSON, with volumes and logs; takes `only_cpu_and_memory=true`", "no", "`nodes/stats`"),
+    ("`/pods`, `/runningpods`", "the node's pods, as a PodList", "no", "`nodes/pods` or `nodes/proxy`"),
+    ("`/logs/pods/`", "the files in `/var/log/pods`, but no other logs of the machine", "no", "`nodes/log`"),
+    ("`/healthz`", "`ok`", "open", "`nodes/healthz` or `nodes/proxy`"),
 )
 _FIGURES = (
     ("processor time, working set, RSS, swap", "all containers"),
@@ -60,8 +63,8 @@ Agents serve the usage of containers at the kubelet's paths:
 
 {table(("path", "content", "HTTP port", "permission at the HTTPS port"), _PATHS)}
 
-With the permission `nodes/proxy`, these paths, `metrics` and `healthz` also work through the API:
-`kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`. A cluster without TLS has no `/stats/summary`. The API waits
+With the permission `nodes/proxy`, these paths and `metrics` also work through the API:
+`kubectl get --raw /api/v1/nodes/NAME/proxy/stats/summary`. A cluster without TLS has only open paths. The API waits
 8 s for an agent, and 2 s for a node that has stopped sending heartbeats.
 
 An agent measures only when it is asked, and scrapes within 1 to 5 s share a result. It counts files in the background,

@@ -28,7 +28,9 @@ async def front(tmp_path: Path) -> AsyncIterator[Front]:
         yield front
 
 
-async def add_node(front: Front, agent_port: int = 0, ready: str = "True") -> None:
+async def add_node(
+    front: Front, agent_port: int = 0, ready: str = "True", port: int = 10250, version: str = "v0.5.0"
+) -> None:
     made = node("n1")
     if agent_port:
         made.metadata.annotations["quarterdeck.dev/http-port"] = str(agent_port)
@@ -36,8 +38,8 @@ async def add_node(front: Front, agent_port: int = 0, ready: str = "True") -> No
     del made.status.conditions[:]
     made.status.conditions.add(type="Ready", status=ready)
     made.status.addresses.add(type="InternalIP", address="127.0.0.1")
-    made.status.daemonEndpoints.kubeletEndpoint.Port = 10250
-    made.status.nodeInfo.kubeletVersion = "v0.5.0"
+    made.status.daemonEndpoints.kubeletEndpoint.Port = port
+    made.status.nodeInfo.kubeletVersion = version
     await front.cluster.update_status(made)
 
 
@@ -95,3 +97,9 @@ async def test_an_agent_that_does_not_answer_has_a_time_limit(
     await add_node(front, await front.serve_bytes(only_read), ready)
     status, refused = await front.ask(f"{PROXY}/metrics")
     assert (status, "within 0.05 s" in refused["message"]) == (503, True)
+
+
+async def test_the_kubelets_usual_port_leads_to_an_agent_at_another_port(front: Front) -> None:
+    await add_node(front, 80, port=7413, version="v0.8.0")
+    for path in ("/pods", "/runningpods", "/logs/", "/metrics", "/stats/summary"):
+        assert await way(front, "n1:10250", path) == ("https", 7413, True)

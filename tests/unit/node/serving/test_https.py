@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -22,7 +23,7 @@ from controlplane.base.identity import ADMINS, USERS, Identity, member, node, us
 from controlplane.base.pki import read_certificate
 from controlplane.client import reviews
 from controlplane.local.ports import free_port
-from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.api_pb2 import UsageRequest
 from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from controlplane.rest.server import KubernetesApi
@@ -51,6 +52,8 @@ class Rig:
         self.stack = stack
         self.layout = Layout(folder)
         self.port = 0
+        self.workers: dict[str, Any] = {}
+        self.pod_logs = folder / "pod-logs"
 
     def tls(self, who: Identity) -> Reloader:
         return Reloader(self.gate.pki.files(who))
@@ -65,11 +68,19 @@ class Rig:
         return f"127.0.0.1:{server.port}"
 
     async def start_agent(self, *replicas: str, kubelet_listen: str = "") -> None:
-        pods, runtime = SimpleNamespace(workers={}), SimpleNamespace(list_containers=list)
+        pods, runtime = SimpleNamespace(workers=self.workers), SimpleNamespace(list_containers=list)
         stats = NodeStats("n1", self.layout, pods, runtime, UsageMeter(pods, runtime, self.clock), self.clock)
         paths = UsagePaths(stats, self.clock)
         self.stack.push_async_callback(paths.stop)
-        agent = AgentServer(pods, runtime, self.clock, self.tls(node("n1")), replicas=replicas, usage_paths=paths)
+        agent = AgentServer(
+            pods,
+            runtime,
+            self.clock,
+            self.tls(node("n1")),
+            replicas=replicas,
+            usage_paths=paths,
+            pod_logs=self.pod_logs,
+        )
         await agent.start("127.0.0.1:0")
         self.stack.push_async_callback(agent.stop)
         await agent.open_kubelet_port(kubelet_listen)
@@ -270,3 +281,38 @@ async def test_a_busy_kubelet_port_is_only_logged(rig: Rig, caplog: pytest.LogCa
     await rig.start_agent(replica, kubelet_listen=replica)
     assert "event=kubelet_port_busy" in caplog.text
     assert (await rig.get(user("root", [ADMINS])))[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("subresource", "allowed"),
+    [("healthz", ["/healthz"]), ("proxy", ["/healthz", "/pods"]), ("log", ["/logs/"]), ("metrics", [])],
+)
+async def test_each_path_needs_the_subresource_that_a_kubelet_demands(
+    rig: Rig, subresource: str, allowed: list[str]
+) -> None:
+    await rig.start_agent(await rig.start_replica())
+    await rig.gate.let(READ_METRICS | {"resources": [f"nodes/{subresource}"]})
+    for path in ("/healthz", "/pods", "/logs/"):
+        assert (await rig.get(ALICE, path=path))[0] == (200 if path in allowed else 403)
+
+
+async def test_pods_are_listed_with_the_agents_status(rig: Rig) -> None:
+    await rig.start_agent(await rig.start_replica())
+    for phase in ("Running", "Failed"):
+        status = PodStatus(phase=phase)
+        rig.workers[phase] = SimpleNamespace(pod=Pod(), running=phase == "Running", status=lambda own=status: own)
+    for path, phases in (("/pods", ["Running", "Failed"]), ("/runningpods", ["Running"])):
+        listed = json.loads((await rig.get(member("r1"), path=path))[1])
+        assert [one["status"]["phase"] for one in listed["items"]] == phases
+
+
+async def test_only_the_log_files_of_pods_are_served(rig: Rig, tmp_path: Path) -> None:
+    await rig.start_agent(await rig.start_replica())
+    (rig.pod_logs / "web").mkdir(parents=True)
+    (rig.pod_logs / "web/0.log").write_text("line\n")
+    (tmp_path / "other.log").touch()
+    (rig.pod_logs / "web/link").symlink_to(tmp_path / "other.log")
+    for path, text in (("", "pods/\n"), ("pods/", "web/\n"), ("pods/web/0.log", "line\n")):
+        assert await rig.get(member("r1"), path=f"/logs/{path}") == (200, text)
+    for path in ("web/link", "..%2Fother.log", f"{tmp_path}/other.log", "%00"):
+        assert (await rig.get(member("r1"), path=f"/logs/pods/{path}"))[0] == 404
