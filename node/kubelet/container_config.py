@@ -91,7 +91,7 @@ class ContainerConfigs:
         has_image = self._images or container.image != HOST_IMAGE
         facts = self._facts(pod, ip, {**api, **links}, has_image=has_image)
         run_as = () if has_image else user_of(pod, container, os.geteuid(), os.getegid())
-        env = build_env(pod, container, facts, config_maps, secrets)
+        env = build_env(pod, container, facts, config_maps, secrets, await self._volumes.env_files(pod, container))
         if container.tty:
             env = {"TERM": "xterm", **env}
         try:

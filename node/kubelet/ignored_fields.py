@@ -67,7 +67,6 @@ IGNORED_FIELDS: Final[Mapping[str, Mapping[str, IgnoredField]]] = {
     "PodSpec": {"evictionResponders": _ALWAYS, "hostUsers": IgnoredField((True,)), "schedulingGroup": _ALWAYS},
     "PodSecurityContext": {
         **_PROFILES,
-        "fsGroupChangePolicy": IgnoredField(("OnRootMismatch",)),
         "seLinuxChangePolicy": _ALWAYS,
         "supplementalGroupsPolicy": IgnoredField(("Merge",)),
         "sysctls": IgnoredField(unless="own_network"),
@@ -81,7 +80,6 @@ IGNORED_FIELDS: Final[Mapping[str, Mapping[str, IgnoredField]]] = {
         "procMount": IgnoredField(("Default",), unless="image"),
         "readOnlyRootFilesystem": IgnoredField((False,), unless="image"),
     },
-    "EnvVarSource": {"fileKeyRef": _ALWAYS},
     "VolumeMount": {
         "bindMountOptions": _ALWAYS,
         "mountPropagation": IgnoredField(("None", "HostToContainer"), unless="cri"),

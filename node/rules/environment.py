@@ -1,5 +1,5 @@
 """Creates the environment of a container, and expands variables in its command line. The caller provides the necessary
-ConfigMaps and Secrets.
+ConfigMaps, Secrets and files.
 
 A container gets the variables of its pod, and PATH from the agent's environment. In addition, it gets POD_NAME,
 POD_NAMESPACE, POD_UID, POD_IP, NODE_NAME, HOSTNAME and QD_VOLUMES, and the variables of Services, by which Kubernetes
@@ -22,6 +22,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMapKeySelector,
     Container,
     EnvVarSource,
+    FileKeySelector,
     ObjectFieldSelector,
     Pod,
     ResourceFieldSelector,
@@ -45,6 +46,10 @@ __all__ = [
 _Reference = ConfigMapEnvSource | ConfigMapKeySelector | SecretEnvSource | SecretKeySelector
 
 _REFERENCE = re.compile(r"\$\$|\$\(([A-Za-z_.\-][A-Za-z0-9_.\-]*)\)")
+#: An empty line, a comment or an assignment in the file of a ``fileKeyRef``. A space after "=" makes the value empty.
+_FILE_ENTRY = re.compile(
+    r"[ \t]*+(?:#.*|(?P<name>[^=\n]++)(?<![ \t])=(?:[ \t].*|'(?P<value>[^']*+)'[ \t]*+(?:#.*)?))?(?:\n|\Z)"
+)
 _KEYED_PATH = re.compile(r"metadata\.(labels|annotations)\['([^']+)'\]")
 
 
@@ -112,12 +117,14 @@ def build_env(
     facts: LocalPodInfo,
     config_maps: Mapping[str, ConfigMap | None],
     secrets: Mapping[str, Secret | None] = MappingProxyType({}),
+    files: Mapping[tuple[str, str], bytes | None] = MappingProxyType({}),
 ) -> dict[str, str]:
     """Return the whole environment of a container.
 
     Args:
         config_maps, secrets: the objects for all names of :func:`config_maps_of` and :func:`secrets_of`; None: the
             object does not exist.
+        files: the files of ``fileKeyRef`` by volume and path; None: the file does not exist.
 
     Raises:
         ContainerConfigError: a source does not exist or is not supported. The message names the source.
@@ -142,7 +149,11 @@ def build_env(
         data: Mapping[str, str | bytes] = found.data
         env.update((source.prefix + key, _text(data[key])) for key in sorted(data))
     for variable in container.env:
-        if variable.HasField("valueFrom"):
+        if variable.valueFrom.HasField("fileKeyRef"):
+            selector = variable.valueFrom.fileKeyRef
+            if value := _file_value(selector, files.get((selector.volumeName, selector.path)) or b""):
+                env[variable.name] = value
+        elif variable.HasField("valueFrom"):
             resolved = _resolve(variable.name, variable.valueFrom, pod, container, facts, config_maps, secrets)
             if resolved is not None:
                 env[variable.name] = resolved
@@ -150,6 +161,23 @@ def build_env(
             env[variable.name] = expand(variable.value, env)
     _refuse_nul(env.items())
     return env
+
+
+def _file_value(selector: FileKeySelector, content: bytes) -> str:
+    """Return the first value of a key. As for a kubelet, an empty value counts as missing."""
+    where = f"{selector.path!r} in volume {selector.volumeName!r}"
+    text, position, value = _text(content).replace("\r\n", "\n"), 0, ""
+    while position < len(text):
+        if (entry := _FILE_ENTRY.match(text, position)) is None:
+            line = text.count("\n", 0, position) + 1
+            raise ContainerConfigError(f"fileKeyRef: line {line} of {where} must have the form NAME='value'")
+        if entry["name"] == selector.key:
+            value = entry["value"] or ""
+            break
+        position = entry.end()
+    if not value and not selector.optional:
+        raise ContainerConfigError(f"fileKeyRef: key {selector.key!r} not found in {where}")
+    return value
 
 
 def _refuse_nul(items: Iterable[tuple[str, str]]) -> None:
@@ -184,11 +212,7 @@ def _resolve(
         if found is None:
             raise ContainerConfigError(f'{kind.lower()} "{wanted}" not found')
         raise ContainerConfigError(f"couldn't find key {reference.key} in {kind} {pod.metadata.namespace}/{wanted}")
-    if source.fileKeyRef.optional:
-        return None
-    raise ContainerConfigError(
-        f"env {name!r}: this source is not supported: want fieldRef, resourceFieldRef, configMapKeyRef or secretKeyRef"
-    )
+    raise ContainerConfigError(f"env {name!r}: this source is not supported by this node's agent")
 
 
 def _referred(
@@ -239,8 +263,9 @@ def resource_value(reference: ResourceFieldSelector, pod: Pod, container: str, f
     side, _, resource = reference.resource.partition(".")
     if owner is None or side not in ("limits", "requests") or not resource:
         raise ContainerConfigError(f"resourceFieldRef {wanted}/{reference.resource}: want limits.NAME or requests.NAME")
-    quantities = owner.resources.limits if side == "limits" else owner.resources.requests
+    levels = (owner.resources.limits, pod.spec.resources.limits) if side == "limits" else (owner.resources.requests,)
+    given = (level[resource].string for level in levels if resource in level)
     offered = facts.allocatable.get(resource, "0") if side == "limits" else "0"
-    quantity = quantities[resource].string if resource in quantities else offered
+    quantity = next(filter(to_nano, given), offered)  # a limit of 0 is no limit
     divisor = to_nano(reference.divisor.string or "1") or to_nano("1")
     return str(-(-to_nano(quantity) // divisor))

@@ -143,20 +143,20 @@ class PersistentVolumes:
         self._removed.set()
 
 
-def give_to_group(directory: Path, gid: int) -> None:
-    """Give a group access to all existing and future files in a volume. Symbolic links are not followed.
+def give_to_group(directory: Path, gid: int, *, always: bool = False) -> None:
+    """Give a group access to all existing and future files in a volume. Symbolic links in it are not followed.
 
-    If the volume does not belong to the group yet, the function visits all files, so call it in a thread.
+    With ``always``, or if the volume does not belong to the group yet, this visits all files, so call it in a thread.
 
     Raises:
         OSError: a disk operation failed.
     """
     top = directory.stat()
-    if top.st_gid == gid and top.st_mode & _GROUP_DIRECTORY == _GROUP_DIRECTORY:
+    if not always and top.st_gid == gid and top.st_mode & _GROUP_DIRECTORY == _GROUP_DIRECTORY:
         return
     try:
         # Change the top directory last, so that an interrupted run is repeated completely.
-        for _, _, names, descriptor in os.fwalk(directory, topdown=False):
+        for _, _, names, descriptor in os.fwalk(directory.resolve(), topdown=False):
             for name in names:
                 _give_file(name, descriptor, gid)
             os.fchown(descriptor, -1, gid)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 import os
 import re
 import stat
@@ -46,7 +47,9 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 from node import metrics
 from node.layout import Layout, UnsafeNameError
 from node.rules.environment import ContainerConfigError, LocalPodInfo, expand, field_value, references, resource_value
+from node.rules.restart import ephemeral_containers
 from node.runtime.base import Mount
+from node.runtime.helper.linux import at, open_beneath
 from node.storage.memory_volumes import is_in_memory, make_in_memory
 from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.storage.persistent_volumes import give_to_group
@@ -54,6 +57,8 @@ from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
 from node.storage.slow_calls import in_own_thread
 
 __all__ = ["PodVolumes", "VolumeError", "mounts_of", "oversized", "plugin_of"]
+
+log = logging.getLogger("quarterdeck.agent")
 
 #: The prefix of the volumes that each pod gets at admission. A pod can start even if some of their objects do not
 #: exist.
@@ -77,12 +82,15 @@ _PLUGINS: Final = {
 _WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 _NOTED_MAX: Final = 4096
+_ENV_FILE_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
     data: bytes
     mode: int
+    #: None: the agent's user.
+    owner: int | None = None
 
 
 class VolumeError(ContainerConfigError):
@@ -109,13 +117,15 @@ class PodVolumes:
         self._clock = clock
 
     async def make(self, pod: Pod, facts: LocalPodInfo) -> None:
-        """Create the pod's volumes with their content.
+        """Create the volumes that the pod's containers can use, with their content.
 
         Raises:
             VolumeError: a type of volume is not supported, or an object or key does not exist.
             OSError: a disk operation failed.
         """
-        for volume in pod.spec.volumes:
+        mounted = _mounted(pod)
+        sees_all = any(one.image == HOST_IMAGE for one in _containers(pod))  # through $QD_VOLUMES
+        for volume in (one for one in pod.spec.volumes if sees_all or one.name in mounted):
             began_s, status = self._clock.monotonic(), "fail-unknown"
             try:
                 await self._make(pod, volume, facts)
@@ -132,6 +142,14 @@ class PodVolumes:
             return await in_own_thread(lambda: mounts_of(self._layout, pod, container, env))
         return mounts_of(self._layout, pod, container, env)
 
+    async def env_files(self, pod: Pod, container: Container) -> dict[tuple[str, str], bytes | None]:
+        """Read the files of a container's ``fileKeyRef`` variables for ``build_env``. Raises ContainerConfigError."""
+        wanted = (one.valueFrom.fileKeyRef for one in container.env if one.valueFrom.HasField("fileKeyRef"))
+        return {
+            (name, path): await asyncio.to_thread(_read_env_file, self._layout.volume(pod.metadata.uid, name), path)
+            for name, path in {(one.volumeName, one.path) for one in wanted}
+        }
+
     async def _make(self, pod: Pod, volume: Volume, facts: LocalPodInfo) -> None:
         source = volume.volumeSource
         directory = self._layout.volume(pod.metadata.uid, volume.name)
@@ -144,10 +162,7 @@ class PodVolumes:
             if (gid := _group_of(pod)) is not None and not any(directory.iterdir()):
                 give_to_group(directory, gid)
         elif source.HasField("hostPath"):
-            used = {
-                mount.name for one in (*pod.spec.initContainers, *pod.spec.containers) for mount in one.volumeMounts
-            }
-            await in_own_thread(lambda: _check_host_path(source.hostPath, is_used=volume.name in used))
+            await in_own_thread(lambda: _check_host_path(source.hostPath, is_used=volume.name in _mounted(pod)))
         elif source.HasField("nfs"):
             export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
             _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
@@ -160,8 +175,9 @@ class PodVolumes:
                 async with asyncio.timeout(_ASK_S if written else None):
                     files = await self._files(pod, volume, facts, self._sources, patient=not written)
             except (NotNowError, TimeoutError, _MissingError) as error:
-                if not written or (isinstance(error, _MissingError) and not volume.name.startswith(_GIVEN)):
+                if not written:
                     raise
+                log.warning("event=volume_not_updated pod=%s volume=%s why=%r", pod.metadata.name, volume.name, error)
             else:
                 _replace(directory, files, _group_of(pod))
         elif not source.HasField("image"):  # the runtime mounts images
@@ -182,7 +198,8 @@ class PodVolumes:
         place = await in_own_thread(lambda: _place_of(self._layout, found))
         gid = _group_of(pod)
         if gid is not None and not found.is_host_path:
-            await asyncio.to_thread(give_to_group, place, gid)
+            always = pod.spec.securityContext.fsGroupChangePolicy == "Always"
+            await asyncio.to_thread(give_to_group, place, gid, always=always)
         _put_link(link, place)
         self._note_claim(pod, claim, link)
 
@@ -233,6 +250,25 @@ class PodVolumes:
         return found
 
 
+def _read_env_file(volume: Path, path: str) -> bytes | None:
+    """Read a file that a container has written. It may be a pipe, or a link that leads out of the volume."""
+    where = f"fileKeyRef: {path!r} in volume {volume.name!r}"
+    try:
+        descriptor = open_beneath(str(volume), path)
+        try:
+            found = os.fstat(descriptor)
+            if not stat.S_ISREG(found.st_mode) or found.st_size > _ENV_FILE_BYTES_MAX:
+                raise ContainerConfigError(f"{where} must be a regular file of at most {_ENV_FILE_BYTES_MAX} bytes")
+            with open(at(descriptor), "rb") as file:
+                return file.read(_ENV_FILE_BYTES_MAX)
+        finally:
+            os.close(descriptor)
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise ContainerConfigError(f"{where} cannot be read: {error.strerror}") from error
+
+
 async def _projected(
     pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
 ) -> dict[str, _File]:
@@ -242,11 +278,9 @@ async def _projected(
             account = pod.spec.serviceAccountName or "default"
             raise _MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
-        # A container that starts as root may drop to any user, unless fsGroup names its group. The pod's directory
-        # keeps the host's users out.
-        is_for_all = os.geteuid() == 0 and _group_of(pod) is None
-        mode = default_mode if is_for_all else _for_its_readers(pod, default_mode)
-        return {path: _File(token.encode(), mode)}
+        # A container that starts as root may drop to any user. The pod's directory keeps the host's users out.
+        mode = default_mode if os.geteuid() == 0 else _for_its_readers(pod, default_mode)
+        return {path: _credential(pod, token.encode(), mode)}
     if source.HasField("downwardAPI"):
         return dict(_fields(pod, source.downwardAPI, default_mode, facts))
     if source.HasField("secret"):
@@ -263,15 +297,15 @@ async def _projected(
         return dict(_keys("ConfigMap", name, source.configMap, content, default_mode))
     if source.HasField("clusterTrustBundle"):
         path = _inside(source.clusterTrustBundle.path, "clusterTrustBundle.path")
-        return {path: _File(await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
+        return {path: _credential(pod, await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
     if source.HasField("podCertificate"):
         wanted = source.podCertificate
         issued = await objects.certificate(pod, source_id, wanted)
         private = _for_its_readers(pod, default_mode)
         parts = (
-            (wanted.credentialBundlePath, _File(issued.key + issued.chain, private)),
-            (wanted.keyPath, _File(issued.key, private)),
-            (wanted.certificateChainPath, _File(issued.chain, default_mode)),
+            (wanted.credentialBundlePath, _credential(pod, issued.key + issued.chain, private)),
+            (wanted.keyPath, _credential(pod, issued.key, private)),
+            (wanted.certificateChainPath, _credential(pod, issued.chain, default_mode)),
         )
         return {_inside(path, "podCertificate"): file for path, file in parts if path}
     if source.ByteSize():  # a later release of Kubernetes may add sources
@@ -370,6 +404,25 @@ def _fields(
         yield _inside(item.path, "items.path"), _File(text.encode(), mode)
 
 
+def _containers(pod: Pod) -> list[Container]:
+    return [*pod.spec.initContainers, *pod.spec.containers, *ephemeral_containers(pod)]
+
+
+def _mounted(pod: Pod) -> set[str]:
+    return {mount.name for one in _containers(pod) for mount in one.volumeMounts}
+
+
+def _credential(pod: Pod, data: bytes, mode: int) -> _File:
+    """Return the file of a token or certificate. If all containers name the same user, or the pod has ``fsGroup``,
+    only that user and that group can read the file."""
+    of_pod = pod.spec.securityContext
+    contexts = (one.securityContext for one in _containers(pod))
+    default = of_pod.runAsUser if of_pod.HasField("runAsUser") else None
+    users = {own.runAsUser if own.HasField("runAsUser") else default for own in contexts}
+    owner = users.pop() if len(users) == 1 and os.geteuid() == 0 else None
+    return _File(data, mode if owner is None and _group_of(pod) is None else 0o600, owner)
+
+
 def _for_its_readers(pod: Pod, mode: int) -> int:
     """Return the mode of a Secret's file. If all containers run as the agent's user, who owns the file, other users
     cannot read it."""
@@ -430,11 +483,13 @@ def _write(version: Path, files: Mapping[str, _File], gid: int | None) -> None:
             written.write(file.data)
             if gid is not None:
                 os.fchown(descriptor, -1, gid)
+            if file.owner is not None:
+                os.fchown(descriptor, file.owner, -1)
             os.fchmod(descriptor, _mode(file, gid))
 
 
 def _mode(file: _File, gid: int | None) -> int:
-    return file.mode | 0o040 if gid is not None else file.mode
+    return file.mode | 0o440 if gid is not None else file.mode
 
 
 def _holds(current: Path, files: Mapping[str, _File], gid: int | None) -> bool:

@@ -115,7 +115,7 @@ def open_beneath(root: str, inside: str) -> int:
 
 def mount_memory(target: str, bytes_max: int) -> None:
     """Mount an empty file system in memory on a directory. All users can write to it."""
-    mount("tmpfs", target, "tmpfs", 0, f"size={bytes_max},mode=0777")
+    mount("tmpfs", target, "tmpfs", 0, f"size={bytes_max},mode=1777")
 
 
 def bind(source: int, target: str, *, alone: bool = False) -> None:

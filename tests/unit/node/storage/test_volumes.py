@@ -15,9 +15,10 @@ import pytest
 from controlplane.base.directories import unmount_below
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Secret
 from node.layout import UnsafeNameError
-from node.rules.environment import ContainerConfigError
+from node.rules.environment import ContainerConfigError, build_env
 from node.storage import memory_volumes
 from node.storage.memory_volumes import release_memory
+from node.storage.pod_sources import BoundVolume
 from node.storage.volumes import PodVolumes, VolumeError, mounts_of
 from tests.unit.base.directories_support import deep_tree
 from tests.unit.node.storage.volumes_support import FACTS, Objects, Volumes
@@ -110,6 +111,7 @@ async def test_only_the_agents_user_reads_a_secret_from_the_disk(volumes: Volume
 async def test_the_user_of_an_image_reads_secrets_too(volumes: Volumes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     volumes.pod.spec.containers[0].image = "example.com/web:1"
+    volumes.pod.spec.containers[0].volumeMounts.add(name="v", mountPath="/v")
     volumes.pod.spec.volumes.add(name="v").volumeSource.secret.secretName = "s"
     volumes.objects.secrets["s"] = Secret(data={"key": b"x"})
     await volumes.make()
@@ -405,3 +407,124 @@ async def test_a_volume_kind_that_is_not_served_is_named(volumes: Volumes) -> No
     volumes.pod.spec.volumes.add(name="v")  # this agent does not know the volume's source
     with pytest.raises(ContainerConfigError, match="supports only emptyDir, configMap, secret"):
         await volumes.make()
+
+
+AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount, and give files to others")
+
+
+@AS_ROOT
+@pytest.mark.parametrize(
+    ("of_pod", "of_second", "expected"),
+    [
+        ({"runAsUser": 7}, {}, (0o600, 7, 0)),
+        ({"fsGroup": 9}, {}, (0o640, 0, 9)),
+        ({"runAsUser": 7, "fsGroup": 9}, {"runAsUser": 7}, (0o640, 7, 9)),
+        ({"runAsUser": 7}, {"runAsUser": 8}, (0o644, 0, 0)),
+        ({}, {"runAsUser": 8}, (0o644, 0, 0)),
+    ],
+)
+async def test_a_token_belongs_to_the_only_user_of_its_pod(volumes: Volumes, of_pod, of_second, expected) -> None:
+    spec = volumes.pod.spec
+    spec.MergeFrom(type(spec)(securityContext=of_pod, containers=[{"image": "web", "securityContext": of_second}]))
+    spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
+    await volumes.make()
+    found = (volumes.path("v") / "token").stat()
+    assert (found.st_mode & 0o777, found.st_uid, found.st_gid) == expected
+
+
+@AS_ROOT
+async def test_a_sub_path_in_memory_has_the_group_and_the_sticky_bit_of_its_volume(volumes: Volumes) -> None:
+    volumes.pod.spec.securityContext.fsGroup = 9
+    volumes._made = PodVolumes(volumes.layout, volumes.objects, volumes.clock, in_memory=True)
+    try:
+        found = (await mounted_part(volumes, {"emptyDir": {"medium": "Memory"}}, "part")).stat()
+    finally:
+        unmount_below(volumes.path("v"))
+    assert (found.st_mode, found.st_gid) == (0o43777, 9)
+
+
+@AS_ROOT
+@pytest.mark.parametrize(
+    ("policy", "of_top", "of_file"), [("", 0, 9), ("", 9, 0), ("OnRootMismatch", 9, 0), ("Always", 9, 9)]
+)
+async def test_fs_group_follows_its_policy_in_a_local_volume_behind_a_link(
+    volumes: Volumes, tmp_path: Path, policy: str, of_top: int, of_file: int
+) -> None:
+    (top := tmp_path / "disk").mkdir()
+    (top / "file").touch()
+    os.chown(top, 0, of_top)
+    top.chmod(0o2770)
+    (tmp_path / "link").symlink_to(top)
+    volumes.pod.spec.securityContext.fsGroup, volumes.pod.spec.securityContext.fsGroupChangePolicy = 9, policy
+    volumes.objects.volumes["data"] = BoundVolume("local", path=str(tmp_path / "link"))
+    await mounted_part(volumes, {"persistentVolumeClaim": {"claimName": "data"}}, "")
+    assert (top / "file").stat().st_gid == of_file
+
+
+async def test_a_container_starts_again_after_its_config_map_was_deleted(volumes: Volumes) -> None:
+    volumes.objects.config_maps["cm"] = ConfigMap(data={"a": "1"})
+    part = await mounted_part(volumes, {"configMap": {"localObjectReference": {"name": "cm"}}}, "a")
+    volumes.objects.config_maps.clear()
+    await volumes.make()
+    assert part.read_text() == "1"
+
+
+async def test_a_volume_is_set_up_only_when_a_container_mounts_it(volumes: Volumes) -> None:
+    volumes.pod.spec.containers[0].image = "example.com/web:1"
+    volumes.pod.spec.volumes.add(name="v").volumeSource.secret.secretName = "absent"
+    await volumes.make()
+    volumes.pod.spec.ephemeralContainers.add().ephemeralContainerCommon.volumeMounts.add(name="v")
+    with pytest.raises(VolumeError, match='secret "absent" not found'):
+        await volumes.make()
+
+
+async def file_variable(volumes: Volumes, write: Callable[[Path], object], *, optional: bool) -> str | None:
+    write(await mounted_part(volumes, {"emptyDir": {}}, "") / "env")
+    container, selector = volumes.pod.spec.containers[0], {"volumeName": "v", "path": "env", "key": "K"}
+    container.env.add(name="V", valueFrom={"fileKeyRef": {**selector, "optional": optional}})
+    files = await volumes._made.env_files(volumes.pod, container)
+    return build_env(volumes.pod, container, FACTS, {}, {}, files).get("V")
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("# K='no'\n\n  K='a $(B) #c' # note\r\nK='later'\ninvalid", "a $(B) #c"),
+        ("A='\nK=x\n'\nK='two\nlines'", "two\nlines"),
+        ("K= 'a'", None),
+        ("K=''", None),
+        ("A='a'\n", None),
+    ],
+)
+async def test_a_variable_comes_from_a_file(volumes: Volumes, text: str, value: str | None) -> None:
+    assert await file_variable(volumes, lambda path: path.write_text(text), optional=True) == value
+
+
+@pytest.mark.parametrize("line", ["K=secret", "K ='secret'", "K='secret", "K='secret'x", "='secret'", "secret"])
+async def test_an_invalid_line_of_variables_is_named_but_not_quoted(volumes: Volumes, line: str) -> None:
+    with pytest.raises(ContainerConfigError, match="line 2 of 'env' in volume 'v'") as refused:
+        await file_variable(volumes, lambda path: path.write_text(f"\n{line}\n"), optional=True)
+    assert "secret" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("write", "why"),
+    [
+        (lambda _path: None, "key 'K' not found"),
+        (os.mkfifo, "must be a regular file"),
+        (lambda path: path.write_bytes(bytes(2 << 20)), "of at most"),
+        (lambda path: path.symlink_to("../other"), "cannot be read"),
+    ],
+)
+async def test_variables_come_only_from_a_small_file_in_the_volume(volumes: Volumes, write, why: str) -> None:
+    with pytest.raises(ContainerConfigError, match=why):
+        await file_variable(volumes, write, optional=False)
+
+
+@pytest.mark.parametrize(("own", "seen"), [("", "200"), ("0", "200"), ("100", "100")])
+async def test_a_container_without_a_limit_sees_that_of_its_pod(volumes: Volumes, own: str, seen: str) -> None:
+    volumes.pod.spec.resources.limits["memory"].string = "200"
+    if own:
+        volumes.pod.spec.containers[0].resources.limits["memory"].string = own
+    item = {"path": "limit", "resourceFieldRef": {"containerName": "main", "resource": "limits.memory"}}
+    assert (await mounted_part(volumes, {"downwardAPI": {"items": [item]}}, "limit")).read_text() == seen
