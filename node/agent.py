@@ -72,7 +72,7 @@ from node.network.host_ports import HostPorts
 from node.network.podips import PodIPs, RuntimeIPs
 from node.rules.reserves import rules_for
 from node.rules.static_pods import StaticPods, mirror_of
-from node.runtime.base import Runtime
+from node.runtime.base import Runtime, features_of
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
 from node.runtime_start import standing_by
@@ -174,6 +174,7 @@ class Agent:
             images=self._images,
             in_memory=self._images or (config.mounts and can_mount_memory()),
             keeps_memory="memory" in config.reserved,
+            features=lambda: features_of(self.runtime),
         )
         deps = WorkerDeps(
             runtime=self.runtime,
@@ -246,6 +247,7 @@ class Agent:
             volume_jobs=self._volume_jobs,
             usage=usage,
             usage_paths=self._usage_paths,
+            pod_logs=config.collected_logs,
             more_metrics=self._more_metrics,
         )
         self._http = self._http_server(config.metrics_listen, web.get("/traffic", self._traffic_check))

@@ -14,7 +14,6 @@ from typing import Final
 from controlplane.kube.node_kinds import runs_our_agent
 from controlplane.kube.volumes import BY_HAND, LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import (
-    Container,
     Node,
     PersistentVolume,
     PersistentVolumeClaim,
@@ -56,8 +55,8 @@ def unsupported_in_pod(spec: PodSpec) -> str:
             return f"spec.volumes[{index}].{field}"
     for group, containers in (("initContainers", spec.initContainers), ("containers", spec.containers)):
         for index, container in enumerate(containers):
-            if field := _in_container(container):
-                return f"spec.{group}[{index}].{field}"
+            if container.volumeDevices:
+                return f"spec.{group}[{index}].volumeDevices"
     return "spec.resourceClaims" if spec.resourceClaims else ""
 
 
@@ -83,13 +82,6 @@ def _in_source(source: VolumeSource) -> str:
     if source.HasField("csi"):
         return f"csi (driver {source.csi.driver})"
     return next((field.name for field, _ in source.ListFields() if field.name not in _VOLUME_SOURCES), "")
-
-
-def _in_container(container: Container) -> str:
-    for index, variable in enumerate(container.env):
-        if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
-            return f"env[{index}].valueFrom.fileKeyRef"
-    return "volumeDevices" if container.volumeDevices else ""
 
 
 def unsupported_in_volume(volume: PersistentVolume) -> str:

@@ -195,7 +195,7 @@ def _user(config: ContainerConfig, image: Image) -> ImageUser:
     account = account or next((one for one in accounts if one[2] == str(uid)), None)
     of_pod = config.pod.spec.securityContext
     further = [*of_pod.supplementalGroups, *([of_pod.fsGroup] if of_pod.HasField("fsGroup") else [])]
-    if account is not None:
+    if account is not None and of_pod.supplementalGroupsPolicy != "Strict":
         theirs = [_number(one[2]) for one in groups if account[0] in one[3].split(",")]
         further += [number for number in theirs if number is not None]
     return ImageUser(uid, gid, tuple(dict.fromkeys(further)), account[5] if account and account[5] else "/")

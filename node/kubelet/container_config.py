@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final, Literal
 
 from controlplane.base.clock import Clock
@@ -22,7 +23,14 @@ from node.kubelet.service_links import ServiceLinks
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError, LocalPodInfo, build_env, config_maps_of, expand, secrets_of
 from node.rules.resize import ContainerSize
-from node.runtime.base import HOST_IMAGE, NO_SANDBOX, ContainerConfig, ContainerRuntimeError, CreateError
+from node.runtime.base import (
+    HOST_IMAGE,
+    NO_SANDBOX,
+    ContainerConfig,
+    ContainerRuntimeError,
+    CreateError,
+    RuntimeFeatures,
+)
 from node.runtime.seccomp import library as libseccomp
 from node.storage.pod_sources import NotNowError, PodSources, SharedSources
 from node.storage.volumes import PodVolumes, VolumeError
@@ -51,6 +59,7 @@ class ContainerConfigs:
         images: bool = False,
         in_memory: bool = False,
         keeps_memory: bool = False,
+        features: Callable[[], RuntimeFeatures] = RuntimeFeatures,
     ) -> None:
         """
         Args:
@@ -60,7 +69,9 @@ class ContainerConfigs:
             images: all containers use the files and users of their images, not those of this machine.
             in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
             keeps_memory: such volumes must leave memory for the machine.
+            features: returns the features of the runtime.
         """
+        self._features = features
         self._allocatable = allocatable
         self._api = api
         self._links = links
@@ -100,6 +111,8 @@ class ContainerConfigs:
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
         except OSError as error:
             raise CreateError("CreateContainerError", f"volumes: {error}") from error
+        if not self._has_recursive_mounts(pod):
+            mounts = [replace(one, recursive=False) for one in mounts]
         argv = tuple(expand(part, env) for part in (*container.command, *container.args))
         if any("\0" in part for part in argv):
             raise ContainerConfigError("command and args cannot contain a NUL character")
@@ -142,9 +155,17 @@ class ContainerConfigs:
         own_network = self._images or self._layout.pod_network(pod.metadata.uid).exists()
         seccomp = self._images or libseccomp.is_available()
         environment = PodEnvironment(
-            cri=self._images, own_network=own_network, memory_volumes=self._in_memory, seccomp=seccomp
+            cri=self._images,
+            own_network=own_network,
+            memory_volumes=self._in_memory,
+            seccomp=seccomp,
+            groups_policy=self._features().groups_policy,
+            recursive_mounts=self._has_recursive_mounts(pod),
         )
         return ignored_fields(pod.spec, environment)
+
+    def _has_recursive_mounts(self, pod: Pod) -> bool:
+        return self._features().recursive_read_only and not pod.spec.runtimeClassName
 
     async def find_handler(self, pod: Pod) -> str:
         """Return the runtime handler of the pod's RuntimeClass. Empty if the pod names no RuntimeClass.

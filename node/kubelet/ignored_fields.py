@@ -29,6 +29,7 @@ class PodEnvironment:
         memory_volumes: volumes can be in memory.
         image: the container at hand has an image.
         seccomp: the system calls of containers can be filtered. This also needs an image.
+        groups_policy, recursive_mounts: the runtime supports ``supplementalGroupsPolicy``, or ``recursiveReadOnly``.
     """
 
     cri: bool = False
@@ -36,6 +37,8 @@ class PodEnvironment:
     memory_volumes: bool = False
     image: bool = False
     seccomp: bool = False
+    groups_policy: bool = False
+    recursive_mounts: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +71,7 @@ IGNORED_FIELDS: Final[Mapping[str, Mapping[str, IgnoredField]]] = {
     "PodSecurityContext": {
         **_PROFILES,
         "seLinuxChangePolicy": _ALWAYS,
-        "supplementalGroupsPolicy": IgnoredField(("Merge",)),
+        "supplementalGroupsPolicy": IgnoredField(("Merge",), unless="groups_policy"),
         "sysctls": IgnoredField(unless="own_network"),
     },
     "Container": {"terminationMessagePath": IgnoredField(("", "/dev/termination-log"), unless="image")},
@@ -83,7 +86,7 @@ IGNORED_FIELDS: Final[Mapping[str, Mapping[str, IgnoredField]]] = {
     "VolumeMount": {
         "bindMountOptions": _ALWAYS,
         "mountPropagation": IgnoredField(("None", "HostToContainer"), unless="cri"),
-        "recursiveReadOnly": IgnoredField(("Disabled", "IfPossible")),
+        "recursiveReadOnly": IgnoredField(("Disabled", "IfPossible"), unless="recursive_mounts"),
     },
     "HTTPGetAction": {"protocol": IgnoredField(("HTTP1",))},
     "GRPCAction": {"mode": IgnoredField(("Plaintext",))},

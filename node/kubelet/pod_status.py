@@ -350,6 +350,7 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
         status.containerID = _id(view.current)
         status.imageID = view.current.image_id
         status.image = view.current.image or container.image
+        _report_access(status, container, view.current)
     if view.waiting_reason or view.current is None or view.current.state is ContainerState.CREATED:
         status.state.waiting.reason = view.waiting_reason or usual_waiting_reason(pod)
         if view.waiting_message:
@@ -366,6 +367,18 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
     if ended is not None and ended.finished_at_ms:
         _terminated(status.lastState.terminated, ended)
     return status
+
+
+def _report_access(status: ContainerStatus, container: Container, run: ContainerInfo) -> None:
+    """Add the user of a run, and the outcome of each mount that requests ``recursiveReadOnly``."""
+    if run.user:
+        user = status.user.linux
+        user.uid, user.gid, *groups = run.user
+        user.supplementalGroups.extend(groups)
+    for mount in container.volumeMounts:
+        if mount.recursiveReadOnly in ("Enabled", "IfPossible"):
+            mode = "Enabled" if run.has_recursive_mounts else "Disabled"
+            status.volumeMounts.add(name=mount.name, mountPath=mount.mountPath, readOnly=True, recursiveReadOnly=mode)
 
 
 def _terminated(target: ContainerStateTerminated, info: ContainerInfo) -> None:

@@ -17,7 +17,7 @@ from controlplane.kube.objects import SHUTTING_DOWN
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Taint
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.config import AgentConfig
-from node.runtime.base import Runtime
+from node.runtime.base import Runtime, features_of
 
 __all__ = ["node_object", "resources_of", "why_not_ready"]
 
@@ -50,6 +50,9 @@ def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, press
     status.conditions.extend(NodeCondition(type=one) for one in pressures)
     status.daemonEndpoints.kubeletEndpoint.Port = agent_port
     status.declaredFeatures.extend(DECLARED_FEATURES)
+    features = features_of(runtime)
+    status.features.supplementalGroupsPolicy = features.groups_policy
+    status.runtimeHandlers.add(name="").features.recursiveReadOnlyMounts = features.recursive_read_only
     info = status.nodeInfo
     info.machineID = _read("/etc/machine-id")
     info.systemUUID = info.machineID

@@ -37,8 +37,10 @@ __all__ = [
     "ImageError",
     "Mount",
     "Runtime",
+    "RuntimeFeatures",
     "SandboxConfig",
     "Tell",
+    "features_of",
 ]
 
 #: The maximum length of a container's message in the pod's status.
@@ -121,6 +123,7 @@ class Mount:
         relabel: whether SELinux labels may be changed so that the pod's containers can use the files. This is true for
             files that belong to the agent.
         image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
+        recursive: whether ``read_only`` also applies to the mounts inside the volume.
     """
 
     path: str
@@ -129,6 +132,7 @@ class Mount:
     read_only: bool = False
     relabel: bool = False
     image: ImageVolumeSource | None = None
+    recursive: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +198,8 @@ class ContainerInfo:
         runtime: the name of the runtime.
         log_is_cri: whether each line of the log begins with its time and stream. See ``cri.logs``.
         is_before_reboot: whether the run is known to have started before the last boot of the machine.
+        user: the user, the group and the supplementary groups with which the run began; empty: they are unknown.
+        has_recursive_mounts: whether the run got the recursively read-only mounts that its container requests.
     """
 
     id: str
@@ -216,6 +222,8 @@ class ContainerInfo:
     runtime: str = "process"
     log_is_cri: bool = False
     is_before_reboot: bool = False
+    user: tuple[int, ...] = ()
+    has_recursive_mounts: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +276,19 @@ class Command(Protocol):
     async def end(self) -> None:
         """Kill the command if it still runs, and wait for its end. No other method may be running."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeFeatures:
+    """Whether a runtime supports ``supplementalGroupsPolicy``, and its default handler ``recursiveReadOnly``."""
+
+    groups_policy: bool = False
+    recursive_read_only: bool = False
+
+
+def features_of(runtime: Runtime) -> RuntimeFeatures:
+    """Return the optional attribute ``features`` of a runtime."""
+    return getattr(runtime, "features", RuntimeFeatures())
 
 
 class Runtime(Protocol):

@@ -27,7 +27,7 @@ from typing import Final
 from controlplane.base import subordinate_ids, user_namespaces
 from node.runtime import kernel, procs
 from node.runtime.base import Mount
-from node.runtime.helper.spec import TERMINAL
+from node.runtime.helper.spec import RECURSIVE, TERMINAL
 from node.runtime.pod_namespaces import SharedNamespaces
 
 __all__ = [
@@ -189,7 +189,12 @@ def packed(*groups: Sequence[str]) -> bytes:
 
 
 def _texts(mount: Mount) -> tuple[str, str, str, str]:
-    return mount.path, str(mount.source), mount.inside, "ro" if mount.read_only else ""
+    return (
+        mount.path,
+        str(mount.source),
+        mount.inside,
+        RECURSIVE if mount.recursive else "ro" if mount.read_only else "",
+    )
 
 
 def _image_texts(image: ImageRoot | None, kind: str) -> list[str]:

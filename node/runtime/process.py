@@ -48,10 +48,12 @@ from node.runtime.base import (
     CreateError,
     ExecResult,
     ImageError,
+    RuntimeFeatures,
     SandboxConfig,
 )
 from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
+from node.runtime.helper.linux import can_seal_trees
 from node.runtime.image_users import plan_container
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces
@@ -115,6 +117,7 @@ class ProcessRuntime:
         """
         self._pod_logs = PodLogs(layout.log_copies, pod_logs)
         self._log_bytes_max = log_bytes_max
+        self.features = RuntimeFeatures(groups_policy=True, recursive_read_only=mounts and can_seal_trees())
         self._images = images
         self._images_watch: asyncio.Task[None] | None = None
         self._find_namespaces = find_namespaces if mounts else _no_namespaces
@@ -370,6 +373,8 @@ class ProcessRuntime:
             image_id=image_id,
             volume_images=volume_images,
             falls_back_to_logs=falls_back_to_logs(config.container),
+            user=(*root.ids, *sorted(set(config.run_as[1:]))) if root is not None else (),
+            has_recursive_mounts=namespaces is not None and any(one.recursive for one in config.mounts),
             created_at_ms=self._clock.wall_ms(),
             boot_id=procs.boot_id(),
         )

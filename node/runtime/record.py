@@ -57,6 +57,9 @@ class ContainerRecord:
     volume_images: Sequence[str] = ()
     #: Whether the end of the log is the message of a failed run that writes no termination message.
     falls_back_to_logs: bool = False
+    #: See ``ContainerInfo`` for both.
+    user: Sequence[int] = ()
+    has_recursive_mounts: bool = False
     pid: int = 0
     pgid: int = 0
     start_ticks: int = 0
@@ -124,4 +127,6 @@ class ContainerRecord:
             tty=self.tty,
             image_id=self.image_id,
             is_before_reboot=self.boot_id not in ("", _this_boot()),
+            user=tuple(self.user),
+            has_recursive_mounts=self.has_recursive_mounts,
         )

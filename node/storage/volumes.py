@@ -609,7 +609,8 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
         if volume.volumeSource.HasField("image"):
             mounts.append(Mount(path, source, inside, read_only=True, image=volume.volumeSource.image))
         else:
-            mounts.append(Mount(path, source, inside, read_only, relabel))
+            recursive = mount.readOnly and mount.recursiveReadOnly in ("Enabled", "IfPossible")
+            mounts.append(Mount(path, source, inside, read_only, relabel, recursive=recursive))
     return mounts
 
 

@@ -27,6 +27,8 @@ _CONDITIONS: Final = {
     "image": "ignored with `image: host`",
     "memory_volumes": "ignored unless the agent runs as root and the value is `Memory`",
     "own_network": "ignored in pods without their own network",
+    "groups_policy": "ignored with containerd 1",
+    "recursive_mounts": "ignored with containerd 1, a RuntimeClass, or Linux before 5.12",
     "seccomp": "ignored with `image: host`, or without libseccomp",
 }
 _HEAD: Final = """## Fields

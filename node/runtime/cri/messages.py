@@ -169,6 +169,7 @@ def _mount(mount: Mount, propagation: cri.MountPropagation.ValueType) -> cri.Mou
         container_path=mount.path,
         host_path=str(mount.source / mount.inside),
         readonly=mount.read_only,
+        recursive_read_only=mount.recursive,
         propagation=propagation,
         selinux_relabel=mount.relabel,
     )
@@ -253,6 +254,7 @@ def _own_or_pods(
 def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Path) -> cri.LinuxContainerSecurityContext:
     own = container.securityContext
     privileged = _is_privileged(container)
+    is_strict = pod.spec.securityContext.supplementalGroupsPolicy == "Strict"
     sees_all = privileged or own.procMount == "Unmasked"
     context = cri.LinuxContainerSecurityContext(
         capabilities=cri.Capability(
@@ -262,6 +264,7 @@ def _security(pod: Pod, container: Container, image: cri.Image, seccomp_dir: Pat
         namespace_options=_namespaces(pod),
         readonly_rootfs=own.readOnlyRootFilesystem,
         supplemental_groups=_groups(pod),
+        supplemental_groups_policy=cri.Strict if is_strict else cri.Merge,
         no_new_privs=own.HasField("allowPrivilegeEscalation") and not own.allowPrivilegeEscalation,
         masked_paths=() if sees_all else MASKED_PATHS,
         readonly_paths=() if sees_all else READ_ONLY_PATHS,

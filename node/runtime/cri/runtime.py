@@ -47,6 +47,7 @@ from node.runtime.base import (
     ExecTimeoutError,
     ImageError,
     Mount,
+    RuntimeFeatures,
     SandboxConfig,
 )
 from node.runtime.cri import logs as cri_logs
@@ -140,6 +141,7 @@ class CriRuntime:
     def __init__(self, address: str, layout: Layout, *, clock: Clock, pod_logs: Path | None = None) -> None:
         #: The name and version of the container runtime, after its first answer.
         self.name, self.version = "cri", ""
+        self.features = RuntimeFeatures()
         self._layout = layout
         self._pod_logs = PodLogs(layout.logs, pod_logs)
         self._clock = clock
@@ -621,6 +623,8 @@ class CriRuntime:
             self._health.failed(self._clock.monotonic())
         else:
             self._health.answered(answer.status, self._clock.monotonic())
+            recursive = any(one.features.recursive_read_only_mounts for one in answer.runtime_handlers if not one.name)
+            self.features = RuntimeFeatures(answer.features.supplemental_groups_policy, recursive)
 
     def _run(self, container_id: str) -> _Run:
         try:
@@ -734,7 +738,7 @@ class CriRuntime:
 
 
 def _info(answer: cri.ContainerStatusResponse, runtime: str) -> ContainerInfo:
-    status = answer.status
+    status, user = answer.status, answer.status.user.linux
     state = _STATES.get(status.state, ContainerState.RUNNING)  # a lost container may still run
     ended = state is ContainerState.EXITED
     reason = status.reason or ("Completed" if status.exit_code == 0 else "Error")
@@ -757,6 +761,8 @@ def _info(answer: cri.ContainerStatusResponse, runtime: str) -> ContainerInfo:
         tty=TERMINAL_ANNOTATION in status.annotations,
         runtime=runtime,
         log_is_cri=True,
+        user=(user.uid, user.gid, *user.supplemental_groups) if status.user.HasField("linux") else (),
+        has_recursive_mounts=any(one.recursive_read_only for one in status.mounts),
     )
 
 

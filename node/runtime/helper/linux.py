@@ -21,6 +21,7 @@ _WORKING_DIRECTORY, _RECURSIVE, _CLONE_TREE, _BOTH_PATHS_EMPTY = -100, 0x8000, 1
 _CLONE_PARENT = 0x8000
 _SET_DUMPABLE = 4
 _DETACH = 2
+_PRIVATE = 1 << 18
 
 libc = ctypes.CDLL(None, use_errno=True)
 
@@ -134,6 +135,18 @@ def make_tree_read_only(place: str) -> None:
     attributes = _with_numbers(RDONLY, 0, 0, 0)
     if libc.syscall(_MOUNT_SETATTR, _WORKING_DIRECTORY, os.fsencode(place), _RECURSIVE, *attributes) < 0:
         restrict(place, RDONLY)
+
+
+def seal_tree(place: str) -> None:
+    """Make a mount and all mounts inside of it read-only, and keep later mounts of the host out."""
+    attributes = _with_numbers(RDONLY, 0, _PRIVATE, 0)
+    check(libc.syscall(_MOUNT_SETATTR, _WORKING_DIRECTORY, os.fsencode(place), _RECURSIVE, *attributes), place)
+
+
+def can_seal_trees() -> bool:
+    """Return whether the kernel has the call for :func:`seal_tree`. If so, it refuses these invalid flags."""
+    libc.syscall(_MOUNT_SETATTR, -1, b"", -1, *_with_numbers())
+    return ctypes.get_errno() == errno.EINVAL
 
 
 def detached_copy(path: str) -> int:

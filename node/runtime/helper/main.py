@@ -28,6 +28,7 @@ from node.runtime.helper.spec import (
     COMMAND_GROUPS,
     COMMAND_OPTIONS,
     PIDS,
+    RECURSIVE,
     STARTED,
     SUPERVISED,
     TERMINAL,
@@ -119,20 +120,23 @@ def _raise_oom_score(score: str) -> None:
 def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None:
     """Build the root directory, and change to it."""
     volumes, of_pod = [], os.path.dirname(spec.top) + "/"
-    for path, volume, inside, read_only in spec.mounts:
+    for path, volume, inside, mode in spec.mounts:
         # Open all sources before a mount covers them. A source from another mount namespace cannot be mounted.
         source = linux.open_beneath(volume, inside)
         # Resolve links of the host: /var/run may be /run. For an image, the agent has already resolved the links.
-        volumes.append((path if spec.image else os.path.realpath(path), source, bool(read_only), volume))
+        volumes.append((path if spec.image else os.path.realpath(path), source, mode, volume))
     # The agent cannot read the environment of every process, so it also finds processes by the name of one mount.
     name = f"{_CONTAINER}={os.environ.get(_CONTAINER, '')}"
     root = OverlayRoot(spec) if spec.image else Root(spec.top, name)
     if spec.image:
         mount_kernel_files(root, spec, name, shared_memory)
     of_node = of_pod.rsplit("/", 3)[0] + "/"
-    for place, source, closed, volume in sorted(volumes, key=lambda one: one[0].count("/")):
+    for place, source, mode, volume in sorted(volumes, key=lambda one: one[0].count("/")):
         no_devices = spec.image and "privileged" not in spec.flags and volume.startswith(of_node)
-        root.add(place, source, read_only=closed, own=volume.startswith(of_pod), flags=linux.NODEV if no_devices else 0)
+        own = volume.startswith(of_pod)
+        root.add(place, source, read_only=bool(mode), own=own, flags=linux.NODEV if no_devices else 0)
+        if mode == RECURSIVE and not own:  # the host mounts nothing inside the pod's own volumes
+            linux.seal_tree(root.top + place)
     root.finish()
     if spec.image:  # paths of the image could lead through /proc/self/fd to the host's directories
         linux.close_range(3, linux.last_descriptor(), kept=agent.descriptor)

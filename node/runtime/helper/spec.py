@@ -30,6 +30,8 @@ NEW_SHARED = "shared"
 COMMAND_OPTIONS, COMMAND_GROUPS = "HELPER_OPTIONS", "HELPER_GROUPS"
 #: The option of a command whose helper stays as its parent.
 SUPERVISED = "supervised"
+#: The mode of a mount that is read-only together with the mounts inside of it.
+RECURSIVE = "rro"
 _GROUPS = 15
 
 

@@ -40,11 +40,7 @@ def with_csi(name):
         ),
         ({"initContainers": [{"volumeDevices": [{}]}]}, "spec.initContainers[0].volumeDevices"),
         ({"containers": [{}, {"restartPolicyRules": [{}]}]}, ""),
-        (
-            {"containers": [{"env": [{"valueFrom": {"fileKeyRef": {}}}]}]},
-            "spec.containers[0].env[0].valueFrom.fileKeyRef",
-        ),
-        ({"containers": [{"env": [{"valueFrom": {"fileKeyRef": {"optional": True}}}]}]}, ""),
+        ({"containers": [{"env": [{"valueFrom": {"fileKeyRef": {}}}]}]}, ""),
         ({"resourceClaims": [{"name": "gpu"}]}, "spec.resourceClaims"),
     ],
 )

@@ -9,8 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from controlplane.base.directories import unmount_below
 from controlplane.local.containerd_image import find_busybox
 from controlplane.pb.k8s.core_v1_pb2 import Capabilities, Container, ImageVolumeSource, Pod, SecurityContext
+from node.kubelet.pod_status import ContainerView, PodState, build_status
 from node.runtime.base import (
     ContainerConfig,
     ContainerRuntimeError,
@@ -20,6 +22,7 @@ from node.runtime.base import (
     SandboxConfig,
 )
 from node.runtime.helper import root as helper_root
+from node.runtime.helper.linux import mount_memory
 from node.runtime.mounts import ImageRoot, MountNamespaces, ProcessStart
 from tests.conftest import not_run
 from tests.unit.node.images.support import Made, save, tar
@@ -248,3 +251,35 @@ async def test_an_unprivileged_container_has_few_capabilities(
         held = int(done.output.partition("CapBnd:")[2].split()[0], 16)
         assert held & ~wanted == 0  # the agent itself may lack some
         assert held & 1
+
+
+def status_of(pod: Pod, run):
+    return build_status(pod, PodState({}, {"main": ContainerView(run)}, "", "", 0), None, 0).containerStatuses[0]
+
+
+@pytest.mark.slow
+async def test_the_strict_policy_leaves_out_the_groups_of_the_image(host: Host) -> None:
+    for policy, groups in (("Merge", [2345, 3456, 6000]), ("Strict", [2345, 6000])):
+        context = {"supplementalGroups": [6000], "supplementalGroupsPolicy": policy}
+        pod = Pod(spec={"securityContext": context, "containers": [{"name": "main"}]})
+        ended = await host.runtime.wait((await host.run("id -G", pod=pod)).id)
+        user = status_of(pod, ended).user.linux
+        assert (user.uid, user.gid) == (1234, 2345)
+        if host.kind == "mount":  # otherwise the container has a single group
+            assert list(map(int, ended.log_path.read_text().split())) == user.supplementalGroups == groups
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount on the host")
+async def test_a_recursive_mount_makes_the_mounts_inside_it_read_only(host: Host, tmp_path: Path) -> None:
+    assert host.runtime.features.recursive_read_only
+    (inner := tmp_path / "volume/inner").mkdir(parents=True)
+    mount_memory(str(inner), 4096)
+    pod = Pod(spec={"containers": [{"name": "main", "volumeMounts": [{"recursiveReadOnly": "IfPossible"}]}]})
+    try:
+        for mode, said in (("Disabled", ""), ("Enabled", "touch: /v/inner/x: Read-only file system\n")):
+            mounts = [Mount("/v", inner.parent, read_only=True, recursive=mode == "Enabled")]
+            ended = await host.runtime.wait((await host.run("touch /v/inner/x", mounts=mounts)).id)
+            assert (status_of(pod, ended).volumeMounts[0].recursiveReadOnly, ended.log_path.read_text()) == (mode, said)
+    finally:
+        unmount_below(inner)

@@ -53,6 +53,7 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         self.containers: dict[str, cri.ContainerStatus] = {}
         self.configs: dict[str, cri.ContainerConfig] = {}
         self.start_error = ""
+        self.features: dict[str, Any] = {}
         self.info: dict[str, str] = {}
         self.exec_result = cri.ExecSyncResponse()
         self._server: grpc.aio.Server | None = None
@@ -100,7 +101,7 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         await context.abort(grpc.StatusCode.UNIMPLEMENTED, "containerd before 2.0 lacks this method")
 
     async def Status(self, request: Any, context: Any) -> cri.StatusResponse:
-        return cri.StatusResponse(info=self.info)
+        return cri.StatusResponse(info=self.info, **self.features)
 
     async def RunPodSandbox(self, request: Any, context: Any) -> cri.RunPodSandboxResponse:
         await self._asked("RunPodSandbox", request, context)
@@ -161,6 +162,7 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
             image=config.image,
             image_ref=config.image.image,
             labels=config.labels,
+            mounts=config.mounts,
             annotations=config.annotations,
             log_path=f"{request.sandbox_config.log_directory}/{config.log_path}",
         )

@@ -28,6 +28,7 @@ from node.runtime.base import (
     ExecTimeoutError,
     ImageError,
     Mount,
+    RuntimeFeatures,
     SandboxConfig,
 )
 from node.runtime.cri import runtime as runtime_module
@@ -745,3 +746,19 @@ async def test_the_runtime_pulls_and_mounts_an_image_volume(start: Start, fake: 
 def test_containerd_mounts_images_itself_since_version_2_1() -> None:
     versions = ("1.6.20~ds1", "v2.0.5", "v2.1.0", "2.10.1")
     assert [has_image_volumes("containerd", version) for version in versions] == [False, False, True, True]
+
+
+async def test_strict_groups_and_recursive_mounts_are_requested_and_reported(fake: FakeCri, start: Start) -> None:
+    assert (await start()).features == RuntimeFeatures()
+    handlers = [{"features": {"recursive_read_only_mounts": True}}]
+    fake.features = {"features": {"supplemental_groups_policy": True}, "runtime_handlers": handlers}
+    runtime, pod = await start(), make_pod("a", image=IMAGE)
+    assert runtime.features == RuntimeFeatures(groups_policy=True, recursive_read_only=True)
+    pod.spec.securityContext.supplementalGroupsPolicy = "Strict"
+    await runtime.run_pod_sandbox(SandboxConfig("uid-a", "default", "a", "a", "", pod))
+    mounts = [Mount("/v", Path("/v"), read_only=True, recursive=True)]
+    made = await runtime.create_container("uid-a", ContainerConfig("main", 0, IMAGE, (), {}, mounts=mounts, pod=pod))
+    assert fake.configs[made].linux.security_context.supplemental_groups_policy == cri.Strict
+    fake.containers[made].user.linux.MergeFrom(cri.LinuxContainerUser(uid=1, gid=2, supplemental_groups=[2, 3]))
+    info = await runtime.start_container(made)
+    assert (info.user, info.has_recursive_mounts) == ((1, 2, 2, 3), True)
