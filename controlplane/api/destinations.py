@@ -16,7 +16,6 @@ from controlplane.base.rand import Rand
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError, NotFoundError, UnavailableError, bad_request
 from controlplane.kube.objects import AGENT_HTTP_PORT
-from controlplane.network.plan import KUBELET_PORT
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import Endpoint, EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
@@ -26,6 +25,8 @@ __all__ = ["Destination", "Destinations", "NodeDestinations", "ready_endpoints",
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 #: Maximum number of endpoints that are considered for one request.
 _CANDIDATES_MAX: Final = 16
+#: Clients name this port without reading the Node, so it also stands for an agent's port.
+_USUAL_KUBELET_PORT: Final = "10250"
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +107,7 @@ class Destinations:
             raise unavailable(f'node "{name}" has no InternalIP')
         kubelet_port = node.status.daemonEndpoints.kubeletEndpoint.Port
         agent_port = node.metadata.annotations.get(AGENT_HTTP_PORT)
-        # Clients name the kubelet's usual port without reading the Node.
-        if port not in ("", str(kubelet_port)) and not (agent_port and port == str(KUBELET_PORT)):
+        if port not in ("", str(kubelet_port)) and not (agent_port and port == _USUAL_KUBELET_PORT):
             return NodeDestinations(node, Destination(scheme, _allowed(host), _number(port)))
         secure = Destination("https", _allowed(host), kubelet_port) if kubelet_port else None
         if agent_port:
