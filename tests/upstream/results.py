@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.manual.markdown import table
-from tests.upstream.selection import LEFT_OUT, reason_of_failure
+from tests.upstream.selection import FEATURES, LEFT_OUT, reason_of_failure
 
 __all__ = ["RecordedRun", "read_runs", "record_run", "result_tables"]
 
@@ -65,5 +65,6 @@ def result_tables(runs: list[RecordedRun]) -> Iterator[str]:
     if failures:
         yield "### Failed tests"
         yield table(("run", "test", "reason"), failures)
-    yield "### Tests that are left out"
-    yield "\n".join(f"- {reason}" for reason in LEFT_OUT)
+    yield "### Tests that `TESTS=other` leaves out"
+    features = f"Tests with an alpha gate, or with a label `Feature:` other than {', '.join(FEATURES)}."
+    yield "\n".join(f"- {reason}" for reason in (*LEFT_OUT, features))

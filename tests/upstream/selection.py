@@ -9,16 +9,17 @@ from typing import Final
 
 import yaml
 
-__all__ = ["KNOWN_FAILURES", "LEFT_OUT", "SETS", "ginkgo_options", "reason_of_failure"]
+__all__ = ["FEATURES", "KNOWN_FAILURES", "LEFT_OUT", "SETS", "ginkgo_options", "reason_of_failure"]
 
 _FILE: Final = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
+FEATURES: Final[list[str]] = _FILE["features"]
 #: Both map a reason to patterns for the names of tests. Neither applies to the conformance tests.
 LEFT_OUT: Final[Mapping[str, list[str]]] = _FILE["left out"]
 KNOWN_FAILURES: Final[Mapping[str, list[str]]] = _FILE["known failures"]
 #: The label filter of each set. Alpha gates have the feature OffByDefault.
 SETS: Final = {
     "conformance": "Conformance",
-    "other": f"!Conformance && !Flaky && Feature: isSubsetOf {{{', '.join(_FILE['features'])}}}",
+    "other": f"!Conformance && !Flaky && Feature: isSubsetOf {{{', '.join(FEATURES)}}}",
 }
 
 
