@@ -30,7 +30,7 @@ from controlplane.client.interface import AlreadyExistsError, ApiClient, ApiErro
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import Event
 
-__all__ = ["EVENTS_WAITING_MAX", "EventRecorder"]
+__all__ = ["EVENTS_WAITING_MAX", "ComponentEvents", "EventRecorder"]
 
 log = logging.getLogger("quarterdeck.events")
 
@@ -79,6 +79,7 @@ class _Series:
 
     message: str
     name: str
+    component: str
     count: int = 0
     first_ms: int = 0
     last_ms: int = 0
@@ -118,9 +119,9 @@ class EventRecorder:
         self._new = 0  # number of series without a stored Event object
         self._sooner = asyncio.Event()
 
-    def event(self, regarding: Any, event_type: str, reason: str, message: str) -> None:
+    def event(self, regarding: Any, event_type: str, reason: str, message: str, *, component: str = "") -> None:
         """Record an event about an object. ``event_type`` is Normal or Warning, and ``reason`` is one word in
-        CamelCase."""
+        CamelCase. ``component`` replaces that of the recorder."""
         info = info_of(type(regarding))
         meta = regarding.metadata
         message = message[:_MESSAGE_CHARS_MAX]
@@ -143,7 +144,8 @@ class EventRecorder:
                 metrics.EVENTS_DROPPED.inc()
                 return
             self._new += 1
-            series = self._series[subject] = _Series(message, self._name(subject, meta.creationTimestamp.seconds))
+            name = self._name(subject, meta.creationTimestamp.seconds)
+            series = self._series[subject] = _Series(message, name, component or self._component)
         self._series.move_to_end(subject)
         series.message = message
         series.last_ms = self._clock.wall_ms()
@@ -302,11 +304,22 @@ class EventRecorder:
         event.type = subject.type
         event.reason = subject.reason
         event.message = series.message
-        event.source.component = self._component
+        event.source.component = series.component
         event.source.host = self._host
-        event.reportingComponent = self._component
+        event.reportingComponent = series.component
         event.reportingInstance = self._host
         event.count = series.count
         event.firstTimestamp.seconds = series.first_ms // 1000
         event.lastTimestamp.seconds = series.last_ms // 1000
         await self._client.create(event)
+
+
+@dataclass(frozen=True, slots=True)
+class ComponentEvents:
+    """Records the events of a component through a recorder that it shares with others."""
+
+    recorder: EventRecorder
+    component: str
+
+    def event(self, regarding: Any, event_type: str, reason: str, message: str) -> None:
+        self.recorder.event(regarding, event_type, reason, message, component=self.component)

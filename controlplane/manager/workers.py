@@ -19,6 +19,7 @@ from controlplane.base.controller_choice import ControllerChoice
 from controlplane.base.rand import Rand
 from controlplane.base.work_marks import WorkMarks
 from controlplane.client.caches import Caches, EventSink, KindSource
+from controlplane.client.events import ComponentEvents, EventRecorder
 from controlplane.client.fenced import FencedClient
 from controlplane.client.typed import TypedClient
 from controlplane.cloud.leader import CloudOfLeader
@@ -35,7 +36,7 @@ from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtensi
 from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rebalance.controller import Rebalancer
-from controlplane.scheduler.scheduler import Scheduler
+from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER, Scheduler
 
 __all__ = ["Workers"]
 
@@ -87,8 +88,9 @@ class Workers:
         rand: Rand,
     ) -> None:
         scheduling = client.with_field_manager(managers.SCHEDULER)
+        named = ComponentEvents(events, DEFAULT_SCHEDULER) if isinstance(events, EventRecorder) else events
         self.scheduler = (
-            Scheduler(scheduling, caches, events=events, clock=clock, rand=rand, marks=marks) if schedules else None
+            Scheduler(scheduling, caches, events=named, clock=clock, rand=rand, marks=marks) if schedules else None
         )
         scheduler = self.scheduler
         balances = not cloud[0] and (choice or ControllerChoice()).includes("service-lb")

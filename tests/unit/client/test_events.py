@@ -10,7 +10,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import metrics
-from controlplane.client.events import EVENTS_WAITING_MAX, EventRecorder
+from controlplane.client.events import EVENTS_WAITING_MAX, ComponentEvents, EventRecorder
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node
 from tests.fakes.api import FakeApi
@@ -211,3 +211,9 @@ async def test_the_recorder_batches_events_for_a_moment_before_writing(
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+async def test_a_component_that_shares_a_recorder_is_the_source(api: FakeApi, recorder: EventRecorder) -> None:
+    ComponentEvents(recorder, "other").event(pod("web", 5, uid="u1"), "Normal", "Scheduled", "assigned")
+    await recorder.flush()
+    assert [(one.source.component, one.reportingComponent) for one in api.all(Event)] == [("other", "other")]
