@@ -78,6 +78,7 @@ def learned_template(nodes: Sequence[Node]) -> Node:
         made.status.allocatable[name].CopyFrom((sample.status.allocatable or sample.status.capacity)[name])
     made.status.nodeInfo.containerRuntimeVersion = sample.status.nodeInfo.containerRuntimeVersion
     made.status.nodeInfo.kubeletVersion = sample.status.nodeInfo.kubeletVersion
+    made.status.declaredFeatures.extend(sample.status.declaredFeatures)
     if _KUBELET in sample.metadata.annotations:
         made.metadata.annotations[_KUBELET] = "true"
     return made

@@ -140,6 +140,7 @@ class NodeRegistration:
             status.capacity[name].string = status.allocatable[name].string = amount
         status.daemonEndpoints.CopyFrom(said.status.daemonEndpoints)
         status.nodeInfo.CopyFrom(said.status.nodeInfo)
+        status.declaredFeatures[:] = said.status.declaredFeatures
         if not any(condition.type == "Ready" for condition in status.conditions):
             _add_ready(status, self._clock.wall_ms())
         set_pressure_conditions(status, pressures_of(said), self._clock.wall_ms())

@@ -35,7 +35,7 @@ _AGENTS: Final = UserInfo("system:nodes", ("system:nodes", AUTHENTICATED))
 _STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
-_SET_BY_AGENTS: Final = frozenset({*AGENT_CONDITIONS, *_REMOVED_BY_AGENTS, "PodScheduled"})
+_SET_BY_AGENTS: Final = frozenset({*AGENT_CONDITIONS, *_REMOVED_BY_AGENTS, "AllContainersRestarting", "PodScheduled"})
 
 
 class PodStatusWriter:
@@ -118,9 +118,13 @@ class PodStatusWriter:
         pod = await self._read(node_name, report)
         if pod is None:
             return
-        # The object stays for now, and the owner of the finalizer may need the final status.
-        if pod.metadata.finalizers:
-            await self._update(node_name, report)
+        try:
+            await self._update(node_name, report)  # watchers and finalizers need the final status
+        except ApiError as error:
+            if pod.metadata.finalizers or isinstance(error, ConflictError | NotFoundError | UnavailableError):
+                raise
+            # The pod must go nevertheless. For example, deletions are the way out of a full store.
+            log.warning("final status refused pod=%s/%s reason=%s", report.namespace, report.name, error)
         try:
             await self._api.delete(
                 api_pb2.DeleteRequest(

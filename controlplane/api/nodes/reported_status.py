@@ -6,6 +6,7 @@ A refused report would also lose everything else in it, such as the readiness of
 from __future__ import annotations
 
 from controlplane.api.rules.addresses import parse_ip
+from controlplane.api.rules.core.pod_status import may_run_again
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 
@@ -43,10 +44,10 @@ def _keep_final_states(status: PodStatus, stored: Pod) -> None:
         ended = {one.name: one for one in earlier if one.state.HasField("terminated")}
         if not ended:
             continue
-        policies = {one.name: one.restartPolicy or spec.restartPolicy or "Always" for one in containers}
+        by_name = {one.name: one for one in containers}
         for one in reported:
             if one.name not in ended or one.state.HasField("terminated"):
                 continue
-            policy = policies.get(one.name, "Never")
-            if policy == "Never" or (policy == "OnFailure" and ended[one.name].state.terminated.exitCode == 0):
+            exit_code = ended[one.name].state.terminated.exitCode
+            if one.name not in by_name or not may_run_again(by_name[one.name], spec, exit_code):
                 one.CopyFrom(ended[one.name])

@@ -15,7 +15,7 @@ from controlplane.controllers.workloads.daemonset_decide import decide, new_pod
 from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
 from controlplane.controllers.workloads.readiness import ReadyTimes
 from controlplane.controllers.workloads.revisions import HASH_LABEL, Revisions
-from controlplane.kube.agent_support import unsupported_in_pod
+from controlplane.kube.agent_support import is_old_agent, unsupported_in_pod
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.node_kinds import runs_only_images, runs_our_agent
 from controlplane.kube.objects import node_is_ready, queue_key
@@ -143,5 +143,6 @@ def _place(node: Node) -> tuple[object, ...]:
         list(node.spec.taints),
         node_is_ready(node),
         runs_our_agent(node),
+        is_old_agent(node),
         runs_only_images(node),
     )

@@ -17,7 +17,7 @@ from controlplane.kube.objects import containers_of
 from controlplane.kube.pod_amounts import amounts
 from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerStatus, Pod, PodSpec, PodStatus
 
-__all__ = ["complete_pod_status", "validate_pod_status", "validate_pod_status_update"]
+__all__ = ["complete_pod_status", "may_run_again", "validate_pod_status", "validate_pod_status_update"]
 
 #: The lists of container statuses, with the lists of the spec that they describe.
 _GROUPS: Final = {
@@ -214,7 +214,7 @@ def validate_pod_status_update(new: Pod, old: Pod, faults: FieldErrors) -> None:
         containers = {one.name: one for one in getattr(old.spec, spec_group)} if spec_group else {}
         for index, before in ended:
             exit_code, container = before.state.terminated.exitCode, containers.get(before.name)
-            if before.name in active and (container is None or not _restarts(container, old.spec, exit_code)):
+            if before.name in active and (container is None or not may_run_again(container, old.spec, exit_code)):
                 faults.forbidden(f"status.{group}[{index}].state", "may not be transitioned to non-terminated state")
 
 
@@ -222,7 +222,10 @@ def _may_restart_all(spec: PodSpec) -> bool:
     return any(rule.action == "RestartAllContainers" for one in containers_of(spec) for rule in one.restartPolicyRules)
 
 
-def _restarts(container: Container, spec: PodSpec, exit_code: int) -> bool:
+def may_run_again(container: Container, spec: PodSpec, exit_code: int) -> bool:
+    """Return whether a restart rule or policy can restart a container that has exited with this code."""
+    if _may_restart_all(spec):
+        return True
     for rule in container.restartPolicyRules:
         if (exit_code in rule.exitCodes.values) == (rule.exitCodes.operator == "In"):
             return True

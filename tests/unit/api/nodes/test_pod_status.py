@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from controlplane.api.nodes.pod_status import PodStatusWriter, merged_status
+from controlplane.api.nodes.reported_status import make_acceptable
+from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
 from controlplane.pb.k8s.core_v1_pb2 import PodCondition, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import PodStatusReport
 from tests.unit.api.support import Cluster, pod
@@ -85,3 +90,29 @@ async def test_a_late_report_does_not_revive_a_finished_pod() -> None:
     await report_phase(cluster, made.metadata.uid, "Running")
     status = (await cluster.get("pods", "one")).status
     assert (status.phase, status.reason) == ("Failed", "GivenUp")
+
+
+async def test_the_final_status_precedes_the_deletion_but_cannot_prevent_it(monkeypatch) -> None:
+    cluster, phases = await Cluster().start(), []
+
+    async def refuse(request):
+        phases.append(request.object.pod.status.phase)
+        raise ApiError(Code.RESOURCE_EXHAUSTED, "the store is full")
+
+    monkeypatch.setattr(cluster.api, "update_status", refuse)
+    await ended(cluster, "")
+    assert (phases, await cluster.exists("pods", "one")) == (["Succeeded"], False)
+
+
+@pytest.mark.parametrize(
+    ("action", "code", "runs"), [("Restart", 42, True), ("Restart", 1, False), ("RestartAllContainers", 1, True)]
+)
+def test_a_restart_rule_lets_a_terminated_container_run_again(action, code, runs) -> None:
+    stored = pod("one")
+    container = stored.spec.containers[0]
+    container.restartPolicy = "Never"
+    container.restartPolicyRules.add(action=action, exitCodes={"operator": "In", "values": [42]})
+    stored.status.containerStatuses.add(name=container.name, state={"terminated": {"exitCode": code}})
+    status = PodStatus(containerStatuses=[{"name": container.name, "state": {"running": {}}}])
+    make_acceptable(status, stored)
+    assert status.containerStatuses[0].state.HasField("running") == runs
