@@ -160,6 +160,8 @@ async def _serve(config: AgentConfig) -> None:
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
 @click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
+@click.option("--strict-pods", is_flag=True, help="Reject unsafe sysctls, and limit whole pods by `spec.resources`.")
+@click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
     "--start-alone/--no-start-alone",
     default=True,
@@ -272,6 +274,8 @@ def main(
     discover: bool,
     start_alone: bool,
     private_metrics: bool,
+    strict_pods: bool,
+    allowed_unsafe_sysctls: str,
     shutdown_grace_s: float,
     shutdown_grace_by_priority: str,
     reserve: str,
@@ -326,6 +330,8 @@ def main(
             discover=discover,
             start_alone=start_alone,
             private_metrics=private_metrics,
+            strict_pods=strict_pods,
+            allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
             shutdown_grace_s=shutdown_grace_s,
             shutdown_periods=parse_periods(shutdown_grace_by_priority),
             eviction=(

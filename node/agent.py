@@ -148,6 +148,7 @@ class Agent:
             reserved=config.reserved,
             pod_logs=config.collected_logs,
             log_bytes_max=config.log_bytes_max,
+            limits_pods=config.strict_pods,
         )
         self._image_server: ImageServer | None = None
         if images is not None:

@@ -83,7 +83,8 @@ async def restore_cluster(
                 )
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
-            machine = choose_settings({"private_metrics": False, **keys.options, **options}, HostFacts.inspect())
+            older = {"private_metrics": False, "strict_pods": False}
+            machine = choose_settings({**older, **keys.options, **options}, HostFacts.inspect())
             planned, lines = await asyncio.to_thread(
                 plan_recovery, snapshot, folder, machine, survivors, recovery, present
             )

@@ -33,11 +33,13 @@ class ClusterSettings:
         proxy_mode: how agents forward connections to Services.
         accept_tokens: whether replicas accept the tokens of service accounts, which pods need to use the API.
         private_metrics: whether the series that name workloads need a certificate.
+        strict_pods: whether agents reject unsafe sysctls, and limit whole pods by ``spec.resources``.
     """
 
     proxy_mode: str = USERSPACE
     accept_tokens: bool = False
     private_metrics: bool = False
+    strict_pods: bool = False
 
     def replica_flags(self) -> list[str]:
         """Return the flags that every replica gets."""
@@ -48,7 +50,7 @@ class ClusterSettings:
     def agent_flags(self) -> list[str]:
         """Return the flags that every agent gets."""
         proxy = ["--proxy-mode", self.proxy_mode] if self.proxy_mode != USERSPACE else []
-        return [*proxy, *self._metrics_flags()]
+        return [*proxy, *self._metrics_flags(), *(["--strict-pods"] if self.strict_pods else [])]
 
     def _metrics_flags(self) -> list[str]:
         return ["--private-metrics"] if self.private_metrics else []

@@ -103,6 +103,7 @@ class ProcessRuntime:
         reserved: Collection[str] = (),
         pod_logs: Path | None = None,
         log_bytes_max: int = logs.BYTES_MAX,
+        limits_pods: bool = False,
     ) -> None:
         """Create the runtime.
 
@@ -114,6 +115,7 @@ class ProcessRuntime:
             reserved: the resources that containers must leave for the machine, as in ``--reserve``.
             pod_logs: the directory for the copies of logs that collectors read; None: new runs get no copy.
             log_bytes_max: the size at which such a copy is rotated.
+            limits_pods: whether ``spec.resources`` also limits the sum of a pod's containers.
         """
         self._pod_logs = PodLogs(layout.log_copies, pod_logs)
         self._log_bytes_max = log_bytes_max
@@ -132,7 +134,7 @@ class ProcessRuntime:
         self._starts = HelperStarts(layout, self._record_start, self._save, self._reap_soon)
         self._wants_mounts = mounts
         self._tasks: set[asyncio.Task[None]] = set()
-        self._limits = RunLimits(reserved)
+        self._limits = RunLimits(reserved, limits_pods=limits_pods)
         self._priority_watch: asyncio.Task[None] | None = None
         self._memory_watch: asyncio.Task[None] | None = None
 

@@ -15,7 +15,7 @@ from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, ResourceRequirements, SeccompProfile
 from node.dns.pod_names import hostname_of
 from node.rules.reconcile import grace_s_of
-from node.rules.resize import ContainerSize
+from node.rules.resize import ContainerSize, protected_bytes
 from node.rules.restart import ephemeral_containers
 from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
 from node.runtime.last_words import falls_back_to_logs
@@ -178,8 +178,7 @@ def _mount(mount: Mount, propagation: cri.MountPropagation.ValueType) -> cri.Mou
 def resources_of(pod: Pod, container: Container, memory_bytes: int) -> cri.LinuxContainerResources:
     """Return the resources of a new container. ``memory_bytes`` is the memory of the machine."""
     resources = group_settings(ContainerSize.of(pod, container))
-    asked_bytes = amounts(container.resources.requests).get("memory", 0) // 10**9
-    resources.oom_score_adj = oom_score_adj(pod, asked_bytes, memory_bytes)
+    resources.oom_score_adj = oom_score_adj(pod, protected_bytes(pod, container), memory_bytes)
     return resources
 
 

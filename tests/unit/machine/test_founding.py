@@ -53,6 +53,7 @@ def test_without_nftables_services_stay_on_loopback(host: HostFacts, options: di
     machine = chosen(host, **options)
     assert (machine.cluster.proxy_mode, machine.service_cidr) == ("userspace", "127.96.0.0/16")
     assert machine.cluster.accept_tokens
+    assert "--strict-pods" in machine.cluster.agent_flags()
 
 
 def test_a_range_in_the_replicas_flags_becomes_the_clusters() -> None:
