@@ -102,6 +102,7 @@ async def test_a_pod_that_fits_nowhere_is_explained_and_bound_when_a_node_comes(
         assert stored is not None
         condition = next(c for c in stored.status.conditions if c.type == "PodScheduled")
         assert (condition.status, condition.reason, condition.message) == ("False", "Unschedulable", message)
+        assert condition.observedGeneration == stored.metadata.generation == 1
         w.add_node("giant", cpu="128")
         await w.settle()
         assert bound(w) == {"huge": "giant"}
