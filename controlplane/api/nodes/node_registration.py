@@ -136,6 +136,11 @@ class NodeRegistration:
             capacity=said.status.capacity, allocatable=said.status.allocatable, addresses=said.status.addresses
         )
         status.MergeFrom(theirs)
+        status.ClearField("features")
+        if said.status.HasField("features"):
+            status.features.CopyFrom(said.status.features)
+        status.ClearField("runtimeHandlers")
+        status.runtimeHandlers.extend(said.status.runtimeHandlers)
         for name, amount in _extended(stored.status.capacity).items():
             status.capacity[name].string = status.allocatable[name].string = amount
         status.daemonEndpoints.CopyFrom(said.status.daemonEndpoints)
