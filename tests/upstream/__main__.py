@@ -88,7 +88,7 @@ def prepare(arguments: argparse.Namespace) -> None:
 async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:
     """Return the number of selected tests. The suite repeats no broken request, so kills spare the replica it uses."""
     host = cluster.machines.hosts.address(SPARED) if arguments.faults == "kills" else cluster.address
-    server = {"server": f"https://{host}:{cluster.spec.replicas[0].metrics.rpartition(':')[2]}"}
+    server = {"server": f"https://{host}:{cluster.spec.replicas[0].client.rpartition(':')[2]}"}
     kubeconfig = cluster.root / "kubeconfig"
     save(kubeconfig, kubeconfig_of("admin", cluster.pki.admin, {"e2e": server}, current="e2e"))
     options = ginkgo_options(arguments.tests, arguments.focus, only_parallel=bool(arguments.faults))
