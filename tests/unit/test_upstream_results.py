@@ -6,7 +6,7 @@ import pytest
 
 from tests.upstream.results import RecordedRun, read_runs, record_run
 from tests.upstream.selection import KNOWN_FAILURES, ginkgo_options
-from tests.upstream.suite import SuiteResult, read_junit
+from tests.upstream.suite import SuiteProgress, SuiteResult, read_junit
 
 RUN = RecordedRun("make e2e", "abc", selected=101, passed=99, skipped=1, failed=["known"], faults="", problems=[])
 
@@ -52,3 +52,15 @@ def test_a_worse_run_replaces_only_the_record_of_its_command(tmp_path):
     for run in runs:
         record_run(run, path)
     assert read_runs(path) == [runs[2], runs[1]]
+
+
+def test_progress_names_each_ended_test_however_the_output_is_split():
+    blocks = [
+        "Will run 2 of 9 specs",
+        "• [8.914 seconds]\n[sig-a] one [Slow] [sig-a, Slow]\none.go:5",
+        "• [FAILED] [0.5 seconds]\n[sig-b] [It] two [sig-b]\ntwo.go:7",
+    ]
+    progress = SuiteProgress((lines := []).append)
+    for byte in "".join(f"{block}\n{'-' * 30}\n" for block in blocks).encode():
+        progress.feed(bytes([byte]))
+    assert lines == ["   1/2 passed    8 s  [sig-a] one [Slow]", "   2/2 FAILED    0 s  [sig-b] two"]

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree as ET
 
-from aiohttp import web
-
 from tools.bench.go_programs import KUBERNETES
 
-__all__ = ["JUNIT", "LOG", "SuiteResult", "read_junit", "run_suite"]
+__all__ = ["JUNIT", "LOG", "SuiteProgress", "SuiteResult", "read_junit", "run_suite"]
 
 LOG: Final = "e2e.log"
 JUNIT: Final = "junit_01.xml"
 _TEST: Final = "[It] "
+_BETWEEN_TESTS: Final = b"\n" + b"-" * 30 + b"\n"
+_END: Final = re.compile(r"^• (?:\[([A-Z]+)\] )?\[(\d+)\.\d+ seconds\]", re.MULTILINE)
+#: The line of a test's name ends with a list of its labels.
+_NAME: Final = re.compile(r"^(\[sig-.*?)(?: \[sig-[^]]*\])?$", re.MULTILINE)
 #: After an interruption, Ginkgo has this time to end its tests and to write its report.
 _STOP_S: Final = 60.0
 
@@ -52,21 +55,22 @@ def read_junit(path: Path) -> SuiteResult:
 async def run_suite(options: Sequence[str], kubeconfig: Path, reports: Path, say: Callable[[str], None]) -> int:
     """Run Ginkgo with these options, write :data:`LOG` and :data:`JUNIT` into ``reports``, and return the number of
     selected tests."""
-    progress = _Progress(say)
-    async with progress.listening() as url:
-        command = [
-            KUBERNETES / "ginkgo", "-v", "--no-color", "--silence-skips", "--timeout=12h", *options,
-            KUBERNETES / "e2e.test", "--", "--provider=skeleton", f"--kubeconfig={kubeconfig}",
-            f"--report-dir={reports}", f"--progress-report-url={url}", "--disable-log-dump",
-        ]  # fmt: skip
-        # kubectl keeps caches and settings in the home folder.
-        environment = {"PATH": os.environ["PATH"], "HOME": str(kubeconfig.parent), "GOGC": "300"}
-        with (reports / LOG).open("wb") as log:
-            process = await asyncio.create_subprocess_exec(
-                *command, env=environment, stdout=log, stderr=log, process_group=0
-            )
+    command = [
+        KUBERNETES / "ginkgo", "-v", "--no-color", "--silence-skips", "--timeout=12h", *options,
+        KUBERNETES / "e2e.test", "--", "--provider=skeleton", f"--kubeconfig={kubeconfig}", f"--report-dir={reports}",
+        "--disable-log-dump",
+    ]  # fmt: skip
+    # kubectl keeps caches and settings in the home folder.
+    environment = {"PATH": os.environ["PATH"], "HOME": str(kubeconfig.parent)}
+    progress = SuiteProgress(say)
+    with (reports / LOG).open("wb") as log, (reports / LOG).open("rb") as written:
+        process = await asyncio.create_subprocess_exec(
+            *command, env=environment, stdout=log, stderr=log, process_group=0
+        )
         try:
-            await process.wait()
+            while process.returncode is None:
+                await asyncio.sleep(1)
+                progress.feed(written.read())
         finally:
             if process.returncode is None:
                 say("stopping the tests; another Ctrl-C ends them without a report")
@@ -76,28 +80,21 @@ async def run_suite(options: Sequence[str], kubeconfig: Path, reports: Path, say
     return progress.selected
 
 
-class _Progress:
-    """Prints the message that each process of the suite sends after a test."""
+class SuiteProgress:
+    """Reads Ginkgo's output, and prints a line for each test that has ended."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
         self.selected = 0
         self._ended = 0
+        self._rest = b""
         self._say = say
 
-    @asynccontextmanager
-    async def listening(self) -> AsyncIterator[str]:
-        runner = web.ServerRunner(web.Server(self._receive))
-        await runner.setup()
-        try:
-            await web.TCPSite(runner, "127.0.0.1", 0).start()
-            yield f"http://127.0.0.1:{runner.addresses[0][1]}/"
-        finally:
-            await runner.cleanup()
-
-    async def _receive(self, request: web.BaseRequest) -> web.Response:
-        update = await request.json()
-        self.selected = max(self.selected, update["total"])
-        if update["msg"].startswith(("PASSED", "FAILED")):
-            self._ended += 1
-            self._say(f"{self._ended:4}/{self.selected} {update['msg']}")
-        return web.Response()
+    def feed(self, output: bytes) -> None:
+        *blocks, self._rest = (self._rest + output).split(_BETWEEN_TESTS)
+        for block in (one.decode(errors="replace") for one in blocks):
+            if total := re.search(r"^Will run (\d+) of", block, re.MULTILINE):
+                self.selected = int(total[1])
+            if (end := _END.search(block)) and (name := _NAME.search(block)):
+                self._ended += 1
+                outcome, test = end[1] or "passed", name[1].replace(_TEST, "")
+                self._say(f"{self._ended:4}/{self.selected} {outcome} {end[2]:>4} s  {test}")
