@@ -339,8 +339,9 @@ class ObjectApi:
             self._watch_limits.discard(limit)
             if isinstance(response, MessageStream):
                 response.on_close = None  # the time limit has ended and can no longer be changed
-        await begin_response(request, response)
-        await response.write_eof()
+        with suppress(ConnectionError):  # the client has disconnected just as the stream ended
+            await begin_response(request, response)
+            await response.write_eof()
         return response
 
     async def _logs(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:

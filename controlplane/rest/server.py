@@ -145,11 +145,13 @@ class KubernetesApi:
 
         return [around(route) for route in routes]
 
-    async def drain(self, age_s: float) -> None:
-        """Wait until each request that is open now has ended, or is ``age_s`` old. Then end the watches without an
-        error, so that their clients resume them elsewhere and need not list again."""
+    async def drain(self, age_s: float, *, limit_s: float) -> None:
+        """Wait until each request that is open now has ended, or is ``age_s`` old, but at most ``limit_s``. Then end
+        the watches without an error, so that their clients resume them elsewhere and need not list again."""
         begin_s = self._clock.monotonic()
-        while any(self._clock.monotonic() - age_s < arrived_s <= begin_s for arrived_s in self._open.values()):
+        while (now_s := self._clock.monotonic()) < begin_s + limit_s and any(
+            now_s - age_s < arrived_s <= begin_s for arrived_s in self._open.values()
+        ):
             await self._clock.sleep(_DRAIN_POLL_S)
         self._objects.end_watches()
 

@@ -126,6 +126,8 @@ _READ_CHECK_TIMEOUT_MS = 2_000
 _SERVER_GRACE_S = 0.3
 #: After the shutdown delay, an open request of the Kubernetes API delays the stop until it is this old.
 _DRAINED_AGE_S = 10.0
+#: The limit for the delay and that wait together. The handover needs the rest, before the process is ended by force.
+_SERVING_ON_S_MAX = STOP_S - 5.0
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
 #: How many times a replica that knows a leader repeats that wait.
@@ -733,10 +735,11 @@ class App:
                 raise error if isinstance(error, QuarterdeckError) else QuarterdeckError(repr(error)) from error
         if self._config.shutdown_delay_ms and sum(not one.learner for one in self.group.status().members) > 1:
             self._stopping = True  # the leader now removes this replica from the endpoints of the Service
+            deadline_s = self._clock.monotonic() + _SERVING_ON_S_MAX
             await self._clock.sleep(self._config.shutdown_delay_ms / 1000)
-            await self._drain()
+            await self._drain(deadline_s)
 
-    async def _drain(self) -> None:
+    async def _drain(self, deadline_s: float) -> None:
         """Send connected clients elsewhere, and finish their requests while the store still works. Kubernetes' clients
         do not repeat a write that breaks."""
         self.sessions.close()
@@ -745,7 +748,7 @@ class App:
                 connection.drain()
         await self._clock.sleep(_SERVER_GRACE_S)  # for requests that were sent before the GOAWAY arrived
         if self._kubernetes is not None:
-            await self._kubernetes.drain(_DRAINED_AGE_S)
+            await self._kubernetes.drain(_DRAINED_AGE_S, limit_s=deadline_s - self._clock.monotonic())
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""

@@ -13,6 +13,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.base.options import split_address
+from controlplane.base.signals import STOP_S
 from controlplane.server.api_replicas import CHANNEL
 from controlplane.testing.replicas import InProcessReplicas
 from controlplane.transport.h2.connection import STOPPING
@@ -60,8 +61,7 @@ async def test_a_stopping_replica_sends_clients_away_and_finishes_their_writes(t
 
     try:
         async with asyncio.timeout(60), aiohttp.ClientSession(f"http://{address}") as http:
-            async with http.get("/version") as answer:
-                assert "X-Kubernetes-PF-FlowSchema-UID" in answer.headers
+            await app.wait_synced()
             async with http.post(MAPS, data=body(), headers={"Content-Type": "application/json"}) as answer:
                 assert answer.status == 201
             await waiting
@@ -70,7 +70,37 @@ async def test_a_stopping_replica_sends_clients_away_and_finishes_their_writes(t
         await replicas.stop()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [3, 10])
+async def test_open_requests_leave_a_replica_the_time_to_stop(tmp_path: Path, delay_s: int) -> None:
+    """Regression: a new watch delayed the stop until the process was ended by force, without a handover."""
+    replicas = InProcessReplicas(2, tmp_path, clock=SystemClock(), agents=None, shutdown_delay_ms=delay_s * 1000)
+    await replicas.start()
+    app, stop, watches = replicas.running["r1"].app, asyncio.Event(), []
+
+    class SkippingClock(SystemClock):
+        now_s = 0.0
+
+        def monotonic(self) -> float:
+            return self.now_s
+
+        async def sleep(self, seconds: float) -> None:
+            self.now_s += seconds
+            if not watches:
+                watches.append(await http.get(f"{MAPS}?watch=1"))
+
+    try:
+        async with aiohttp.ClientSession(f"http://{app._config.listen_client or app._config.me.client}") as http:
+            await app.wait_synced()
+            app._clock = app._kubernetes._clock = clock = SkippingClock()
+            stop.set()
+            await app.wait(stop)
+            assert STOP_S - clock.now_s > 4
+    finally:
+        await replicas.stop()
+
+
 async def test_draining_ends_old_watches_without_an_error() -> None:
     async with Site() as site, site.http.get(site.url(f"{MAPS}?watch=1")) as watch, asyncio.timeout(60):
-        await site.api.drain(0)
+        await site.api.drain(0, limit_s=600)
         assert await watch.read() == b""
