@@ -109,7 +109,7 @@ class ObservabilityServer:
             accepts an Origin on loopback, because browsers open these applications through ``kubectl proxy``.
         body_bytes_max: maximum size of a request body.
         versions: additional fields of ``/version``.
-        wrap_version: wraps the routes of ``/version``, for example in flow control.
+        wrap_version: wraps the routes of ``/version``, for example to add headers.
         tls: context for clients that use TLS. None: such connections are closed.
         private_metrics: series with a namespace need the certificate of Prometheus, a replica or an administrator.
         outcomes: metrics that count the results of the checks.

@@ -12,7 +12,9 @@ from aiohttp import web
 
 from controlplane.api.access.gate import Access
 from controlplane.api.flow.control import FlowControl
+from controlplane.api.flow.queues import RequestClass
 from controlplane.api.flow.report import DUMP_PREFIX, DUMPS, dump
+from controlplane.api.request import Request
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code
 from controlplane.base.http import name_caller
@@ -23,7 +25,7 @@ from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.rest import parameters
 from controlplane.rest.parameters import REQUEST
 
-__all__ = ["DUMP_PATHS", "FLOW_HEADERS", "HttpFlow"]
+__all__ = ["DUMP_PATHS", "HttpFlow"]
 
 DUMP_PATHS: Final = tuple(DUMP_PREFIX + name for name in DUMPS)
 #: The headers that name the FlowSchema and the priority level of a request.
@@ -35,6 +37,13 @@ _UNKNOWN_BODY_BYTES: Final = 256 * 1024
 #: The open watches and followed logs of a replica. Callers with few of them have a reserve beyond the first number.
 _STREAMS_MAX, _RESERVED_STREAMS, _FEW_STREAMS = 10_000, 2_000, 200
 _UNCHECKED: Final = UserInfo("system:unsecured", (ADMINS, AUTHENTICATED))
+
+
+def _headers(request_class: RequestClass) -> dict[str, str]:
+    return {
+        "X-Kubernetes-PF-FlowSchema-UID": request_class.flow.schema_uid,
+        "X-Kubernetes-PF-PriorityLevel-UID": request_class.flow.level.limits.uid,
+    }
 
 
 class HttpFlow:
@@ -55,7 +64,7 @@ class HttpFlow:
             ApiError: TooManyRequests, or the parameter ``timeout`` is invalid.
         """
         traced, query = request[REQUEST], request.query
-        user = _UNCHECKED if self._access is None else await self._access.flow_user(traced)
+        user = await self._user(traced)
         name_caller(request, user.name)
         operation, variant = parameters.path_attributes(request)[0], None
         if operation.url:  # any caller can invent paths, and each would be a class of its own
@@ -71,11 +80,7 @@ class HttpFlow:
         request_class = self._control.classify(
             user, operation, is_list=operation.url.endswith("/kv/range"), variant=variant
         )
-        flow = request_class.flow
-        request[FLOW_HEADERS] = {
-            "X-Kubernetes-PF-FlowSchema-UID": flow.schema_uid,
-            "X-Kubernetes-PF-PriorityLevel-UID": flow.level.limits.uid,
-        }
+        request[FLOW_HEADERS] = _headers(request_class)
         size_bytes = min(size_bytes, request.client_max_size)
         traced.ticket = self._control.start_now(request_class, size_bytes)
         if traced.ticket is None:
@@ -85,6 +90,13 @@ class HttpFlow:
             traced.begin_step("authentication")
         if is_long:
             traced.leave_flow_control()
+
+    async def headers(self, request: Request) -> dict[str, str]:
+        """Return the headers for a request that takes no seat."""
+        return _headers(self._control.classify(await self._user(request), request.operation))
+
+    async def _user(self, request: Request) -> UserInfo:
+        return _UNCHECKED if self._access is None else await self._access.flow_user(request)
 
     async def finish(self, request: web.Request, response: web.StreamResponse) -> None:
         """Complete the headers of an answer. Send a list now, so that its memory counts until the client has it."""

@@ -9,8 +9,10 @@ a Kubernetes Status.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from aiohttp import web
 
@@ -46,7 +48,7 @@ from controlplane.rest import (
 from controlplane.rest.aggregator import Aggregator
 from controlplane.rest.audit import AuditRecorder
 from controlplane.rest.extension_discovery import ExtensionApi, with_schemas
-from controlplane.rest.flow import DUMP_PATHS, FLOW_HEADERS, HttpFlow
+from controlplane.rest.flow import DUMP_PATHS, HttpFlow
 from controlplane.rest.negotiation import WHOLE, form_of, in_wanted_format
 from controlplane.rest.objects import ObjectApi, warned
 from controlplane.rest.parameters import REQUEST, RequestTarget, target_of
@@ -57,6 +59,8 @@ from controlplane.transport.tls import DENIED, identity_in
 __all__ = ["Authenticate", "KubernetesApi"]
 
 _DRAIN_POLL_S = 0.05
+#: How long a probe waits for the check of its token, which needs a quorum.
+_CLASSIFY_S = 0.5
 
 #: Returns the client certificate of a connection, in the format of ``auth_context()`` in grpc.
 Authenticate = Callable[[web.BaseRequest], Mapping[str, Sequence[bytes]]]
@@ -132,7 +136,6 @@ class KubernetesApi:
                 response = await route.handler(request)
                 if isinstance(response, web.Response) and isinstance(response.body, bytes):
                     request[REQUEST].answers_with(len(response.body))
-                    response.headers.update(request[FLOW_HEADERS])
                 return response
 
             async def handle(request: web.Request) -> web.StreamResponse:
@@ -140,6 +143,22 @@ class KubernetesApi:
                     return await self._recorded(request, admitted)
                 finally:
                     request[REQUEST].leave_flow_control()
+
+            return web.route(route.method, route.path, handle)
+
+        return [around(route) for route in routes]
+
+    def classified(self, routes: Iterable[web.RouteDef]) -> list[web.RouteDef]:
+        """Wrap routes with which clients probe a replica, so that their answers name the caller's FlowSchema. They
+        take no seat, and answer every caller, also without a quorum."""
+
+        def around(route: web.RouteDef) -> web.RouteDef:
+            async def handle(request: web.Request) -> web.StreamResponse:
+                response: web.StreamResponse = await route.handler(request)
+                with suppress(StatusError, TimeoutError):  # the caller is unknown, so the headers are omitted
+                    async with asyncio.timeout(_CLASSIFY_S):
+                        response.headers.update(await self._flow.headers(self._identify(request)))
+                return response
 
             return web.route(route.method, route.path, handle)
 
@@ -174,10 +193,8 @@ class KubernetesApi:
             request[REQUEST].end(code)
             count_request(request, self.kinds, code)
 
-    async def _recorded(
-        self, request: web.Request, answer: Callable[[web.Request], Awaitable[web.StreamResponse]]
-    ) -> web.StreamResponse:
-        """Assign an id to a request, answer the request, and record it in the audit log."""
+    def _identify(self, request: web.Request) -> Request:
+        """Assign an id to a request, and read the caller's certificate. Raises StatusError."""
         request[REQUEST] = made = Request(
             self._clock,
             Attributes(request.method.lower(), url=request.path),
@@ -185,8 +202,15 @@ class KubernetesApi:
             address=f"http:{request.remote}",
             headers=parameters.caller_headers(request),
         )
+        made.identity = _over_http(identity_in(self._authenticate(request)))
+        return made
+
+    async def _recorded(
+        self, request: web.Request, answer: Callable[[web.Request], Awaitable[web.StreamResponse]]
+    ) -> web.StreamResponse:
+        """Answer a request, and record it in the audit log."""
         try:
-            made.identity = _over_http(identity_in(self._authenticate(request)))
+            made = self._identify(request)
         except StatusError as error:  # the certificate contains no valid identity
             return status.respond(status.failure(ApiError(error.code, error.message)))
         if self._audit is not None:

@@ -661,7 +661,7 @@ class App:
             serves_pages=serves_pages,
             body_bytes_max=body_bytes_max,
             versions={**self.backend.versions, **kubernetes.versions},
-            wrap_version=kubernetes.recorded,
+            wrap_version=kubernetes.classified,
             registry=self._registry,
             more_metrics=self._more_metrics,
             ready={

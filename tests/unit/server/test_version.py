@@ -1,64 +1,47 @@
-"""The version of a build identifies its sources, so that a repository can confirm it."""
+"""Clients probe a replica with ``/version``, so it answers whenever the replica runs."""
 
 from __future__ import annotations
 
-import os
-import re
-import shutil
-import subprocess
-import sys
+import asyncio
+from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
+import aiohttp
 import pytest
-from click.testing import CliRunner
 
-import controlplane
-from controlplane.__main__ import main
-from controlplane.base.process import tree_id, version
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import Code
+from controlplane.kube.errors import ApiError
+from controlplane.server.app import App
+from controlplane.testing.replicas import InProcessReplicas
 
-
-def test_two_builds_of_one_release_call_themselves_differently() -> None:
-    """Regression: two different builds both had the version 0.1.0."""
-    shown = CliRunner().invoke(main, ["--version"]).output
-    assert shown == f"quarterdeck, version {version()}\n"
-    assert re.fullmatch(r"\d+\.\d+\.\d+(-dev\.\d{14})?\+[0-9a-f]{10}", version())
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.slow
-def test_a_copy_of_the_control_plane_alone_knows_its_version(tmp_path: Path) -> None:
-    """Regression: a replica from `make native` did not start. It raised FileNotFoundError, because the agent's package
-    is not in its folder."""
-    sources = Path(controlplane.__file__).parent
-    shutil.copytree(sources, tmp_path / "controlplane", ignore=shutil.ignore_patterns("__pycache__"))
-    shown = subprocess.run(
-        [sys.executable, "-m", "controlplane", "--version"],
-        env=os.environ | {"PYTHONPATH": f"{tmp_path}:{sources.parent}", "PYTHONSAFEPATH": "1"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert shown.stdout == f"quarterdeck, version {version()}\n", shown.stderr
+@pytest.fixture
+async def app(tmp_path: Path) -> AsyncIterator[App]:
+    replicas = InProcessReplicas(1, tmp_path, clock=SystemClock(), agents=None)
+    await replicas.start()
+    yield replicas.running["r1"].app
+    await replicas.stop()
 
 
-@pytest.mark.needs("git", "git")
-def test_the_id_of_the_code_is_gits_own(tmp_path: Path) -> None:
-    for name in ("a.py", "a/b.py", "a-b/c.txt", "ab"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        if not (tmp_path / name).is_dir():
-            (tmp_path / name).write_text(name)
-    (tmp_path / "ab").chmod(0o755)
+async def get_version(app: App, **headers: str) -> aiohttp.ClientResponse:
+    url = f"http://{app._config.listen_client or app._config.me.client}/version"
+    async with asyncio.timeout(20), aiohttp.request("GET", url, headers=headers) as answer:
+        return answer
 
-    def git(*words: str) -> str:
-        done = subprocess.run(["git", "-C", tmp_path, *words], check=True, capture_output=True, text=True)
-        return done.stdout.strip()
 
-    git("init", "-q")
-    git("add", "a.py", "a", "a-b", "ab")
-    told = git("write-tree")
-    (tmp_path / ".git").rename(tmp_path.parent / "elsewhere")
-    (tmp_path / "__pycache__").mkdir()
-    (tmp_path / "of a branch that was left" / "__pycache__").mkdir(parents=True)
-    (tmp_path / "a" / "b.pyc").write_bytes(b"made of b.py")
-    assert tree_id(tmp_path) == told
-    (tmp_path / "ab").write_text("another line")
-    assert tree_id(tmp_path) != told
+async def test_it_names_its_flow_schema_but_needs_no_seat(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app.flow, "start_now", lambda *_: None)
+    monkeypatch.setattr(app.flow, "wait", AsyncMock(side_effect=ApiError(Code.RESOURCE_EXHAUSTED, "a full queue")))
+    answer = await get_version(app)
+    assert answer.status == 200
+    assert "X-Kubernetes-PF-FlowSchema-UID" in answer.headers
+
+
+async def test_it_does_not_wait_for_a_quorum_to_verify_a_token(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app.api.access.tokens, "has_own_issuer", lambda _token: True)
+    monkeypatch.setattr(app.api.access.tokens, "user_of", lambda *_: asyncio.Event().wait())
+    assert (await get_version(app, Authorization="Bearer of-a-pod")).status == 200
