@@ -51,6 +51,7 @@ _EXAMPLES = {
     ],
     "/apis/{path}": ["/apis/rbac.authorization.k8s.io/v1/clusterrolebindings"],
     "/openapi/{path}": ["/openapi/v3"],
+    "/logs/pods/{path}": ["/logs/pods/"],
     "/livez/{check}": ["/livez/store"],
     "/healthz/{check}": ["/healthz/store"],
     "/readyz/{check}": ["/readyz/leader", "/readyz/session"],
