@@ -60,6 +60,8 @@ _MANAGED: Final = "# Kubernetes-managed hosts file."
 _MANAGED_HOST: Final = "# Kubernetes-managed hosts file (host network)."
 #: A separate file, because a pod may have containers with and without images.
 _FOR_IMAGES: Final = "resolv.conf.image"
+#: An empty file that pods lack if a release up to 0.7.0 has started them. Such pods keep the machine's names.
+_OWN_NAMES: Final = "own-names"
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +247,8 @@ class PodNames:
         """Write the files, and return their mounts. ``volumes`` are the mounts of the container. Raises OSError."""
         directory = self._layout.etc(pod.metadata.uid)
         directory.mkdir(exist_ok=True)
+        if not (directory / "hosts").exists():
+            _write(directory / _OWN_NAMES, b"")
         mounts = []
         for name, text in (self._image_files if has_image else self._host_files)(pod, ip):
             path = f"/etc/{name}" if has_image else os.path.realpath(self._etc / name)
@@ -273,8 +277,10 @@ class PodNames:
     def _hosts(self, pod: Pod, ip: str) -> str:
         spec = pod.spec
         # The machine's programs have the machine's configuration, which may use its names.
-        of_machine = spec.hostNetwork or any(
-            one.image == HOST_IMAGE for one in (*spec.initContainers, *spec.containers)
+        of_machine = (
+            spec.hostNetwork
+            or any(one.image == HOST_IMAGE for one in (*spec.initContainers, *spec.containers))
+            or not (self._own_network or (self._layout.etc(pod.metadata.uid) / _OWN_NAMES).exists())
         )
         text = hosts_file(pod, ip, _read(self._etc / "hosts") if of_machine else "")
         asks_cluster = spec.dnsPolicy in ("", "ClusterFirst") and not spec.hostNetwork

@@ -155,3 +155,14 @@ def test_a_pod_with_its_own_network_gets_no_resolver_on_the_hosts_loopback_inter
     assert resolvers() == host.split(), "on the host's network"
     layout.pod_network("uid-a").touch()
     assert resolvers() == [expected]
+
+
+@pytest.mark.parametrize("is_adopted", [False, True])
+def test_a_pod_of_release_0_7_keeps_the_hosts_names(layout: Layout, etc: Path, pod: Pod, *, is_adopted: bool) -> None:
+    hosts = layout.etc("uid-a") / "hosts"
+    if is_adopted:
+        hosts.parent.mkdir()
+        hosts.write_text("10.88.0.5 a\n192.0.2.9 machine\n")
+    files(layout, etc, pod, "127.0.0.1", own_network=False)
+    PodNames(layout, lambda: "127.0.0.1", etc).follow([(pod, "10.88.0.5")])
+    assert ("192.0.2.9 machine" in hosts.read_text()) == is_adopted
