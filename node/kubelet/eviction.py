@@ -23,7 +23,6 @@ import psutil
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.directories import disk_bytes, files_below, remove_tree
 from controlplane.base.limits import MIB
-from controlplane.kube.pod_amounts import of_pod
 from node.kubelet.consumption import Consumption, has_ended
 from node.kubelet.pod_scope import Events
 from node.kubelet.pod_worker import PodWorker
@@ -208,9 +207,12 @@ class Evictions:
             await self._clock.sleep(pause_s)
             began_s = self._clock.monotonic()
             for worker in list(self._pods.workers.values()):
-                limited = "ephemeral-storage" in of_pod(worker.pod.spec, "limits")
+                spec = worker.pod.spec
+                counted = (*spec.initContainers, *spec.containers) if self._pods.is_strict else spec.containers
+                limited = {one.name for one in counted if "ephemeral-storage" in one.resources.limits}
                 if limited and worker.running and not worker.observed.stopping:
-                    message = over_storage_limit(worker.pod, *await self._walk(worker))
+                    used, total = await self._walk(worker)
+                    message = over_storage_limit(worker.pod, {name: used.get(name, 0) for name in limited}, total)
                     if message:
                         whose = "container" if message.startswith("Container ") else "pod"
                         await self._evict(worker, message, f"ephemeral{whose}fs.limit")

@@ -62,7 +62,7 @@ class NodePods:
         read_node: reads the node's object, for pods that no scheduler has checked. Raises StatusError. None: the
             labels and extended resources in that object are not checked.
         allowed_sysctls: the unsafe sysctls that pods may set.
-        is_strict: whether a pod with another unsafe sysctl is rejected. Otherwise it gets a warning.
+        is_strict: ``--strict-pods``. Without it, a pod with another unsafe sysctl only gets a warning.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class NodePods:
         is_strict: bool = False,
     ) -> None:
         self._allowed_sysctls = allowed_sysctls
-        self._is_strict = is_strict
+        self.is_strict = is_strict
         self._layout = layout
         self._deps = deps
         self._ips = ips
@@ -346,7 +346,7 @@ class NodePods:
     def _check_sysctls(self, pod: Pod) -> Rejection | None:
         if names := ", ".join(unsafe_sysctls(pod, self._allowed_sysctls)):
             why = f"the agent's --allowed-unsafe-sysctls lacks {names}"
-            if self._is_strict and not pod.status.HasField("startTime"):
+            if self.is_strict and not pod.status.HasField("startTime"):
                 return Rejection("SysctlForbidden", f"forbidden sysctl: {why}")
             self._deps.events.event(pod, "Warning", "UnsafeSysctl", f"--strict-pods would reject this pod: {why}")
         return None

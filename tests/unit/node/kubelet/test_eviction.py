@@ -162,3 +162,24 @@ def test_a_real_machine_can_be_measured(layout: Layout) -> None:
     seen = observe(layout.root)
     assert {"memory.available", "nodefs.available", "pid.available"} <= seen.keys()
     assert all(0 <= one.available <= one.capacity for one in seen.values())
+
+
+@pytest.mark.parametrize("main_limit", ["", "1Gi"])
+async def test_only_a_strict_node_evicts_for_the_limit_of_a_sidecar(node: SmallNode, main_limit: str) -> None:
+    pod, witness = make_pod("a"), make_pod("witness")
+    sidecar = pod.spec.initContainers.add(name="sidecar", image="host", command=["true"], restartPolicy="Always")
+    witness.spec.containers[0].name = "witness"
+    if main_limit:
+        pod.spec.containers[0].resources.limits["ephemeral-storage"].string = main_limit
+    limited = {"uid-a": sidecar, "uid-witness": witness.spec.containers[0]}
+    for container in limited.values():
+        container.resources.limits["ephemeral-storage"].string = "1Mi"
+    await node.machine.assigned(pod, witness)
+    for uid, container in limited.items():
+        (directory := node.machine.layout.container_dir(uid, container.name)).mkdir(parents=True, exist_ok=True)
+        (directory / "file").write_bytes(b"x" * 2 * MIB)
+    await node.until(lambda: "witness" in node.ended())
+    assert "a" not in node.ended()
+    node.machine.pods.is_strict = True
+    await node.until(lambda: "a" in node.ended())
+    assert node.ended()["a"].startswith("Container sidecar exceeded")
