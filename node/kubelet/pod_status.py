@@ -39,6 +39,8 @@ __all__ = [
 RESIZE_PENDING: Final = "PodResizePending"
 RESTARTING: Final = "AllContainersRestarting"
 _RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
+#: The API refuses a status with a higher group ID, which an image may have.
+_ID_MAX: Final = 2**31 - 1
 
 
 @dataclass(slots=True)
@@ -371,7 +373,7 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
 
 def _report_access(status: ContainerStatus, container: Container, run: ContainerInfo) -> None:
     """Add the user of a run, and the outcome of each mount that requests ``recursiveReadOnly``."""
-    if run.user:
+    if run.user and max(run.user) <= _ID_MAX:
         user = status.user.linux
         user.uid, user.gid, *groups = run.user
         user.supplementalGroups.extend(groups)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from controlplane.kube.objects import pod_is_ready
@@ -224,3 +226,15 @@ def test_the_oom_score_counts_the_request_of_the_pod_and_protects_sidecars():
     main, sidecar = pod.spec.containers[0], add(pod.spec.initContainers, "sidecar", restartPolicy="Always")
     main.resources.requests["memory"].string, pod.spec.resources.requests["memory"].string = "10", "50"
     assert (protected_bytes(pod, main), protected_bytes(pod, sidecar)) == (30, 30)
+
+
+@pytest.mark.parametrize(("gid", "is_reported"), [(2**31 - 1, True), (2**31, False)])
+async def test_a_user_for_which_the_api_would_refuse_the_status_is_left_out(machine, monkeypatch, gid, is_reported):
+    start = machine.runtime.start_container
+
+    async def start_as_user(run):
+        return replace(await start(run), user=(1, gid))
+
+    monkeypatch.setattr(machine.runtime, "start_container", start_as_user)
+    await machine.assigned(make_pod("a"))
+    assert machine.statuses[-1].containerStatuses[0].HasField("user") == is_reported
