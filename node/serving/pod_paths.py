@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
 from aiohttp import web
@@ -15,6 +16,7 @@ from aiohttp import web
 from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.pods import NodePods
+from node.runtime.helper.linux import at, open_beneath
 
 __all__ = ["pod_routes"]
 
@@ -33,7 +35,7 @@ def pod_routes(pods: NodePods, pod_logs: Path | None) -> list[web.RouteDef]:
         return web.Response(text="pods/\n" if pod_logs is not None else "")
 
     async def read_logs(request: web.Request) -> web.StreamResponse:
-        if pod_logs is None:
+        if pod_logs is None or "\0" in request.match_info["path"]:
             raise web.HTTPNotFound
         return await asyncio.to_thread(_file_or_listing, pod_logs, request.match_info["path"])
 
@@ -43,12 +45,13 @@ def pod_routes(pods: NodePods, pod_logs: Path | None) -> list[web.RouteDef]:
 
 def _file_or_listing(root: Path, inside: str) -> web.StreamResponse:
     try:
-        place = Path(os.path.realpath(root / inside, strict=True))
-        if not place.is_relative_to(root.resolve()):
-            raise web.HTTPNotFound
-        if place.is_file():
-            return web.Response(body=place.open("rb"), content_type="text/plain")  # our transport has no sendfile
-        names = sorted(f"{one.name}/\n" if one.is_dir() else f"{one.name}\n" for one in place.iterdir())
-    except (OSError, ValueError):  # a NUL character causes a ValueError
+        with ExitStack() as opened:
+            descriptor = open_beneath(str(root), inside)  # a pod that mounts the directory can put links into it
+            opened.callback(os.close, descriptor)
+            place = Path(at(descriptor))
+            if place.is_file():
+                return web.Response(body=place.open("rb"), content_type="text/plain")  # our transport has no sendfile
+            names = sorted(f"{one.name}/\n" if one.is_dir() else f"{one.name}\n" for one in place.iterdir())
+    except OSError:
         raise web.HTTPNotFound from None
     return web.Response(body=os.fsencode("".join(names)), content_type="text/plain")

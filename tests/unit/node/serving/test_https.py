@@ -316,3 +316,23 @@ async def test_only_the_log_files_of_pods_are_served(rig: Rig, tmp_path: Path) -
         assert await rig.get(member("r1"), path=f"/logs/{path}") == (200, text)
     for path in ("web/link", "..%2Fother.log", f"{tmp_path}/other.log", "%00"):
         assert (await rig.get(member("r1"), path=f"/logs/pods/{path}"))[0] == 404
+
+
+async def test_a_log_that_becomes_a_link_after_its_check_shows_no_other_file(
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await rig.start_agent(await rig.start_replica())
+    rig.pod_logs.mkdir()
+    (log := rig.pod_logs / "0.log").write_text("line")
+    (tmp_path / "other").write_text("other")
+    is_file = Path.is_file
+
+    def replace_log(path: Path) -> bool:
+        if path.resolve() == log:
+            log.unlink()
+            log.symlink_to(tmp_path / "other")
+        return is_file(path)
+
+    monkeypatch.setattr(Path, "is_file", replace_log)
+    assert await rig.get(member("r1"), path="/logs/pods/0.log") == (200, "line")
+    assert log.is_symlink()
