@@ -20,7 +20,8 @@ from tests.unit.rest.server_support import Site
 
 @pytest.fixture
 async def kubectl() -> AsyncIterator[Kubectl]:
-    pods = SimpleNamespace(find=lambda _namespace, _name: SimpleNamespace(ip="127.0.0.1"), workers={})
+    worker = SimpleNamespace(pod=pod("web"), ip="127.0.0.1")
+    pods = SimpleNamespace(find=lambda _namespace, _name: worker, workers={})
     agent = AgentServer(pods, SimpleNamespace(list_containers=list), SystemClock())
     await agent.start("127.0.0.1:0")
     agents = Agents()
