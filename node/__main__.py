@@ -160,7 +160,7 @@ async def _serve(config: AgentConfig) -> None:
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
 @click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
-@click.option("--strict-pods", is_flag=True, help="Reject unsafe sysctls, and limit whole pods by `spec.resources`.")
+@click.option("--strict-pods", is_flag=True, help="Enforce a kubelet's rules for sysctls, limits and token files.")
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
     "--start-alone/--no-start-alone",

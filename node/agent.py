@@ -176,6 +176,7 @@ class Agent:
             in_memory=self._images or (config.mounts and can_mount_memory()),
             keeps_memory="memory" in config.reserved,
             features=lambda: features_of(self.runtime),
+            is_strict=config.strict_pods,
         )
         deps = WorkerDeps(
             runtime=self.runtime,

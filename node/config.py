@@ -81,7 +81,7 @@ class AgentConfig:
         dns_address: the address of this node's DNS server for pods with their own network; empty: ``host_ip``.
         discover: also use replicas that other replicas announce, not only ``endpoints``.
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
-        strict_pods: reject pods with unsafe sysctls, and let ``spec.resources`` limit the sum of a pod's containers.
+        strict_pods: apply the kubelet's rules for sysctls, limits and tokens that can break pods of earlier releases.
         allowed_sysctls: the unsafe sysctls that pods may set, as names or patterns with ``*``.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
         shutdown_periods: grace periods by the lowest priority that they apply to. With them, pods end in the order of

@@ -60,6 +60,7 @@ class ContainerConfigs:
         in_memory: bool = False,
         keeps_memory: bool = False,
         features: Callable[[], RuntimeFeatures] = RuntimeFeatures,
+        is_strict: bool = False,
     ) -> None:
         """
         Args:
@@ -70,7 +71,9 @@ class ContainerConfigs:
             in_memory: volumes with the medium ``Memory`` are in memory. Otherwise they are on the disk.
             keeps_memory: such volumes must leave memory for the machine.
             features: returns the features of the runtime.
+            is_strict: ``--strict-pods``.
         """
+        self._is_strict = is_strict
         self._features = features
         self._allocatable = allocatable
         self._api = api
@@ -209,6 +212,7 @@ class ContainerConfigs:
             path="" if has_image else os.environ.get("PATH", os.defpath),
             allocatable=self._allocatable(),
             api=api,
+            is_strict=self._is_strict,
             hostname=hostname_of(pod),
         )
 

@@ -9,7 +9,7 @@ clients find the API. The variables of the pod take precedence.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
@@ -22,7 +22,6 @@ from controlplane.pb.k8s.core_v1_pb2 import (
     ConfigMapKeySelector,
     Container,
     EnvVarSource,
-    FileKeySelector,
     ObjectFieldSelector,
     Pod,
     ResourceFieldSelector,
@@ -38,6 +37,7 @@ __all__ = [
     "config_maps_of",
     "expand",
     "field_value",
+    "file_variables",
     "references",
     "resource_value",
     "secrets_of",
@@ -77,6 +77,8 @@ class LocalPodInfo:
     hostname: str = ""
     #: Variables that name the addresses of the API and of other Services.
     api: Mapping[str, str] = field(default_factory=dict)
+    #: Whether the agent has ``--strict-pods``.
+    is_strict: bool = False
 
 
 def config_maps_of(container: Container) -> frozenset[str]:
@@ -117,14 +119,14 @@ def build_env(
     facts: LocalPodInfo,
     config_maps: Mapping[str, ConfigMap | None],
     secrets: Mapping[str, Secret | None] = MappingProxyType({}),
-    files: Mapping[tuple[str, str], bytes | None] = MappingProxyType({}),
+    files: Mapping[tuple[str, str], Mapping[str, str]] = MappingProxyType({}),
 ) -> dict[str, str]:
     """Return the whole environment of a container.
 
     Args:
         config_maps, secrets: the objects for all names of :func:`config_maps_of` and :func:`secrets_of`; None: the
             object does not exist.
-        files: the files of ``fileKeyRef`` by volume and path; None: the file does not exist.
+        files: the results of :func:`file_variables` by volume and path. An empty value counts as missing.
 
     Raises:
         ContainerConfigError: a source does not exist or is not supported. The message names the source.
@@ -151,8 +153,11 @@ def build_env(
     for variable in container.env:
         if variable.valueFrom.HasField("fileKeyRef"):
             selector = variable.valueFrom.fileKeyRef
-            if value := _file_value(selector, files.get((selector.volumeName, selector.path)) or b""):
+            if value := files.get((selector.volumeName, selector.path), {}).get(selector.key):
                 env[variable.name] = value
+            elif not selector.optional:
+                where = f"{selector.path!r} in volume {selector.volumeName!r}"
+                raise ContainerConfigError(f"fileKeyRef: key {selector.key!r} not found in {where}")
         elif variable.HasField("valueFrom"):
             resolved = _resolve(variable.name, variable.valueFrom, pod, container, facts, config_maps, secrets)
             if resolved is not None:
@@ -163,21 +168,18 @@ def build_env(
     return env
 
 
-def _file_value(selector: FileKeySelector, content: bytes) -> str:
-    """Return the first value of a key. As for a kubelet, an empty value counts as missing."""
-    where = f"{selector.path!r} in volume {selector.volumeName!r}"
-    text, position, value = _text(content).replace("\r\n", "\n"), 0, ""
-    while position < len(text):
+def file_variables(content: bytes, keys: Collection[str], where: str) -> dict[str, str]:
+    """Return the first values of these keys in the file of a ``fileKeyRef``. Raises ContainerConfigError."""
+    text, position = _text(content).replace("\r\n", "\n"), 0
+    found: dict[str, str] = {}
+    while position < len(text) and len(found) < len(keys):
         if (entry := _FILE_ENTRY.match(text, position)) is None:
             line = text.count("\n", 0, position) + 1
             raise ContainerConfigError(f"fileKeyRef: line {line} of {where} must have the form NAME='value'")
-        if entry["name"] == selector.key:
-            value = entry["value"] or ""
-            break
+        if entry["name"] in keys:
+            found.setdefault(entry["name"], entry["value"] or "")
         position = entry.end()
-    if not value and not selector.optional:
-        raise ContainerConfigError(f"fileKeyRef: key {selector.key!r} not found in {where}")
-    return value
+    return found
 
 
 def _refuse_nul(items: Iterable[tuple[str, str]]) -> None:

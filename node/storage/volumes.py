@@ -46,7 +46,15 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from node import metrics
 from node.layout import Layout, UnsafeNameError
-from node.rules.environment import ContainerConfigError, LocalPodInfo, expand, field_value, references, resource_value
+from node.rules.environment import (
+    ContainerConfigError,
+    LocalPodInfo,
+    expand,
+    field_value,
+    file_variables,
+    references,
+    resource_value,
+)
 from node.rules.restart import ephemeral_containers
 from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
@@ -82,7 +90,7 @@ _PLUGINS: Final = {
 _WHOLE_MAPS: Final = ("metadata.labels", "metadata.annotations")
 _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----")
 _NOTED_MAX: Final = 4096
-_ENV_FILE_BYTES_MAX: Final = 1 << 20
+_ENV_FILES_BYTES_MAX: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,13 +150,20 @@ class PodVolumes:
             return await in_own_thread(lambda: mounts_of(self._layout, pod, container, env))
         return mounts_of(self._layout, pod, container, env)
 
-    async def env_files(self, pod: Pod, container: Container) -> dict[tuple[str, str], bytes | None]:
+    async def env_files(self, pod: Pod, container: Container) -> dict[tuple[str, str], dict[str, str]]:
         """Read the files of a container's ``fileKeyRef`` variables for ``build_env``. Raises ContainerConfigError."""
-        wanted = (one.valueFrom.fileKeyRef for one in container.env if one.valueFrom.HasField("fileKeyRef"))
-        return {
-            (name, path): await asyncio.to_thread(_read_env_file, self._layout.volume(pod.metadata.uid, name), path)
-            for name, path in {(one.volumeName, one.path) for one in wanted}
-        }
+        wanted: dict[tuple[str, str], set[str]] = {}
+        for selector in (one.valueFrom.fileKeyRef for one in container.env if one.valueFrom.HasField("fileKeyRef")):
+            wanted.setdefault((selector.volumeName, selector.path), set()).add(selector.key)
+        found, bytes_left = {}, _ENV_FILES_BYTES_MAX
+        for (name, path), keys in wanted.items():
+            volume, where = self._layout.volume(pod.metadata.uid, name), f"{path!r} in volume {name!r}"
+            content = await asyncio.to_thread(_read_env_file, volume, path, where)
+            if (bytes_left := bytes_left - len(content)) < 0:
+                why = f"the files of a container may have a total of at most {_ENV_FILES_BYTES_MAX} bytes"
+                raise ContainerConfigError(f"fileKeyRef: {where} is too large: {why}")
+            found[name, path] = await asyncio.to_thread(file_variables, content, keys, where)
+        return found
 
     async def _make(self, pod: Pod, volume: Volume, facts: LocalPodInfo) -> None:
         source = volume.volumeSource
@@ -250,37 +265,38 @@ class PodVolumes:
         return found
 
 
-def _read_env_file(volume: Path, path: str) -> bytes | None:
+def _read_env_file(volume: Path, path: str, where: str) -> bytes:
     """Read a file that a container has written. It may be a pipe, or a link that leads out of the volume."""
-    where = f"fileKeyRef: {path!r} in volume {volume.name!r}"
     try:
         descriptor = open_beneath(str(volume), path)
         try:
-            found = os.fstat(descriptor)
-            if not stat.S_ISREG(found.st_mode) or found.st_size > _ENV_FILE_BYTES_MAX:
-                raise ContainerConfigError(f"{where} must be a regular file of at most {_ENV_FILE_BYTES_MAX} bytes")
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+                raise ContainerConfigError(f"fileKeyRef: {where} must be a regular file")
             with open(at(descriptor), "rb") as file:
-                return file.read(_ENV_FILE_BYTES_MAX)
+                return file.read(_ENV_FILES_BYTES_MAX + 1)
         finally:
             os.close(descriptor)
     except FileNotFoundError:
-        return None
+        return b""
     except OSError as error:
-        raise ContainerConfigError(f"{where} cannot be read: {error.strerror}") from error
+        raise ContainerConfigError(f"fileKeyRef: {where} cannot be read: {error.strerror}") from error
 
 
 async def _projected(
     pod: Pod, source_id: str, source: VolumeProjection, default_mode: int, facts: LocalPodInfo, objects: PodSources
 ) -> dict[str, _File]:
+    credential = partial(_credential, pod, is_strict=facts.is_strict)
     if source.HasField("serviceAccountToken"):
         token = await objects.token(pod, source.serviceAccountToken)
         if token is None:
             account = pod.spec.serviceAccountName or "default"
             raise _MissingError(f'serviceaccount "{account}" not found')
         path = _inside(source.serviceAccountToken.path, "serviceAccountToken.path")
-        # A container that starts as root may drop to any user. The pod's directory keeps the host's users out.
-        mode = default_mode if os.geteuid() == 0 else _for_its_readers(pod, default_mode)
-        return {path: _credential(pod, token.encode(), mode)}
+        # A container that starts as root may drop to any user, unless fsGroup names its group. The pod's directory
+        # keeps the host's users out.
+        is_for_all = os.geteuid() == 0 and _group_of(pod) is None
+        mode = default_mode if is_for_all else _for_its_readers(pod, default_mode)
+        return {path: credential(token.encode(), mode)}
     if source.HasField("downwardAPI"):
         return dict(_fields(pod, source.downwardAPI, default_mode, facts))
     if source.HasField("secret"):
@@ -297,15 +313,15 @@ async def _projected(
         return dict(_keys("ConfigMap", name, source.configMap, content, default_mode))
     if source.HasField("clusterTrustBundle"):
         path = _inside(source.clusterTrustBundle.path, "clusterTrustBundle.path")
-        return {path: _credential(pod, await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
+        return {path: credential(await _trust_anchors(pod, source.clusterTrustBundle, objects), default_mode)}
     if source.HasField("podCertificate"):
         wanted = source.podCertificate
         issued = await objects.certificate(pod, source_id, wanted)
         private = _for_its_readers(pod, default_mode)
         parts = (
-            (wanted.credentialBundlePath, _credential(pod, issued.key + issued.chain, private)),
-            (wanted.keyPath, _credential(pod, issued.key, private)),
-            (wanted.certificateChainPath, _credential(pod, issued.chain, default_mode)),
+            (wanted.credentialBundlePath, credential(issued.key + issued.chain, private)),
+            (wanted.keyPath, credential(issued.key, private)),
+            (wanted.certificateChainPath, credential(issued.chain, default_mode)),
         )
         return {_inside(path, "podCertificate"): file for path, file in parts if path}
     if source.ByteSize():  # a later release of Kubernetes may add sources
@@ -412,15 +428,17 @@ def _mounted(pod: Pod) -> set[str]:
     return {mount.name for one in _containers(pod) for mount in one.volumeMounts}
 
 
-def _credential(pod: Pod, data: bytes, mode: int) -> _File:
+def _credential(pod: Pod, data: bytes, mode: int, *, is_strict: bool) -> _File:
     """Return the file of a token or certificate. If all containers name the same user, or the pod has ``fsGroup``,
-    only that user and that group can read the file."""
+    only that user and that group can read the file. Root may switch to another user and lose that group, so a pod that
+    may start as root is restricted only with ``is_strict``."""
     of_pod = pod.spec.securityContext
     contexts = (one.securityContext for one in _containers(pod))
     default = of_pod.runAsUser if of_pod.HasField("runAsUser") else None
     users = {own.runAsUser if own.HasField("runAsUser") else default for own in contexts}
     owner = users.pop() if len(users) == 1 and os.geteuid() == 0 else None
-    return _File(data, mode if owner is None and _group_of(pod) is None else 0o600, owner)
+    is_private = bool(owner) or (is_strict and (owner == 0 or _group_of(pod) is not None))
+    return _File(data, 0o600 if is_private else mode, owner)
 
 
 def _for_its_readers(pod: Pod, mode: int) -> int:
