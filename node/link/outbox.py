@@ -72,7 +72,7 @@ class StatusOutbox:
             return False
         for uid, report in self._in_flight.items():
             if report.terminated and self._reports.get(uid) is report:
-                del self._reports[uid]
+                self.drop(uid)
         self._in_flight = {}
         return True
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controlplane.pb.k8s.core_v1_pb2 import PodStatus
+from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import PodStatusReport
 from node.link.outbox import BATCH_REPORTS_MAX, StatusOutbox
 
@@ -76,3 +76,14 @@ def test_a_batch_is_bounded() -> None:
     assert len(first.reports) == BATCH_REPORTS_MAX
     outbox.ack(first.sequence)
     assert phases(outbox) == [f"{BATCH_REPORTS_MAX}=Running"]
+
+
+def test_a_pod_may_change_while_its_last_report_is_in_flight() -> None:
+    """Regression: the agent crashed with a KeyError."""
+    outbox = StatusOutbox()
+    outbox.put(report("a", "Failed", terminated=True))
+    batch = outbox.next_batch()
+    assert outbox.restore(Pod(metadata={"uid": "a"}, status={"phase": "Running"}))
+    assert outbox.ack(batch.sequence)
+    assert phases(outbox) == []
+    assert outbox.all_stored
