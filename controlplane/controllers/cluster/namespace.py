@@ -36,7 +36,7 @@ _PAGE = 500
 
 class NamespaceController(Controller):
     name = "namespace"
-    workers = 2
+    workers = 10  # as in Kubernetes: each namespace takes a hundred requests, one after the other
 
     def __init__(self, env: Environment) -> None:
         super().__init__(env)

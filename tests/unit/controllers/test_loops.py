@@ -436,6 +436,23 @@ async def test_a_namespace_goes_when_it_is_empty() -> None:
         assert [c.metadata.namespace for c in w.api.all(ConfigMap)] == ["default"]
 
 
+async def test_slow_deletions_of_namespaces_overlap() -> None:
+    """Regression: on a busy cluster, two hundred namespaces waited for two workers, and their pods ran on."""
+
+    class Slow(NamespaceController):
+        async def reconcile(self, key: str) -> float | None:
+            await self.env.clock.sleep(10)
+            return await super().reconcile(key)
+
+    async with world([Slow], nodes=0) as w:
+        await w.lead()
+        for number in range(10):
+            w.api.put(Namespace(metadata=ObjectMeta(name=f"doomed-{number}")))
+            await w.api.delete(Namespace, f"doomed-{number}")
+        await w.pass_time(15, step_s=1)
+        assert w.api.all(Namespace) == []
+
+
 async def test_a_namespace_that_cannot_be_emptied_is_looked_at_less_and_less() -> None:
     """Regression: while a finalizer kept one object, the controller listed every kind twice a second."""
     looks = 0
