@@ -212,7 +212,7 @@ def _is_requested(op: Op, workload: str) -> bool:
 
 
 def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> TrialCause:
-    """``ends`` has one entry for each failed request. Nodes often remove a pod without reporting its exit code, so the
+    """``ends`` has one entry for each failed request. Older nodes remove a pod without reporting its exit code, so the
     time of the end also shows a SIGKILL."""
     end = ends[0]
     took_s = (end.ended_ns - end.deleted_ns) / SECOND

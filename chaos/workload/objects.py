@@ -155,14 +155,15 @@ def pod_facts(pod: Pod, killed_by: str = "") -> RecordedPod:
     last = max(ended or earlier, key=lambda end: (end.finishedAt.seconds, end.exitCode), default=None)
     refusals = (c.message for c in pod.status.conditions if c.type == "PodScheduled" and c.reason == "Unschedulable")
     waiting = (status.state.waiting.reason for status in (*pod.status.initContainerStatuses, *statuses))
+    deleting = pod.metadata.HasField("deletionTimestamp")
     return RecordedPod(
         workload=str(workload_of(pod)),
         node=pod.spec.nodeName,
         ready=pod_is_ready(pod),
-        deleting=pod.metadata.HasField("deletionTimestamp"),
+        deleting=deleting,
         unschedulable="" if pod.spec.nodeName else next(refusals, "")[:_MESSAGE_MAX],
         restarts=sum(status.restartCount for status in statuses),
-        ended=bool(ended),
+        ended=bool(ended) and (not deleting or len(ended) == len(statuses)),  # a deletion ends with the last exit
         exit_code=last.exitCode if last else 0,
         reason=last.reason if last else "",
         waiting=next(filter(None, waiting), ""),
