@@ -268,7 +268,7 @@ async def until_stopped(
 @click.option(
     "--strict-pods/--no-strict-pods",
     default=None,
-    help="Reject unsafe sysctls, and limit whole pods by `spec.resources`. Default for a new cluster: yes.",
+    help="Enforce a kubelet's rules for sysctls, limits and token files. Default for a new cluster: yes.",
 )
 @click.option(
     "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."

@@ -33,7 +33,7 @@ class ClusterSettings:
         proxy_mode: how agents forward connections to Services.
         accept_tokens: whether replicas accept the tokens of service accounts, which pods need to use the API.
         private_metrics: whether the series that name workloads need a certificate.
-        strict_pods: whether agents reject unsafe sysctls, and limit whole pods by ``spec.resources``.
+        strict_pods: whether agents enforce a kubelet's rules for sysctls, limits and token files.
     """
 
     proxy_mode: str = USERSPACE

@@ -36,6 +36,7 @@ from tools.debian import BuildError, run_step
 
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _PACKAGES: Final = {"cc": "gcc", "docker-registry": "docker-registry", "openssl": "openssl", "skopeo": "skopeo"}
+_FAULTS_MIN: Final = 20
 #: The options that distinguish recorded runs, with their defaults. Each has a variable of ``make e2e``.
 _VARIABLES: Final = {"tests": "conformance", "runtime": "process", "store": "embedded", "faults": None, "images": ""}
 
@@ -105,7 +106,7 @@ def run_inside(arguments: argparse.Namespace) -> int:
     chosen = {name: value for name, default in _VARIABLES.items() if (value := getattr(arguments, name)) != default}
     command = " ".join(["make e2e", *(f"{name.upper()}={value}" for name, value in chosen.items())])
     commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=_ROOT).strip()
-    is_changed = run_step("git", "status", "--porcelain", "controlplane", "node", cwd=_ROOT)
+    is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", cwd=_ROOT)
     reports = _ROOT / "reports" / "e2e" / f"{datetime.now().astimezone():%Y%m%dT%H%M%S}"
     reports.mkdir(parents=True)
     say(f"reports: {reports}")
@@ -130,6 +131,8 @@ def run_inside(arguments: argparse.Namespace) -> int:
     for finding in faults.findings:
         say(line(finding))
     problems += [f"{one.verdict.value}: {one.rule}" for one in faults.findings if one.verdict is not Verdict.PASS]
+    if arguments.faults and not arguments.focus and max(faults.hits.values(), default=0) < _FAULTS_MIN:
+        problems.append(f"the tests ended before {_FAULTS_MIN} {arguments.faults}; run them with fewer JOBS")
     run = RecordedRun(
         command, commit + "-dirty" * bool(is_changed), selected, len(result.passed), len(result.skipped),
         sorted(result.failed), str(faults), problems,

@@ -2,7 +2,7 @@
 # Process 1 of a test machine: boot.sh NAME FOLDER COMMAND...
 #
 # It starts in new namespaces, except for control groups. The machine sees the host's files through an overlay, so tests
-# can write anywhere. FOLDER/files are added to them. Only the parent of FOLDER is shared with the host.
+# can write anywhere. FOLDER/files are added to them. Only /dev and the parent of FOLDER are shared with the host.
 # MACHINE_GROUPS has a line "HIERARCHY GROUP" for each of the machine's control groups, and MACHINE_PROGRAMS has a line
 # for each folder that COMMAND needs.
 set -eu

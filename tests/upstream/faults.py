@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -16,12 +17,14 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import Target
 from chaos.cluster.undo import FaultError
+from chaos.faults.machines import machines_of
 from chaos.history import Header, Recorder, load
 from chaos.judge.findings import Finding, judge, worst
 from chaos.judge.verdict import judge_history
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import Trial
 from chaos.workload.load import Load, Rates
+from controlplane.machine.running import REPLICA, processes_of
 from tests.upstream.machines import NODES
 
 __all__ = ["FAULTS", "FaultRecord", "under_faults"]
@@ -29,6 +32,7 @@ __all__ = ["FAULTS", "FaultRecord", "under_faults"]
 _PERIOD_S: Final = 30.0
 _FROZEN_S: Final = 5.0
 _RECOVERY_S: Final = 180.0
+_STOPPED: Final = re.compile(r"^\S+ I \S+ event=stopped ", re.MULTILINE)
 #: The load leaves the processors to the suite.
 _RATES: Final = Rates(writes=3.0, reads=3.0)
 
@@ -82,7 +86,10 @@ async def _kill_leaders(trial: Trial, hits: Counter[str]) -> None:
 async def _restart_in_turn(trial: Trial, hits: Counter[str]) -> None:
     """Terminate one replica in each period. Its machine starts it again."""
     for name in cycle(NODES):
-        hits["graceful restarts"] += await _hit(trial, name, "replica", "terminated", _PERIOD_S)
+        log = processes_of(machines_of(trial.cluster).machines.folder / name).log_path(REPLICA)
+        before = set(_STOPPED.findall(log.read_text()))
+        await _hit(trial, name, "replica", "terminated", _PERIOD_S)
+        hits["graceful restarts" if set(_STOPPED.findall(log.read_text())) - before else "forced restarts"] += 1
 
 
 FAULTS: Final[Mapping[str, Callable[[Trial, Counter[str]], Awaitable[None]]]] = {

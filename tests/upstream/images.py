@@ -43,6 +43,17 @@ _PAUSE_SOURCE: Final = """\
 static void end(int number) { _exit(0); }
 int main(void) { signal(SIGTERM, end); signal(SIGINT, end); signal(SIGCHLD, SIG_IGN); for (;;) pause(); }
 """
+#: Tests expect the messages of busybox's shell, but Debian's build of it drops variables with unusual names.
+_SHELL_SOURCE: Final = """\
+#include <ctype.h>
+#include <unistd.h>
+int main(int count, char **words, char **variables) {
+    for (; *variables; variables++)
+        for (char *at = *variables; *at && *at != '='; at++)
+            if (*at != '_' && !(at == *variables ? isalpha(*at) : isalnum(*at))) return execv("/bin/bash", words);
+    return execv("/bin/busybox", words);
+}
+"""
 _NGINX: Final = """\
 pid /tmp/nginx.pid; error_log stderr; events {}
 http { access_log off; server { listen 80; root /usr/share/nginx/html; } }
@@ -50,12 +61,17 @@ http { access_log off; server { listen 80; root /usr/share/nginx/html; } }
 _PAUSE_CONFIG: Final = {"Entrypoint": ["/pause"], "User": "65535:65535"}
 
 
+def _compile(source: str, root: Path, path: str) -> None:
+    root.with_suffix(".c").write_text(source)
+    run_step("cc", "-static", "-s", "-o", root / path, root.with_suffix(".c"))
+
+
 def _debian(root: Path, *packages: str) -> None:
-    """Unpack packages, and let busybox provide all other commands. In Debian's build, its wget crashes on -T, its nc
-    lacks options, and its shell drops variables with unusual names."""
+    """Unpack packages, and let busybox provide all other commands. In Debian's build, wget and nc lack options."""
     always = ("base-passwd", "bash", "busybox", "netcat-openbsd", "wget")
     DebianPackages((*always, *packages), _LEFT_OUT, KUBERNETES / "apt").unpack(root)
-    add_files(root, {**account_files(root), "bin/printenv": _PRINTENV}, {"bin/nc": "nc.openbsd", "bin/sh": "bash"})
+    add_files(root, {**account_files(root), "bin/printenv": _PRINTENV}, {"bin/nc": "nc.openbsd"})
+    _compile(_SHELL_SOURCE, root, "bin/sh")
     for command in run_step(root / "bin/busybox", "--list").split():
         if not (path := root / "bin" / command).is_symlink() and not path.exists():
             path.symlink_to("busybox")
@@ -85,8 +101,7 @@ def _program(name: str, path: str, root: Path, mode: int = 0o755) -> None:
 
 def _pause(root: Path) -> None:
     root.mkdir()
-    (source := root.with_suffix(".c")).write_text(_PAUSE_SOURCE)
-    run_step("cc", "-static", "-s", "-o", root / "pause", source)
+    _compile(_PAUSE_SOURCE, root, "pause")
 
 
 def _agnhost(root: Path) -> None:
@@ -121,7 +136,11 @@ def _coredns(root: Path) -> None:
 
 
 def _picture(name: str, root: Path) -> None:
-    add_files(root, {"data.json": json.dumps({"image": f"{name}.jpg"})}, {})
+    add_files(
+        root,
+        {"data.json": json.dumps({"image": f"{name}.jpg"}), "etc/os-release": 'NAME="A stand-in for Alpine Linux"\n'},
+        {},
+    )
 
 
 _Layer = Callable[[Path], None]

@@ -53,7 +53,10 @@ def record_run(run: RecordedRun, path: Path = RESULTS) -> None:
 
 def _row(run: RecordedRun) -> tuple[str, ...]:
     meanwhile = "; ".join(filter(None, [run.faults, *run.problems]))
-    return f"`{run.command}`", run.commit, f"{run.passed} of {run.selected - run.skipped}", meanwhile
+    passed = f"{run.passed} of {run.selected - run.skipped}" + f"; {run.skipped} more skipped themselves" * bool(
+        run.skipped
+    )
+    return f"`{run.command}`", run.commit, passed, meanwhile
 
 
 def result_tables(runs: list[RecordedRun]) -> Iterator[str]:
