@@ -268,3 +268,12 @@ def service(name="web", app="app", ports=None, **spec):
             **spec,
         },
     }
+
+
+def nodes(at):
+    """The names of the nodes that take pods."""
+    return {
+        n["metadata"]["name"]
+        for n in at.api.ok("GET", "/api/v1/nodes")["items"]
+        if is_ready(n) and not n["spec"].get("unschedulable") and not n["spec"].get("taints")
+    }

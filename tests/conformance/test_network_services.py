@@ -2,9 +2,8 @@
 
 import time
 
-from tests.conformance.apps_sets_support import nodes
 from tests.conformance.network_api_support import SERVICE, addresses, slices
-from tests.conformance.objects import Space, client, names, service, serving, workload
+from tests.conformance.objects import Space, client, names, nodes, service, serving, workload
 from tests.conformance.pods import named
 from tests.conformance.support import pod
 
