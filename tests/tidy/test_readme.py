@@ -20,7 +20,6 @@ RESULTS = {
     "writes of one client": ("writes, 1 client: throughput",),
     "restart of a replica with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
 }
-CONFORMANCE = "Kubernetes' conformance behaviours that pass on containerd"
 
 
 def figures(text: str) -> list[tuple[Decimal, str]]:
@@ -34,7 +33,7 @@ def table() -> dict[str, str]:
 
 
 def test_every_row_of_figures_is_checked() -> None:
-    assert list(table()) == [*RESULTS, CONFORMANCE]
+    assert list(table()) == list(RESULTS)
 
 
 def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None:
@@ -44,8 +43,3 @@ def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None
         measured = figures(" ".join((results[names[0]][0], *(results[name][1] for name in names))))
         rounded = [(value.quantize(like), unit) for (value, unit), (like, _) in zip(measured, shown, strict=True)]
         assert shown == rounded, f"copy the figures for '{row}' from docs/reference/benchmarks.md into README.md"
-
-
-def test_the_number_of_passed_behaviours_is_that_of_the_conformance_page() -> None:
-    ((total, on_containerd),) = re.findall(r"^\| all \| (\d+) \| (\d+) \|", page("conformance"), re.MULTILINE)
-    assert table()[CONFORMANCE].startswith(f"{on_containerd} of {total} ")

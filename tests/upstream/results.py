@@ -61,7 +61,7 @@ def _row(run: RecordedRun) -> tuple[str, ...]:
 
 def result_tables(runs: list[RecordedRun]) -> Iterator[str]:
     """Yield the blocks of the manual."""
-    yield table(("command", "commit", "passed", "meanwhile"), map(_row, runs))
+    yield table(("command", "commit", "passed", "meanwhile"), map(_row, runs)) if runs else "No whole run is recorded."
     failures = [
         (f"`{run.command}`", test, reason_of_failure(test) or "not explained") for run in runs for test in run.failed
     ]
