@@ -22,7 +22,7 @@ from controlplane.local.containerd_image import PAUSE, find_busybox, write_archi
 from controlplane.local.hosts import Hosts
 from controlplane.local.procfs import stat_of
 
-__all__ = ["CUT_OFF", "KILL", "RECONNECT", "RESTART", "KubeletMachine", "missing", "remove_cgroup"]
+__all__ = ["CUT_OFF", "KILL", "RECONNECT", "RESTART", "TEST_SETTINGS", "KubeletMachine", "missing", "remove_cgroup"]
 
 _PATH: Final = (
     f"{os.environ.get('QD_STOCK_BIN', '/usr/local/bin')}:{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -34,6 +34,15 @@ _REPLACED: Final = ("/etc", "/opt", "/run", "/usr", "/var")
 _KUBELET_GROUP: Final = 4242
 #: A generous limit for each step, because the host may be busy.
 _STEP_S: Final = 360.0
+#: The settings that a kubelet needs on a test machine.
+TEST_SETTINGS: Final = {
+    "cgroupDriver": "cgroupfs",
+    "failCgroupV1": False,
+    "failSwapOn": False,
+    # The disk belongs to the host, and may be nearly full.
+    "evictionHard": {"memory.available": "1Mi"},
+    "imageGCHighThresholdPercent": 100,
+}
 
 #: Commands for :meth:`KubeletMachine.run`. Other programs of the machine keep their connections.
 KILL: Final = "kill -9 $(cat /run/kubelet.pid) && rm /run/kubelet.pid"
@@ -210,13 +219,8 @@ def _write_files(folder: Path, *, cgroup: str, bridge: bool) -> None:
     settings = {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
-        "cgroupDriver": "cgroupfs",
         "cgroupRoot": f"/{cgroup}",
-        "failCgroupV1": False,
-        "failSwapOn": False,
-        # The disk belongs to the host, and may be nearly full.
-        "evictionHard": {"memory.available": "1Mi"},
-        "imageGCHighThresholdPercent": 100,
+        **TEST_SETTINGS,
     }
     for path, text in {
         "bin/systemctl": _SYSTEMCTL,

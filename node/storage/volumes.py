@@ -97,7 +97,7 @@ _ENV_FILES_BYTES_MAX: Final = 1 << 20
 class _File:
     data: bytes
     mode: int
-    #: None: the agent's user.
+    #: Without an owner, the file belongs to the agent's user.
     owner: int | None = None
 
 

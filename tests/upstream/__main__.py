@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from chaos.cluster.machine_cluster import MachineCluster, check_possible, log_paths
+from chaos.cluster.machines import PATIENCE_S
 from chaos.judge.findings import Verdict
 from chaos.report import line
 from chaos.tracebacks import LogWatch, summary
@@ -27,7 +28,8 @@ from controlplane.local.kubeconfig import kubeconfig_of, save
 from tests.conformance.page import PAGE, page
 from tests.upstream.faults import FAULTS, FaultRecord, under_faults
 from tests.upstream.images import filled_registry
-from tests.upstream.machines import SPARED, run_isolated, running_cluster
+from tests.upstream.kubelets import KUBELET
+from tests.upstream.machines import NODES, SPARED, run_isolated, running_cluster
 from tests.upstream.results import RecordedRun, record_run
 from tests.upstream.selection import SETS, ginkgo_options, reason_of_failure
 from tests.upstream.suite import JUNIT, LOG, read_junit, run_suite
@@ -52,7 +54,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--tests", choices=SETS, help="the conformance tests (default), or the others that need no cloud")
     add("--focus", action="append", default=[], metavar="REGEX", help="run only the tests with a matching name")
     add("--failed-in", type=Path, metavar="FOLDER", help="run only the tests that failed in the run with these reports")
-    add("--runtime", choices=("process", "cri"), help="cri runs the pods on containerd (default: process)")
+    add("--runtime", choices=("process", "cri", KUBELET), help="cri is containerd; kubelet replaces our agents")
     add("--store", choices=("embedded", "etcd"), help="where the cluster keeps its state (default: embedded)")
     add("--faults", choices=FAULTS, help="kill leaders, or restart all replicas in turn; leaves out the serial tests")
     add("--images", metavar="REGISTRY", help="copy the real images from there, such as registry.k8s.io")
@@ -62,6 +64,8 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.faults == "kills" and arguments.store == "etcd":
         parser.error("on etcd, the replicas have no Raft leader to kill; use --faults restarts")
+    if arguments.faults and arguments.runtime == KUBELET:
+        parser.error("the cluster with kubelets has only one replica, so it cannot survive faults")
     try:
         for pattern in arguments.focus:
             re.compile(pattern)
@@ -80,18 +84,24 @@ def prepare(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"the suite needs more programs: apt install {' '.join(missing)}")
     if not arguments.images and not shutil.which("micromamba"):
         raise ConfigError("a stand-in needs conda-forge's CoreDNS: install micromamba, or set IMAGES=registry.k8s.io")
-    if arguments.runtime == "cri" and (why := containerd.missing()):
+    if arguments.runtime != "process" and (why := containerd.missing()):
         raise ConfigError(f"cannot run containerd: {why}")
-    current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd"), say)
+    current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd", *[KUBELET] * (arguments.runtime == KUBELET)), say)
     filled_registry(arguments.images, say)
 
 
 async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:
     """Return the number of selected tests. The suite repeats no broken request, so kills spare the replica it uses."""
-    host = cluster.machines.hosts.address(SPARED) if arguments.faults == "kills" else cluster.address
+    replica = SPARED if arguments.faults == "kills" else cluster.names[0] if arguments.runtime == KUBELET else None
+    host = cluster.machines.hosts.address(replica) if replica else cluster.address
     server = {"server": f"https://{host}:{cluster.spec.replicas[0].client.rpartition(':')[2]}"}
     kubeconfig = cluster.root / "kubeconfig"
     save(kubeconfig, kubeconfig_of("admin", cluster.pki.admin, {"e2e": server}, current="e2e"))
+    nodes = [f"node/{name}" for name in (cluster.names[1:] if arguments.runtime == KUBELET else NODES)]
+    kubectl = ("kubectl", f"--kubeconfig={kubeconfig}", f"--cache-dir={cluster.root / 'cache'}")
+    for zone, node in enumerate(nodes):  # tests of topology skip themselves without three zones
+        run_step(*kubectl, "wait", node, "--for=create", f"--timeout={PATIENCE_S:g}s")
+        run_step(*kubectl, "label", node, f"topology.kubernetes.io/zone=zone-{zone}")
     options = ginkgo_options(arguments.tests, arguments.focus, only_parallel=bool(arguments.faults))
     async with AsyncExitStack() as stack:
         if arguments.faults:

@@ -23,7 +23,7 @@ mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"
 mount --rbind /dev "$root/dev"
 mount -t tmpfs tmpfs "$root/dev/shm"
-rm -rf "$root"/etc/{cni,containerd,quarterdeck}  # the host's own settings, in the overlay
+rm -rf "$root"/etc/{cni,containerd,kubernetes,quarterdeck}  # the host's own settings, in the overlay
 cp --recursive --remove-destination "$folder/files/." "$root"
 while read -r programs; do mount --mkdir --bind -o ro "$programs" "$root$programs"; done <<<"$MACHINE_PROGRAMS"
 mount --mkdir --bind "${folder%/*}" "$root${folder%/*}"
@@ -39,8 +39,15 @@ cd "$root"
 pivot_root . mnt
 cd /
 umount --lazy /mnt
+# A kubelet sets these parameters, and no namespace has its own copy of them.
+[ ! -e /etc/kubernetes ] || for key in vm/{overcommit_memory,panic_on_oom} kernel/{panic{,_on_oops},keys/root_max{keys,bytes}}; do
+    cat "/proc/sys/$key" >"/run/${key##*/}"
+    mount --bind "/run/${key##*/}" "/proc/sys/$key"
+done
 mount --make-rshared /
 # The shell stays, and collects the processes whose parents have ended.
 exec unshare --cgroup bash -c '
     [ ! -e /etc/containerd/config.toml ] || containerd >/var/log/containerd.log 2>&1 &
+    [ ! -e /etc/kubernetes ] || until kubelet --config=/etc/kubernetes/kubelet.json --kubeconfig=/run/kubelet.conf \
+        --bootstrap-kubeconfig=/etc/kubernetes/bootstrap.conf; do sleep 1; done >/var/log/kubelet.log 2>&1 &
     "$@"; exit' init "$@"

@@ -45,7 +45,7 @@ class FaultRecord:
     findings: list[Finding] = field(default_factory=list)
 
     def __str__(self) -> str:
-        hits = ", ".join(f"{number} {what}" for what, number in self.hits.items())
+        hits = ", ".join(f"{number} {what}" for what, number in self.hits.items()) or "no fault"
         verdict = worst(one.verdict for one in self.findings).value
         return f"{hits}; no lost write, and linearizable: {verdict}" if self.findings else ""
 

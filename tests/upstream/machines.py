@@ -22,6 +22,7 @@ from chaos.cluster.machines import Machines
 from controlplane.base.errors import ConfigError
 from controlplane.local.hosts import OUTSIDE
 from tests.upstream.images import PAUSE, REGISTRY, serving
+from tests.upstream.kubelets import KUBELET, join_kubelet
 from tools.debian import add_files
 
 __all__ = ["NODES", "SPARED", "run_isolated", "running_cluster"]
@@ -110,7 +111,7 @@ def running_cluster(
         images: the data of the registry.
         logs: receives the logs of the machines at the end.
     """
-    cluster = MachineCluster(folder, len(NODES) + has_spared, store=store)
+    cluster = MachineCluster(folder, len(NODES) + (has_spared or runtime == KUBELET), store=store)
     cluster.machines = machines = _WholeMachines(cluster.machines.folder, cluster.machines.hosts, store)
     machines.shares_mounts = True
     cluster.build(disks_in_memory=False)
@@ -119,25 +120,38 @@ def running_cluster(
     for name in cluster.names:
         machines.run(name, "ip", "route", "add", "default", "via", gateway)
         add_files(machines.folder / f"{name}-system/files", _settings(name, gateway, runtime), {})
-    option, (first, *others) = f"--node-arg=--runtime={runtime}", NODES
     try:
         with serving(images, gateway, _REGISTRY_PORT):
             say(f"starting {', '.join(cluster.names)}")
-            machines.found(first, option)
-            for name in others:
-                machines.join(name, first, option)
-            if has_spared:
-                machines.type(
-                    SPARED, *machines.join_commands(first)[0], "--no-node", *["--non-voting"] * (store != "etcd")
-                )
-                machines.wait_said(SPARED, "runs")
-            machines.qd(first, "address", "api", cluster.address)
+            if runtime == KUBELET:
+                _start_with_kubelets(cluster)
+            else:
+                _start_with_agents(cluster, runtime)
             yield cluster
     finally:
         logs.mkdir()
         for pattern in ("*.out", "*.log", "*/log/*", "*-system/var/log/*.log"):
             for log in machines.folder.glob(pattern):
                 shutil.copyfile(log, logs / "-".join(log.relative_to(machines.folder).parts))
+
+
+def _start_with_agents(cluster: MachineCluster, runtime: str) -> None:
+    machines, option, (first, *others) = cluster.machines, f"--node-arg=--runtime={runtime}", NODES
+    machines.found(first, option)
+    for name in others:
+        machines.join(name, first, option)
+    if SPARED in cluster.names:
+        machines.type(SPARED, *machines.join_commands(first)[0], "--no-node", "--non-voting")
+        machines.wait_said(SPARED, "runs")
+    machines.qd(first, "address", "api", cluster.address)
+
+
+def _start_with_kubelets(cluster: MachineCluster) -> None:
+    """Start the only replica on the first machine, and kubelets on the others."""
+    first, *others = cluster.names
+    cluster.machines.found(first, "--no-node")
+    for name in others:
+        join_kubelet(cluster, name, first)
 
 
 def _settings(name: str, gateway: str, runtime: str) -> dict[str, str]:
@@ -151,6 +165,6 @@ def _settings(name: str, gateway: str, runtime: str) -> dict[str, str]:
             {"mirrors": {REGISTRY: {"endpoint": [mirror], "fallback": False}}}
         ),
     }
-    if runtime == "cri":
+    if runtime != "process":
         files["etc/containerd/config.toml"] = _CONTAINERD.format(pause=PAUSE, registry=REGISTRY, mirror=mirror)
     return files

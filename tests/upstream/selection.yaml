@@ -2,17 +2,21 @@
 
 # A test with any further label `Feature:` does not run.
 features:
+  - CBOR
   - ComprehensiveNamespaceDraining
   - EnvFiles
   - EphemeralStorage
   - Example
   - HostAccess
   - InPlacePodVerticalScaling
+  - LocalhostNodePorts
   - NetworkPolicy
   - NodeAuthorizer
   - PodLevelResources
   - PodPriority
+  - SchedulerAsyncPreemption
   - SupplementalGroupsPolicy
+  - UserNamespacesSupport
 
 left out:
   Tests that need a cloud, Windows, or a login to a node.:
@@ -21,6 +25,7 @@ left out:
     - gce-localssd
     - '[Ww]hen kubelet restarts'
     - should work after restarting (apiserver|kube-proxy)
+    - while kubelet is down
   Tests that need a CSI driver, or a server for NFS or iSCSI.:
     - '\[Driver: (csi-hostpath|iscsi|nfs3?)\]'
     - CSI Mock|MutableCSINodeAllocatableCount|Volume metrics
