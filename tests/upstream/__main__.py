@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import compileall
 import os
 import re
 import shutil
@@ -88,6 +89,8 @@ def prepare(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"cannot run containerd: {why}")
     current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd", *[KUBELET] * (arguments.runtime == KUBELET)), say)
     filled_registry(arguments.images, say)
+    for package in ("controlplane", "node"):  # the machines cannot write here, so each start would compile again
+        compileall.compile_dir(_ROOT / package, quiet=1)
 
 
 async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:

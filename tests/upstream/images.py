@@ -28,7 +28,15 @@ __all__ = ["PAUSE", "REGISTRY", "filled_registry", "serving"]
 
 REGISTRY: Final = "registry.k8s.io"
 PAUSE: Final = f"{REGISTRY}/pause:3.10.2"
-_PROGRAMS: Final = ("agnhost", "etcd", "nonewprivs", "regression-issue-74839", "sample-apiserver")
+_PROGRAMS: Final = (
+    "agnhost",
+    "consume-cpu",
+    "etcd",
+    "nonewprivs",
+    "regression-issue-74839",
+    "resource-consumer",
+    "sample-apiserver",
+)
 _PATH: Final = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _LEFT_OUT: Final = ("adduser", "debconf", "dpkg", "init-system-helpers", "perl-base", "python3", "awk")
 #: Debian's busybox lacks this command.
@@ -80,8 +88,8 @@ def _debian(root: Path, *packages: str) -> None:
     (root / "tmp").chmod(0o1777)
 
 
-def _tools(root: Path) -> None:
-    _debian(root, "bind9-dnsutils", "curl", "iproute2", "libc-bin", "socat", "util-linux")
+def _tools(root: Path, more: Sequence[str] = ()) -> None:
+    _debian(root, "bind9-dnsutils", "curl", "iproute2", "libc-bin", "socat", "util-linux", *more)
     accounts = account_files(root)
     accounts["etc/passwd"] += "user-defined-in-image:x:1000:1000::/home:/bin/sh\n"
     accounts["etc/group"] += "user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n"
@@ -111,6 +119,12 @@ def _agnhost(root: Path) -> None:
     files = ("-keyout", root / "localhost.key", "-out", root / "localhost.crt")
     run_step("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost", *files)
     (root / "localhost.key").chmod(0o644)
+
+
+def _consumer(root: Path) -> None:
+    _debian(root, "stress")
+    _program("resource-consumer", "consumer", root)
+    _program("consume-cpu", "consume-cpu/consume-cpu", root)
 
 
 def _served_image(root: Path) -> None:
@@ -149,12 +163,13 @@ _STAND_INS: Final[Mapping[str, tuple[Sequence[_Layer], Mapping[str, Any]]]] = {
     "agnhost": ((_tools, _agnhost, _served_image, _coredns), {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]}),
     "busybox": ((_debian,), {"Cmd": ["sh"]}),
     "etcd": ((partial(_program, "etcd", "usr/local/bin/etcd"),), {}),
-    "glibc-dns-testing": ((_tools,), {"Cmd": ["bash"]}),
+    "glibc-dns-testing": ((partial(_tools, more=["coreutils"]),), {"Cmd": ["bash"]}),
     "ipc-utils": ((_tools,), {"Cmd": ["sh"]}),
     "nginx": ((_nginx,), {"Cmd": ["nginx", "-g", "daemon off;"], "StopSignal": "SIGQUIT"}),
     "nonewprivs": ((partial(_program, "nonewprivs", "usr/local/bin/nnp", mode=0o6755),), {"Cmd": ["nnp"]}),
     "nonroot": ((_debian,), {"Cmd": ["sh"], "User": "1234"}),
     "pause": ((_pause,), _PAUSE_CONFIG),
+    "resource-consumer": ((_consumer,), {"Entrypoint": ["/consumer"]}),
     **{
         name: ((_agnhost, partial(_picture, name)), {"Entrypoint": ["/agnhost"], "Cmd": ["test-webserver"]})
         for name in ("kitten", "nautilus")

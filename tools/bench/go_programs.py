@@ -54,12 +54,14 @@ CONTROL_PLANE: Final = ("kube-apiserver", "kube-controller-manager", "kube-sched
 _KUBERNETES_MODULE: Final = "k8s.io/kubernetes"
 #: The packages of the programs that are not in the module's folder ``cmd``. Its go.mod chooses their versions.
 _KUBERNETES_PACKAGES: Final = {
+    "consume-cpu": f"{_KUBERNETES_MODULE}/test/images/resource-consumer/consume-cpu",
     "e2e.test": f"{_KUBERNETES_MODULE}/test/e2e",
     "etcd": _ETCD_MODULE,
     "ginkgo": "github.com/onsi/ginkgo/v2/ginkgo",
     "sample-apiserver": "k8s.io/sample-apiserver",
     **{
-        name: f"{_KUBERNETES_MODULE}/test/images/{name}" for name in ("agnhost", "nonewprivs", "regression-issue-74839")
+        name: f"{_KUBERNETES_MODULE}/test/images/{name}"
+        for name in ("agnhost", "nonewprivs", "regression-issue-74839", "resource-consumer")
     },
 }
 #: The programs are static, because some run in containers. The other settings shorten the build.

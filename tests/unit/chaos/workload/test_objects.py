@@ -179,3 +179,11 @@ async def test_the_history_has_the_objects_of_the_namespace_and_their_changes(tm
     assert getattr(objects.workload("shop/statefulset/db", began_ns), "autoscaler", None) == "cpu"
     assert objects.workload("shop/pod/chaos-pair", began_ns) is not None
     assert getattr(objects.budget("shop/all", began_ns), "rule", None) == "minAvailable: 100%"
+
+
+@pytest.mark.parametrize(("deleting", "second", "ended"), [(0, "running", 1), (1, "running", 0), (1, "terminated", 1)])
+def test_a_deleted_pod_ends_with_its_last_container(deleting, second, ended) -> None:
+    pod = Pod(status={"containerStatuses": [{"state": {"terminated": {}}}, {"state": {second: {}}}]})
+    if deleting:
+        pod.metadata.deletionTimestamp.seconds = 1
+    assert pod_facts(pod).ended == ended
