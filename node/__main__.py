@@ -160,6 +160,7 @@ async def _serve(config: AgentConfig) -> None:
     "--discover/--no-discover", default=True, show_default=True, help="Also use replicas that the --endpoints report."
 )
 @click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
+@click.option("--format-blank-devices", is_flag=True, help="Format the block device of a local volume if it is blank.")
 @click.option("--strict-pods", is_flag=True, help="Enforce a kubelet's rules for sysctls, limits and token files.")
 @click.option("--allowed-unsafe-sysctls", default="", metavar="NAME,...", help="Such as kernel.msgmax,net.core.*.")
 @click.option(
@@ -274,6 +275,7 @@ def main(
     discover: bool,
     start_alone: bool,
     private_metrics: bool,
+    format_blank_devices: bool,
     strict_pods: bool,
     allowed_unsafe_sysctls: str,
     shutdown_grace_s: float,
@@ -331,6 +333,7 @@ def main(
             start_alone=start_alone,
             private_metrics=private_metrics,
             strict_pods=strict_pods,
+            format_blank_devices=format_blank_devices,
             allowed_sysctls=tuple(allowed_unsafe_sysctls.replace(",", " ").split()),
             shutdown_grace_s=shutdown_grace_s,
             shutdown_periods=parse_periods(shutdown_grace_by_priority),

@@ -175,6 +175,7 @@ class Agent:
             images=self._images,
             in_memory=self._images or (config.mounts and can_mount_memory()),
             keeps_memory="memory" in config.reserved,
+            formats_devices=config.format_blank_devices,
             features=lambda: features_of(self.runtime),
             is_strict=config.strict_pods,
         )

@@ -20,6 +20,7 @@ from node.rules.reserves import RESERVED
 from node.runtime.base import ContainerRuntimeError, Runtime
 from node.runtime.cri.runtime import CriRuntime
 from node.runtime.process import ProcessRuntime
+from node.storage.device_volumes import release_devices
 
 __all__ = ["remove_pods"]
 
@@ -31,7 +32,7 @@ async def remove_pods(runtime: Runtime, layout: Layout) -> None:
 
     Raises:
         ConfigError: the container runtime does not answer.
-        ContainerRuntimeError: a pod cannot be removed.
+        ContainerRuntimeError, OSError: a pod cannot be removed.
     """
     try:
         try:
@@ -42,6 +43,7 @@ async def remove_pods(runtime: Runtime, layout: Layout) -> None:
         for uid in layout.pod_uids():
             for container in [one for one in runtime.list_containers() if one.pod_uid == uid]:
                 await runtime.stop_container(container.id, 0)
+            await release_devices(layout, uid)
             await runtime.remove_pod_sandbox(uid)
     finally:
         with keep_cancellation():
@@ -64,7 +66,7 @@ def main(state_dir: Path, runtime: str, cri_socket: str) -> None:
 
     try:
         asyncio.run(remove())
-    except (ConfigError, ContainerRuntimeError) as error:
+    except (ConfigError, ContainerRuntimeError, OSError) as error:
         raise click.ClickException(str(error)) from error
 
 

@@ -83,6 +83,7 @@ class AgentConfig:
         start_alone: after a reboot, start the stateless pods even if no majority answers; see ``node.alone``.
         strict_pods: apply the kubelet's rules for sysctls, limits and tokens that can break pods of earlier releases.
         allowed_sysctls: the unsafe sysctls that pods may set, as names or patterns with ``*``.
+        format_blank_devices: create a file system on the block device of a ``local`` volume if it is blank.
         shutdown_grace_s: the longest grace period of a pod when the agent stops its pods.
         shutdown_periods: grace periods by the lowest priority that they apply to. With them, pods end in the order of
             their priority; see ``node.rules.shutdown``.
@@ -145,6 +146,7 @@ class AgentConfig:
     reset_after_s: float = PULSE_DEAD_S
     strict_pods: bool = False
     allowed_sysctls: tuple[str, ...] = ()
+    format_blank_devices: bool = False
 
     @property
     def host_ip(self) -> str:

@@ -53,10 +53,6 @@ def unsupported_in_pod(spec: PodSpec) -> str:
     for index, volume in enumerate(spec.volumes):
         if field := _in_source(volume.volumeSource):
             return f"spec.volumes[{index}].{field}"
-    for group, containers in (("initContainers", spec.initContainers), ("containers", spec.containers)):
-        for index, container in enumerate(containers):
-            if container.volumeDevices:
-                return f"spec.{group}[{index}].volumeDevices"
     return "spec.resourceClaims" if spec.resourceClaims else ""
 
 
@@ -70,6 +66,8 @@ def unsupported_by_old_agents(spec: PodSpec) -> str:
     for container in (*spec.initContainers, *spec.containers):
         if container.restartPolicyRules:
             return "restartPolicyRules"
+        if container.volumeDevices:
+            return "volumeDevices"
         for variable in container.env:
             if variable.valueFrom.HasField("fileKeyRef") and not variable.valueFrom.fileKeyRef.optional:
                 return "fileKeyRef"
@@ -77,8 +75,6 @@ def unsupported_by_old_agents(spec: PodSpec) -> str:
 
 
 def _in_source(source: VolumeSource) -> str:
-    if source.ephemeral.volumeClaimTemplate.spec.volumeMode == "Block":
-        return "ephemeral.volumeClaimTemplate.spec.volumeMode (Block)"
     if source.HasField("csi"):
         return f"csi (driver {source.csi.driver})"
     return next((field.name for field, _ in source.ListFields() if field.name not in _VOLUME_SOURCES), "")
@@ -88,7 +84,7 @@ def unsupported_in_volume(volume: PersistentVolume) -> str:
     """Check a PersistentVolume. Agents mount host paths, local volumes, NFS, and the volumes of our provisioner."""
     source = volume.spec.persistentVolumeSource
     where = f'of PersistentVolume "{volume.metadata.name}"'
-    if volume.spec.volumeMode == "Block":
+    if volume.spec.volumeMode == "Block" and not source.HasField("local"):
         return f"spec.volumeMode (Block) {where}"
     if source.HasField("csi") and source.csi.driver != LOCAL_PROVISIONER:
         return f"spec.csi (driver {source.csi.driver}) {where}"
@@ -103,7 +99,7 @@ def unsupported_in_claim(claim: PersistentVolumeClaim, storage_class: StorageCla
     provisioners, such as ``rancher.io/local-path``, may create directories. Their volumes are checked when they exist.
     """
     where = f'of PersistentVolumeClaim "{claim.metadata.name}"'
-    if claim.spec.volumeMode == "Block":
+    if claim.spec.volumeMode == "Block" and storage_class is not None and storage_class.provisioner != BY_HAND:
         return f"spec.volumeMode (Block) {where}"
     if storage_class is None or (provisioner := storage_class.provisioner) in (LOCAL_PROVISIONER, BY_HAND):
         return ""

@@ -61,6 +61,7 @@ class ContainerConfigs:
         keeps_memory: bool = False,
         features: Callable[[], RuntimeFeatures] = RuntimeFeatures,
         is_strict: bool = False,
+        formats_devices: bool = False,
     ) -> None:
         """
         Args:
@@ -72,6 +73,7 @@ class ContainerConfigs:
             keeps_memory: such volumes must leave memory for the machine.
             features: returns the features of the runtime.
             is_strict: ``--strict-pods``.
+            formats_devices: ``--format-blank-devices``.
         """
         self._is_strict = is_strict
         self._features = features
@@ -81,7 +83,9 @@ class ContainerConfigs:
         self._names = names
         self._layout = layout
         self._sources = sources
-        self._volumes = PodVolumes(layout, sources, clock, in_memory=in_memory, keeps_memory=keeps_memory)
+        self._volumes = PodVolumes(
+            layout, sources, clock, in_memory=in_memory, keeps_memory=keeps_memory, formats_devices=formats_devices
+        )
         self._images = images
         self._in_memory = in_memory
         self._node_name = node_name
@@ -114,6 +118,9 @@ class ContainerConfigs:
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
         except OSError as error:
             raise CreateError("CreateContainerError", f"volumes: {error}") from error
+        if not self._images and any(one.is_device and one.read_only for one in mounts):
+            # A read-only mount does not prevent writes to a device.
+            raise VolumeError("a readOnly claim in volumeDevices needs an agent with --runtime cri")
         if not self._has_recursive_mounts(pod):
             mounts = [replace(one, recursive=False) for one in mounts]
         argv = tuple(expand(part, env) for part in (*container.command, *container.args))

@@ -30,6 +30,7 @@ from node.rules.resize import find_shortage
 from node.rules.shutdown import shutdown_order
 from node.rules.static_pods import StaticPods, is_static
 from node.runtime.base import ContainerRuntimeError, ContainerState
+from node.storage.device_volumes import release_devices
 from node.storage.memory_volumes import release_memory
 from node.storage.nfs_volumes import release_nfs
 from node.storage.volumes import oversized
@@ -463,6 +464,7 @@ class NodePods:
             for info in runtime.list_containers():
                 if info.pod_uid == uid and info.state is not ContainerState.EXITED:
                     await runtime.stop_container(info.id, 0)
+            await release_devices(self._layout, uid)  # first, because after a crash only the pod's directory names it
             await runtime.remove_pod_sandbox(uid)
             release_nfs(self._layout, uid)
         except (ContainerRuntimeError, OSError) as error:

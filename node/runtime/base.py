@@ -124,6 +124,7 @@ class Mount:
             files that belong to the agent.
         image: the image of an image volume. Then the runtime provides the files, and ``source`` does not exist.
         recursive: whether ``read_only`` also applies to the mounts inside the volume.
+        is_device: whether ``source`` is the block device of an entry of ``volumeDevices``.
     """
 
     path: str
@@ -133,6 +134,7 @@ class Mount:
     relabel: bool = False
     image: ImageVolumeSource | None = None
     recursive: bool = False
+    is_device: bool = False
 
 
 @dataclass(frozen=True, slots=True)

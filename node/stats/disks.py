@@ -25,7 +25,7 @@ from node.kubelet.consumption import StateDisk, layers_of
 from node.layout import Layout
 from node.runtime.base import ContainerInfo
 from node.stats.containers import RunningPod
-from node.storage.nfs_volumes import is_nfs_mount_point
+from node.storage.mount_points import RAW_DEVICES, is_mount_point
 from node.storage.slow_calls import in_own_thread
 
 __all__ = ["NODE", "DiskMeter", "DiskUsage", "Place", "shared_volumes_of"]
@@ -158,7 +158,7 @@ class DiskMeter:
                 targets[place] = os.readlink(self._layout.volume(place[0], place[2]))
             except OSError:
                 continue  # the volume is not set up yet, or its pod is being removed
-        return targets
+        return {place: path for place, path in targets.items() if not RAW_DEVICES.contains(self._layout, Path(path))}
 
     def _usage_of(self, volume: _Volume) -> DiskUsage | None:
         if volume.space is None or (_runs(volume.asking) and self._clock.monotonic() >= volume.asked_s + _SILENT_S):
@@ -174,7 +174,7 @@ class DiskMeter:
             log.debug("event=volume_not_measured path=%s why=%s", path, error)
             volume.space = None
             return
-        if not space.is_own and is_nfs_mount_point(self._layout, Path(path)):
+        if not space.is_own and is_mount_point(self._layout, Path(path)):
             volume.space = None  # after a reboot, only the empty mount point is left
             return
         volume.space = space

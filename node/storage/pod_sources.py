@@ -29,6 +29,7 @@ from controlplane.pb.k8s.core_v1_pb2 import (
 )
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from node.rules.environment import ContainerConfigError
+from node.storage.device_volumes import FileSystem
 from node.storage.nfs_volumes import NfsExport
 
 __all__ = [
@@ -57,7 +58,9 @@ class NotNowError(ContainerConfigError):
 @dataclass(frozen=True, slots=True)
 class BoundVolume:
     """A persistent volume that a claim is bound to. ``handle`` is the name of a directory that an agent created.
-    ``path`` is a path of the host. ``unsupported`` is the field that prevents agents from mounting the volume."""
+    ``path`` is a path of the host. ``unsupported`` is the field that prevents agents from mounting the volume.
+    ``file_system`` applies if the path of a ``local`` volume is a block device, unless ``is_block`` asks for the device
+    itself."""
 
     name: str
     handle: str = ""
@@ -66,6 +69,8 @@ class BoundVolume:
     is_host_path: bool = False
     unsupported: str = ""
     nfs: NfsExport | None = None
+    file_system: FileSystem | None = None
+    is_block: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,12 +179,17 @@ class ApiSources:
         if unsupported := unsupported_in_volume(volume):
             return BoundVolume(name, unsupported=unsupported)
         source = volume.spec.persistentVolumeSource
+        options = tuple(volume.spec.mountOptions)
         if source.HasField("nfs"):
-            options = tuple(volume.spec.mountOptions)
             return BoundVolume(name, nfs=NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly, options))
         if source.HasField("hostPath"):
             return BoundVolume(name, path=source.hostPath.path, type=source.hostPath.type, is_host_path=True)
-        return BoundVolume(name, handle=source.csi.volumeHandle, path=source.local.path)
+        if source.HasField("local"):
+            if set(volume.spec.accessModes) == {"ReadOnlyMany"}:  # other machines may have mounted the same disk
+                options += ("ro",)
+            file_system, is_block = FileSystem(source.local.fsType, options), volume.spec.volumeMode == "Block"
+            return BoundVolume(name, path=source.local.path, file_system=file_system, is_block=is_block)
+        return BoundVolume(name, handle=source.csi.volumeHandle)
 
     async def runtime_handler(self, pod: Pod, name: str) -> str | None:
         found = await self._read("runtimeclasses", pod, name)

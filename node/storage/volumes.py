@@ -58,7 +58,9 @@ from node.rules.environment import (
 from node.rules.restart import ephemeral_containers
 from node.runtime.base import Mount
 from node.runtime.helper.linux import at, open_beneath
+from node.storage.device_volumes import DEVICE_FILE, map_device, mount_device
 from node.storage.memory_volumes import is_in_memory, make_in_memory
+from node.storage.mount_points import RAW_DEVICES, is_mount_point
 from node.storage.nfs_volumes import NfsExport, is_nfs_mount_point, mount_nfs
 from node.storage.persistent_volumes import give_to_group
 from node.storage.pod_sources import BoundVolume, NotNowError, PodSources
@@ -111,11 +113,19 @@ class _MissingError(ContainerConfigError):
 
 class PodVolumes:
     """Creates the volumes of this node's pods. ``in_memory``: volumes with the medium ``Memory`` are in memory.
-    Otherwise they are on the disk."""
+    Otherwise they are on the disk. ``formats_devices``: ``--format-blank-devices``."""
 
     def __init__(
-        self, layout: Layout, sources: PodSources, clock: Clock, *, in_memory: bool = False, keeps_memory: bool = False
+        self,
+        layout: Layout,
+        sources: PodSources,
+        clock: Clock,
+        *,
+        in_memory: bool = False,
+        keeps_memory: bool = False,
+        formats_devices: bool = False,
     ) -> None:
+        self._formats_devices = formats_devices
         self._keeps_memory = keeps_memory
         self._in_memory = in_memory
         #: Each refresh names all claims again, and a note costs a listing of all volumes.
@@ -182,7 +192,7 @@ class PodVolumes:
             export = NfsExport(source.nfs.server, source.nfs.path, source.nfs.readOnly)
             _put_link(directory, await mount_nfs(self._layout, pod.metadata.uid, volume.name, export))
         elif claim := claim_name(pod, volume):
-            await self._bring(pod, claim, directory)
+            await self._bring(pod, claim, directory, read_only=source.persistentVolumeClaim.readOnly)
         elif _is_made_of_objects(volume):
             directory.mkdir(parents=True, exist_ok=True)
             written = (directory / _DATA).is_symlink()
@@ -199,7 +209,7 @@ class PodVolumes:
             kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath, nfs and image volumes, and claims"
             raise ContainerConfigError(f"this node supports only {kinds}")
 
-    async def _bring(self, pod: Pod, claim: str, link: Path) -> None:
+    async def _bring(self, pod: Pod, claim: str, link: Path, *, read_only: bool) -> None:
         """Create a link to the volume that a claim is bound to. If the link exists, the control plane is not needed, so
         the pod can start again during an outage."""
         if await in_own_thread(lambda: _leads_to_volume(self._layout, link)):
@@ -207,11 +217,25 @@ class PodVolumes:
         found = await self._sources.volume(pod, claim)
         if found is None:
             raise ContainerConfigError(f'persistentvolumeclaim "{claim}" not found or not bound')
+        if found.unsupported:
+            why = f"this node's agent does not support {found.unsupported}; the pod needs a kubelet"
+            raise ContainerConfigError(why)
+        for container in _containers(pod):
+            _check_mode(container, link.name, is_block=found.is_block)
+        uid, path, gid = pod.metadata.uid, Path(found.path), _group_of(pod)
         if found.nfs is not None:  # as in Kubernetes, fsGroup does not apply
-            _put_link(link, await mount_nfs(self._layout, pod.metadata.uid, link.name, found.nfs))
+            _put_link(link, await mount_nfs(self._layout, uid, link.name, found.nfs))
             return
-        place = await in_own_thread(lambda: _place_of(self._layout, found))
-        gid = _group_of(pod)
+        if found.is_block:
+            _put_link(link, map_device(self._layout, uid, link.name, path, gid))
+            return
+        if found.file_system is not None and path.is_absolute() and await in_own_thread(path.is_block_device):
+            is_writable = not (read_only or found.file_system.is_read_only)
+            may_format = self._formats_devices and is_writable
+            place = await mount_device(self._layout, uid, link.name, path, found.file_system, may_format=may_format)
+            gid = gid if is_writable else None
+        else:
+            place = await in_own_thread(lambda: _place_of(self._layout, found))
         if gid is not None and not found.is_host_path:
             always = pod.spec.securityContext.fsGroupChangePolicy == "Always"
             await asyncio.to_thread(give_to_group, place, gid, always=always)
@@ -425,7 +449,16 @@ def _containers(pod: Pod) -> list[Container]:
 
 
 def _mounted(pod: Pod) -> set[str]:
-    return {mount.name for one in _containers(pod) for mount in one.volumeMounts}
+    devices = {device.name for one in _containers(pod) for device in one.volumeDevices}
+    return devices | {mount.name for one in _containers(pod) for mount in one.volumeMounts}
+
+
+def _check_mode(container: Container, name: str, *, is_block: bool) -> None:
+    """Raise VolumeError if a container uses a device as a directory, or the reverse. Kubernetes uses the same text."""
+    if is_block and any(one.name == name for one in container.volumeMounts):
+        raise VolumeError(f"volume {name} has volumeMode Block, but is specified in volumeMounts")
+    if not is_block and any(one.name == name for one in container.volumeDevices):
+        raise VolumeError(f"volume {name} has volumeMode Filesystem, but is specified in volumeDevices")
 
 
 def _credential(pod: Pod, data: bytes, mode: int, *, is_strict: bool) -> _File:
@@ -533,7 +566,7 @@ def _link(place: Path, target: str) -> None:
 
 def _leads_to_volume(layout: Layout, link: Path) -> bool:
     """Return whether the link to a claim's volume exists. Raises ContainerConfigError: the volume no longer exists."""
-    if link.is_symlink() and is_nfs_mount_point(layout, link.readlink()):
+    if link.is_symlink() and is_mount_point(layout, link.readlink()):
         return is_mounted(link.readlink())  # after a reboot, only the empty mount point is left
     if link.is_symlink() and not link.exists():
         raise ContainerConfigError(f"{link.readlink()} no longer exists on this node")
@@ -542,8 +575,6 @@ def _leads_to_volume(layout: Layout, link: Path) -> bool:
 
 def _place_of(layout: Layout, found: BoundVolume) -> Path:
     """Return the directory of a persistent volume on this node. Raises ContainerConfigError: there is none."""
-    if found.unsupported:
-        raise ContainerConfigError(f"this node's agent does not support {found.unsupported}; the pod needs a kubelet")
     if not found.handle and not found.path.startswith("/"):
         raise ContainerConfigError(f'volume "{found.name}": this kind of volume is not supported')
     try:
@@ -617,6 +648,7 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
             raise ContainerConfigError(f"volumeMount {mount.name!r}: the pod has no such volume")
         volume, inside = volumes[mount.name], ""
         source = _directory(layout, pod, volume)
+        _check_mode(container, mount.name, is_block=RAW_DEVICES.contains(layout, source))
         if PurePosixPath(sub_path := mount.subPath or _expanded(mount.subPathExpr, env)).parts:  # "." has no parts
             inside = _inside(sub_path, "subPath")
             if not volume.volumeSource.HasField("image"):
@@ -629,6 +661,14 @@ def mounts_of(layout: Layout, pod: Pod, container: Container, env: Mapping[str, 
         else:
             recursive = mount.readOnly and mount.recursiveReadOnly in ("Enabled", "IfPossible")
             mounts.append(Mount(path, source, inside, read_only, relabel, recursive=recursive))
+    for device in container.volumeDevices:
+        if device.name not in volumes:
+            raise ContainerConfigError(f"volumeDevice {device.name!r}: the pod has no such volume")
+        source = _directory(layout, pod, volumes[device.name])
+        _check_mode(container, device.name, is_block=RAW_DEVICES.contains(layout, source))
+        path = "/" + _inside(device.devicePath, "devicePath")
+        read_only = volumes[device.name].volumeSource.persistentVolumeClaim.readOnly
+        mounts.append(Mount(path, source / DEVICE_FILE, read_only=read_only, is_device=True))
     return mounts
 
 

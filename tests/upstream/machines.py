@@ -136,10 +136,11 @@ def running_cluster(
 
 
 def _start_with_agents(cluster: MachineCluster, runtime: str) -> None:
-    machines, option, (first, *others) = cluster.machines, f"--node-arg=--runtime={runtime}", NODES
-    machines.found(first, option)
+    machines, (first, *others) = cluster.machines, NODES
+    options = (f"--node-arg=--runtime={runtime}", "--node-arg=--format-blank-devices")
+    machines.found(first, *options)
     for name in others:
-        machines.join(name, first, option)
+        machines.join(name, first, *options)
     if SPARED in cluster.names:
         machines.type(SPARED, *machines.join_commands(first)[0], "--no-node", "--non-voting")
         machines.wait_said(SPARED, "runs")

@@ -147,7 +147,12 @@ def container_config(
         envs=[
             cri.KeyValue(key=name, value=value.encode(errors="surrogateescape")) for name, value in config.env.items()
         ],
-        mounts=[_mount(one, propagation.get(one.path, cri.PROPAGATION_PRIVATE)) for one in config.mounts],
+        mounts=[
+            _mount(one, propagation.get(one.path, cri.PROPAGATION_PRIVATE))
+            for one in config.mounts
+            if not one.is_device
+        ],
+        devices=[_device(one) for one in config.mounts if one.is_device],
         labels=labels,
         annotations=annotations,
         log_path=log_path,
@@ -159,6 +164,11 @@ def container_config(
             security_context=_security(pod, container, image, seccomp_dir),
         ),
     )
+
+
+def _device(mount: Mount) -> cri.Device:
+    permissions = "r" if mount.read_only else "mrw"
+    return cri.Device(container_path=mount.path, host_path=str(mount.source), permissions=permissions)
 
 
 def _mount(mount: Mount, propagation: cri.MountPropagation.ValueType) -> cri.Mount:

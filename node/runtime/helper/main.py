@@ -132,7 +132,8 @@ def _enter_root(spec: StartSpec, agent: AgentSocket, shared_memory: int) -> None
         mount_kernel_files(root, spec, name, shared_memory)
     of_node = of_pod.rsplit("/", 3)[0] + "/"
     for place, source, mode, volume in sorted(volumes, key=lambda one: one[0].count("/")):
-        no_devices = spec.image and "privileged" not in spec.flags and volume.startswith(of_node)
+        is_device = stat.S_ISBLK(os.stat(volume).st_mode)  # not of a subPath, which a container could have created
+        no_devices = spec.image and "privileged" not in spec.flags and volume.startswith(of_node) and not is_device
         own = volume.startswith(of_pod)
         root.add(place, source, read_only=bool(mode), own=own, flags=linux.NODEV if no_devices else 0)
         if mode == RECURSIVE and not own:  # the host mounts nothing inside the pod's own volumes

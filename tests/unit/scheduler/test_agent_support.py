@@ -34,11 +34,7 @@ def with_csi(name):
     ("spec", "field"),
     [
         ({"volumes": [{"volumeSource": {"emptyDir": {}}}, CSI]}, "spec.volumes[1].csi (driver d.example.com)"),
-        (
-            {"volumes": [{"volumeSource": BLOCK}]},
-            "spec.volumes[0].ephemeral.volumeClaimTemplate.spec.volumeMode (Block)",
-        ),
-        ({"initContainers": [{"volumeDevices": [{}]}]}, "spec.initContainers[0].volumeDevices"),
+        ({"volumes": [{"volumeSource": BLOCK}], "initContainers": [{"volumeDevices": [{}]}]}, ""),
         ({"containers": [{}, {"restartPolicyRules": [{}]}]}, ""),
         ({"containers": [{"env": [{"valueFrom": {"fileKeyRef": {}}}]}]}, ""),
         ({"resourceClaims": [{"name": "gpu"}]}, "spec.resourceClaims"),
@@ -54,13 +50,14 @@ def test_the_unsupported_field_of_a_pod_is_named(spec, field):
         ({"iscsi": {}}, "Filesystem", "spec.iscsi"),
         ({"nfs": {}}, "Filesystem", ""),
         ({"csi": {"driver": "d"}}, "Filesystem", "spec.csi (driver d)"),
-        ({"local": {}}, "Block", "spec.volumeMode (Block)"),
+        ({"hostPath": {}}, "Block", "spec.volumeMode (Block)"),
+        ({"local": {}}, "Block", ""),
         ({"local": {}}, "Filesystem", ""),
         ({"hostPath": {}}, "Filesystem", ""),
         ({"csi": {"driver": "local.quarterdeck.dev"}}, "Filesystem", ""),
     ],
 )
-def test_agents_mount_only_directories(source, mode, field):
+def test_the_unsupported_field_of_a_volume_is_named(source, mode, field):
     volume = PersistentVolume(metadata={"name": "pv"}, spec={"persistentVolumeSource": source, "volumeMode": mode})
     assert unsupported_in_volume(volume) == (field and f'{field} of PersistentVolume "pv"')
 

@@ -13,6 +13,7 @@ from controlplane.client.interface import ApiError, NotFoundError, UnavailableEr
 from controlplane.kube.volumes import LOCAL_PROVISIONER
 from controlplane.pb.k8s.core_v1_pb2 import ServiceAccountTokenProjection
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from node.storage.device_volumes import FileSystem
 from node.storage.nfs_volumes import NfsExport
 from node.storage.pod_sources import ApiSources, BoundVolume, NotNowError, SharedSources
 from tests.unit.node.support import make_pod
@@ -113,7 +114,7 @@ async def test_a_replica_that_is_behind_is_no_proof_that_there_is_nothing() -> N
         ({"csi": {"driver": LOCAL_PROVISIONER, "volumeHandle": "pvc-1"}}, BoundVolume("pv", handle="pvc-1")),
         ({"iscsi": {"lun": 1}}, BoundVolume("pv", unsupported='spec.iscsi of PersistentVolume "pv"')),
         ({"nfs": {"server": "a", "path": "/srv"}}, BoundVolume("pv", nfs=NfsExport("a", "/srv"))),
-        ({"local": {"path": "/disk"}}, BoundVolume("pv", path="/disk")),
+        ({"local": {"path": "/disk"}}, BoundVolume("pv", path="/disk", file_system=FileSystem())),
         ({"hostPath": {"path": "/srv", "type": ""}}, BoundVolume("pv", path="/srv", is_host_path=True)),
     ],
 )

@@ -46,6 +46,13 @@ def test_command_replaces_the_entrypoint_and_args_what_follows() -> None:
     assert (translated(pod).command, translated(pod).args) == ([], ["--slow"])
 
 
+@pytest.mark.parametrize(("read_only", "permissions"), [(False, "mrw"), (True, "r")])
+def test_a_block_volume_is_a_device_and_not_a_mount(read_only: bool, permissions: str) -> None:
+    config = translated(make_pod("a"), mounts=[Mount("/dev/v", Path("/own"), read_only=read_only, is_device=True)])
+    assert list(config.devices) == [cri.Device(container_path="/dev/v", host_path="/own", permissions=permissions)]
+    assert not config.mounts
+
+
 def test_volumes_are_mounted_with_their_mode_and_propagation() -> None:
     pod = make_pod("a")
     pod.spec.containers[0].volumeMounts.add(name="data", mountPath="/data", mountPropagation="HostToContainer")
