@@ -242,6 +242,7 @@ def _parsed(manifest: Manifest) -> Pod:
     pod = Pod()
     MessageReader(unknown=[]).read(manifest | {"spec": spec}, pod)  # the API has validated the Deployment
     of_host = {one["name"] for one in manifest["spec"].get("volumes", ()) if one.get("hostPath")}
+    del pod.spec.containers[0].volumeDevices[:]
     mounts = pod.spec.containers[0].volumeMounts
     for mount in [one for one in mounts if one.name in of_host and os.path.exists(one.mountPath)]:
         mounts.remove(mount)
