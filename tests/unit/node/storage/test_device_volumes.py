@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import SystemClock
-from controlplane.base.directories import remove_tree, unmount_below
+from controlplane.base.directories import mounted_devices, remove_tree, unmount_below
 from controlplane.machine.uninstall import delete_data
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.kubelet.container_config import ContainerConfigs
@@ -84,7 +84,7 @@ async def test_pods_share_a_device_until_the_last_one_is_removed(disk: Disk) -> 
     assert (second.source / "file").stat().st_gid == 1234
     assert os.statvfs(second.source).f_flag & (flags := os.ST_NOEXEC | os.ST_NODEV | os.ST_NOSUID) == flags
     await release_devices(disk.layout, "b")
-    assert str(disk.layout.root) not in Path("/proc/self/mountinfo").read_text()
+    assert not any(place.startswith(str(disk.layout.root)) for place in mounted_devices())
 
 
 @pytest.mark.parametrize("interrupt", [unmount_below, delete_data], ids=["reboot", "uninstall"])
