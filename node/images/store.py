@@ -221,7 +221,9 @@ class ImageStore:
                 image = await self._registry.ensure(name, full, uid, config)
             if image is None:
                 policy = policy_of(name, config.container.imagePullPolicy) if config is not None else ""
-                raise ImageError("ErrImageNeverPull", self._why_not_there(name, full, policy))
+                # For a kubelet, `localhost` is a registry that does not answer.
+                reason = "ErrImagePull" if policy != "Never" and full.startswith("localhost/") else "ErrImageNeverPull"
+                raise ImageError(reason, self._why_not_there(name, full, policy))
         return image
 
     async def _from_archive(self, name: str, full: str) -> Image | None:

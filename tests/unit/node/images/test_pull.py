@@ -871,3 +871,8 @@ async def test_images_are_listed_pulled_and_removed_by_name(node: Node, registry
     await node.store.remove(second, {})
     assert not image.root.exists()
     assert os.listdir(node.folder / "pulled/blobs/sha256") == []
+
+
+async def test_a_missing_image_of_localhost_is_a_failed_pull_unless_the_policy_is_never(node: Node) -> None:
+    assert (await refused(node, "localhost/app:1"))[0] == "ErrImagePull"
+    assert (await refused(node, "localhost/app:1", "Never"))[0] == "ErrImageNeverPull"
