@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.upstream.results import RecordedRun, read_runs, record_run
-from tests.upstream.selection import KNOWN_FAILURES, ginkgo_options
+from tests.upstream.selection import HOST_LIMITS, KNOWN_FAILURES, ginkgo_options, limit_of_host
 from tests.upstream.suite import SuiteProgress, SuiteResult, read_junit
 
 RUN = RecordedRun("make e2e", "abc", selected=101, passed=99, skipped=1, failed=["known"], faults="", problems=[])
@@ -40,6 +40,20 @@ def test_only_a_complete_run_with_few_known_failures_passes(monkeypatch, change)
     monkeypatch.setitem(KNOWN_FAILURES, "a reason", ["^known"])
     assert RUN.has_passed
     assert not replace(RUN, **change).has_passed
+
+
+@pytest.mark.parametrize(
+    ("command", "test", "message", "reason"),
+    [
+        ("false", "a", "no links", "limit"),
+        ("true", "a", "no links", None),
+        ("false", "a", "timeout", None),
+        ("false", "a [Conformance]", "no links", None),
+    ],
+)
+def test_the_host_is_blamed_only_for_a_limit_that_it_has(monkeypatch, command, test, message, reason):
+    monkeypatch.setitem(HOST_LIMITS, "limit", {"command": command, "message": "no links"})
+    assert limit_of_host(test, message) == reason
 
 
 def test_no_conformance_test_is_left_out():

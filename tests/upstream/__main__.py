@@ -32,7 +32,7 @@ from tests.upstream.images import filled_registry
 from tests.upstream.kubelets import KUBELET
 from tests.upstream.machines import NODES, SPARED, run_isolated, running_cluster
 from tests.upstream.results import RecordedRun, record_run
-from tests.upstream.selection import SETS, ginkgo_options, reason_of_failure
+from tests.upstream.selection import SETS, ginkgo_options, limit_of_host
 from tests.upstream.suite import JUNIT, LOG, read_junit, run_suite
 from tools.bench.go_programs import KUBERNETES, current_kubernetes
 from tools.debian import BuildError, run_step
@@ -146,9 +146,10 @@ def run_inside(arguments: argparse.Namespace) -> int:
     problems += [f"{one.verdict.value}: {one.rule}" for one in faults.findings if one.verdict is not Verdict.PASS]
     if arguments.faults and not arguments.focus and max(faults.hits.values(), default=0) < _FAULTS_MIN:
         problems.append(f"the tests ended before {_FAULTS_MIN} {arguments.faults}; run them with fewer JOBS")
+    not_judged = {test: why for test, text in sorted(result.failed.items()) if (why := limit_of_host(test, text))}
     run = RecordedRun(
         command, commit + "-dirty" * bool(is_changed), selected, len(result.passed), len(result.skipped),
-        sorted(result.failed), str(faults), problems,
+        sorted(result.failed), str(faults), problems, not_judged,
     )  # fmt: skip
     report(run, reports)
     if not arguments.focus and not run.not_run:
@@ -159,7 +160,7 @@ def run_inside(arguments: argparse.Namespace) -> int:
 
 def report(run: RecordedRun, reports: Path) -> None:
     for test in run.failed:
-        say(f"FAILED {test}" + (f"\n  known: {why}" if (why := reason_of_failure(test)) else ""))
+        say(f"FAILED {test}" + (f"\n  known: {why}" if (why := run.reason(test)) else ""))
     for text in filter(None, [*run.problems, run.faults]):
         say(text)
     say(f"{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped themselves, {run.not_run} did not run")

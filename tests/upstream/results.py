@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -14,13 +15,14 @@ from tests.upstream.selection import FEATURES, LEFT_OUT, reason_of_failure
 __all__ = ["RecordedRun", "read_runs", "record_run", "result_tables"]
 
 RESULTS: Final = Path(__file__).with_name("results.json")
-#: This share of the tests that ran must pass, even if every failure has a reason.
+#: This share of the judged tests must pass, even if every failure has a reason.
 _PASSED_MIN: Final = 0.97
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedRun:
-    """``skipped`` counts the tests that skipped themselves. ``problems`` are failures outside the tests."""
+    """``skipped`` counts the tests that skipped themselves. ``problems`` are failures outside the tests.
+    ``not_judged`` maps those of the failed tests that this host cannot pass to the reason."""
 
     command: str
     commit: str
@@ -30,6 +32,7 @@ class RecordedRun:
     failed: list[str]
     faults: str
     problems: list[str]
+    not_judged: dict[str, str] = field(default_factory=dict)
 
     @property
     def not_run(self) -> int:
@@ -37,8 +40,12 @@ class RecordedRun:
 
     @property
     def has_passed(self) -> bool:
-        is_enough = self.passed >= max(_PASSED_MIN * (self.passed + len(self.failed)), 1)
-        return is_enough and not self.not_run and not self.problems and all(map(reason_of_failure, self.failed))
+        ours = [test for test in self.failed if test not in self.not_judged]
+        is_enough = self.passed >= max(_PASSED_MIN * (self.passed + len(ours)), 1)
+        return is_enough and not self.not_run and not self.problems and all(map(reason_of_failure, ours))
+
+    def reason(self, test: str) -> str | None:
+        return self.not_judged.get(test) or reason_of_failure(test)
 
 
 def read_runs(path: Path = RESULTS) -> list[RecordedRun]:
@@ -53,21 +60,27 @@ def record_run(run: RecordedRun, path: Path = RESULTS) -> None:
 
 def _row(run: RecordedRun) -> tuple[str, ...]:
     meanwhile = "; ".join(filter(None, [run.faults, *run.problems]))
-    passed = f"{run.passed} of {run.selected - run.skipped}" + f"; {run.skipped} more skipped themselves" * bool(
-        run.skipped
-    )
-    return f"`{run.command}`", run.commit, passed, meanwhile
+    counts = [f"{run.passed} of {run.selected - run.skipped}"]
+    if run.not_judged:
+        counts.append(f"{len(run.not_judged)} failed because of the host")
+    if run.skipped:
+        counts.append(f"{run.skipped} more skipped themselves")
+    return f"`{run.command}`", run.commit, "; ".join(counts), meanwhile
+
+
+def _failures(run: RecordedRun) -> Iterator[tuple[str, ...]]:
+    """Yield a row for each reason, and for each test without one."""
+    reasons = Counter(run.reason(test) or f"Not explained: {test}" for test in run.failed)
+    return ((f"`{run.command}`", str(count), reason) for reason, count in reasons.most_common())
 
 
 def result_tables(runs: list[RecordedRun]) -> Iterator[str]:
     """Yield the blocks of the manual."""
     yield table(("command", "commit", "passed", "meanwhile"), map(_row, runs)) if runs else "No whole run is recorded."
-    failures = [
-        (f"`{run.command}`", test, reason_of_failure(test) or "not explained") for run in runs for test in run.failed
-    ]
-    if failures:
+    if failures := [row for run in runs for row in _failures(run)]:
         yield "### Failed tests"
-        yield table(("run", "test", "reason"), failures)
+        yield "`tests/upstream/results.json` has their names."
+        yield table(("run", "tests", "reason"), failures)
     yield "### Tests that `TESTS=other` leaves out"
     features = f"Tests with an alpha gate, or with a label `Feature:` other than {', '.join(FEATURES)}."
     yield "\n".join(f"- {reason}" for reason in (*LEFT_OUT, features))

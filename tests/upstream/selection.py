@@ -3,19 +3,30 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 import yaml
 
-__all__ = ["FEATURES", "KNOWN_FAILURES", "LEFT_OUT", "SETS", "ginkgo_options", "reason_of_failure"]
+__all__ = [
+    "FEATURES",
+    "HOST_LIMITS",
+    "KNOWN_FAILURES",
+    "LEFT_OUT",
+    "SETS",
+    "ginkgo_options",
+    "limit_of_host",
+    "reason_of_failure",
+]
 
 _FILE: Final = yaml.safe_load(Path(__file__).with_suffix(".yaml").read_text())
 FEATURES: Final[list[str]] = _FILE["features"]
 #: Both map a reason to patterns for the names of tests. Neither applies to the conformance tests.
 LEFT_OUT: Final[Mapping[str, list[str]]] = _FILE["left out"]
 KNOWN_FAILURES: Final[Mapping[str, list[str]]] = _FILE["known failures"]
+HOST_LIMITS: Final[Mapping[str, Mapping[str, str]]] = _FILE["limits of the host"]
 #: The label filter of each set. Alpha gates have the feature OffByDefault.
 SETS: Final = {
     "conformance": "Conformance",
@@ -38,3 +49,12 @@ def reason_of_failure(test: str) -> str | None:
     if "[Conformance]" in test:
         return None
     return next((why for why, patterns in KNOWN_FAILURES.items() if re.search("|".join(patterns), test)), None)
+
+
+def limit_of_host(test: str, message: str) -> str | None:
+    """Return why no Kubernetes could pass a failed test on this host, or None. No limit excuses a conformance test."""
+    for why, limit in HOST_LIMITS.items():
+        matches = "[Conformance]" not in test and re.search(limit["message"], message)
+        if matches and subprocess.run(limit["command"].split(), capture_output=True, check=False).returncode:
+            return why
+    return None
