@@ -354,10 +354,11 @@ lock: setup-dev ## Update the locked versions in requirements/ (needs uv)
 clients: setup-dev ## Run the test suites of etcd's Python clients on Quarterdeck
 	@$(BIN)/python -m tests.clients
 
-api-diff: setup-dev ## Compare answers with a real kube-apiserver; about 15 minutes; takes SEED
-	@$(BIN)/python -m tests.api_diff --cases 16000 --seed $(or $(SEED),1) --report docs/reference/api-agreement.md
+api-diff: setup-dev ## Compare answers with kube-apiserver's; about 15 minutes (Go); takes SEED
+## RECORD=1                only renew the recorded answers with which CI compares
+	@$(BIN)/python -m tests.api_diff $(if $(RECORD),--record,--cases 16000 --seed $(or $(SEED),1) --report docs/reference/api-agreement.md)
 
-controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes', then under faults
+controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes', then under faults (Go)
 ## HISTORIES=0-500         the seeds; a hundred take about a minute
 	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500)
 	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500) --faults
@@ -366,7 +367,7 @@ ageing: setup-dev ## Age a replica by a year in virtual time, and report what ke
 	@$(BIN)/python -m tests.ageing
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
-kube-apiserver: setup ## Install the kube-apiserver for api-diff (needs micromamba)
+kube-apiserver: setup ## Install kube-apiserver 1.34 for the tests of envtest (needs micromamba)
 	@[ -x $(VENV)/kubernetes/bin/kube-apiserver ] || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubernetes \
 	  --channel conda-forge kubernetes-server=1.34.3 >/dev/null
 

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.errors import ConfigError
-from tools.bench.go_programs import current_kwok
+from tools.bench.go_programs import CONTROL_PLANE, current_kubernetes, current_kwok
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
@@ -125,6 +125,7 @@ def _searches() -> None:
 
 def _long_tests() -> None:
     """Run the long tests that the steps ``upgrade`` and ``real-host`` do not run."""
+    current_kubernetes(CONTROL_PLANE, print)
     ignored = (f"--ignore={tests}" for tests in (*_UPGRADE_TESTS, _HOST_TESTS))
     options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *ignored))
     environment = {**_with_long_programs(), "PYTEST_ADDOPTS": options}

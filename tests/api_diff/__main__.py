@@ -13,7 +13,8 @@ import json
 import signal
 import sys
 import time
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -22,12 +23,12 @@ from tests.api_diff.cases import Run
 from tests.api_diff.comparison import Aspect
 from tests.api_diff.creates import run_creates
 from tests.api_diff.deletions import run_deletions
-from tests.api_diff.launch import own_servers
+from tests.api_diff.launch import own_servers, reference
 from tests.api_diff.managers import run_managers
 from tests.api_diff.misuses import run_misuses
-from tests.api_diff.newer import run_newer
 from tests.api_diff.patches import run_patches
 from tests.api_diff.protobuf import run_protobuf
+from tests.api_diff.recording import Recorder, Replay
 from tests.api_diff.report import with_results
 from tests.api_diff.results import Results
 from tests.api_diff.sampling import all_samples
@@ -35,8 +36,11 @@ from tests.api_diff.sequences import run_sequences
 from tests.api_diff.servers import Pair, Server, SetUpError
 from tests.api_diff.subresources import run_subresources
 from tests.api_diff.updates import run_additions, run_updates
+from tools.bench.go_programs import KUBERNETES_RELEASE
 
-_REFERENCE: Final = "1.34"
+_RECORDING: Final = Path(__file__).with_name("answers.jsonl.xz")
+#: The options that choose the recorded cases.
+_RECORDED: Final = {"seed": 1, "cases": 400, "every": 5, "kinds": "", "samples": "", "mode": None, "again": None}
 MODES: Final = {
     "create": run_creates,
     "update": run_updates,
@@ -48,7 +52,6 @@ MODES: Final = {
     "subresource": run_subresources,
     "misuse": run_misuses,
     "protobuf": run_protobuf,
-    "newer": run_newer,
 }
 
 
@@ -67,13 +70,36 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--hide", action="append", choices=list(map(str, Aspect)), default=[], help="an aspect")
     parser.add_argument("--report", type=Path, metavar="PAGE", help="write the figures into this page of the manual")
     parser.add_argument("--log", type=Path, help="keep the log of Quarterdeck in this file; it explains status 500")
+    recording = parser.add_mutually_exclusive_group()
+    recording.add_argument("--record", action="store_true", help="run a fixed part, and save kube-apiserver's answers")
+    recording.add_argument("--replay", action="store_true", help="run that part with the saved answers")
     args = parser.parse_args()
+    if args.record or args.replay:
+        if args.kubeconfigs or any(getattr(args, name) != parser.get_default(name) for name in _RECORDED):
+            parser.error("--record and --replay choose their own servers and cases")
+        vars(args).update(_RECORDED)
     if len(args.kubeconfigs) not in (0, 2):
         parser.error("give two kubeconfigs or none")
     args.kinds = frozenset(filter(None, args.kinds.split(",")))
     if unknown := args.kinds - {sample.kind for sample in all_samples()}:
         parser.error(f"there are no samples of {', '.join(sorted(unknown))}")
     return args
+
+
+@contextmanager
+def _pair(args: argparse.Namespace) -> Iterator[Pair]:
+    if args.kubeconfigs:
+        yield Pair(*map(Server, args.kubeconfigs))
+    elif args.replay:
+        with own_servers(None, args.log) as (ours,):
+            yield Pair(Replay(_RECORDING), ours)
+    else:
+        with own_servers(reference(), args.log) as (theirs, ours):
+            if args.record:
+                yield Pair(recorder := Recorder(theirs), ours)
+                recorder.save(_RECORDING)
+            else:
+                yield Pair(theirs, ours)
 
 
 def _run(args: argparse.Namespace, pair: Pair, results: Results) -> None:
@@ -98,12 +124,15 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     results = Results(lambda: _say("."))
     try:
-        with nullcontext(Pair(*map(Server, args.kubeconfigs))) if args.kubeconfigs else own_servers(args.log) as pair:
+        with _pair(args) as pair:
             version = pair.servers[0].send("GET", "/version").body["gitVersion"].removeprefix("v")
-            if not version.startswith(f"{_REFERENCE}."):
-                _say(f"The expected differences are those of kube-apiserver {_REFERENCE}, but this one is {version}.\n")
+            _say(f"comparing with kube-apiserver v{version}\n")
+            if not version.startswith(f"{KUBERNETES_RELEASE}."):
+                _say(f"The expected differences are those of kube-apiserver {KUBERNETES_RELEASE}.\n")
             _run(args, pair, results)
     except (SetUpError, OSError, KeyboardInterrupt) as error:
+        if results.groups:
+            results.print(args.top)
         _say(f"api-diff: {str(error) or 'interrupted'}\n")
         return 2
     if args.json:

@@ -46,8 +46,7 @@ class Run:
         return (not self.kinds or kind in self.kinds) and re.search(self.labels, label) is not None
 
     def samples(self) -> list[Sample]:
-        """Return the wanted samples that both servers know."""
-        return [sample for sample in all_samples() if not sample.newer and self.wants(sample.kind, sample.label)]
+        return [sample for sample in all_samples() if self.wants(sample.kind, sample.label)]
 
     def choose(
         self, samples: Sequence[Sample], wanted: Callable[[Change], bool], one_in: int = 1
@@ -83,7 +82,7 @@ class Run:
 
 @cache
 def _vocabulary() -> Vocabulary:
-    return Vocabulary(sample.obj for sample in written() if not sample.newer and not sample.refused)
+    return Vocabulary(sample.obj for sample in written() if not sample.refused)
 
 
 def case_of(mode: str, sample: Sample, change: Change, *requests: Any) -> Case:

@@ -1,27 +1,23 @@
 """The YAML files of the test. All files in the three folders are read.
 
-``samples/`` has valid objects, from which the cases are made. To test another field, add it to a sample. Two keys at
-the top of a sample mark exceptions::
+``samples/`` has valid objects, from which the cases are made. To test another field, add it to a sample. A sample
+with fields that no new object may have says so at its top. The reference must refuse it, and it is sent unchanged::
 
-    newer: {why: the gate is on since 1.35, dropped: ["spec.containers[].alphaField"]}
     refused: no valid definition has $ref
-
-A ``newer`` sample has fields that the reference does not know or drops, so only Quarterdeck gets it. Quarterdeck must
-return all of its values, except those below the paths in ``dropped``. A ``refused`` sample has fields that no new
-object may have. The reference must refuse it, and it is sent without changes.
 
 ``fixtures/`` has objects that the samples need. Both servers store them during the whole run.
 
 ``expected/`` has lists of the known differences. They do not fail a run, but none of them counts as agreement. Each
-entry describes its difference under one of three keys:
+entry describes its difference under one of two keys:
 
 - ``deliberate`` if Quarterdeck should differ. The key ``reason`` must say what users gain by that.
-- ``version`` if Kubernetes 1.37 differs from the reference in the same way.
 - ``gap`` for all others, however harmless they are. A gap may not cover a request that only Quarterdeck accepts.
 
 The other keys are the patterns of `Expected`. ``make docs`` publishes all entries.
 
 ``stories.yaml`` has the material of sequences, and ``subresources.yaml`` the requests to subresources.
+
+After a change of the requests, ``make api-diff RECORD=1`` renews the answers with which CI compares.
 """
 
 from __future__ import annotations
@@ -39,7 +35,7 @@ from tests.api_diff.values import Object
 _HERE: Final = Path(__file__).parent
 _LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 #: The categories of known differences, the worst first.
-OUTCOMES: Final = ("gap", "deliberate", "version")
+OUTCOMES: Final = ("gap", "deliberate")
 _PARTS: Final = frozenset({"mode", "kind", "case", "name", "path", "kubernetes", "quarterdeck"})
 
 

@@ -20,10 +20,12 @@ from typing import Final
 import yaml
 
 from controlplane.base import identity
+from controlplane.base.errors import ConfigError
 from controlplane.local.pki import Pki
-from tests.api_diff.servers import Pair, Server, SetUpError
+from tests.api_diff.servers import Server, SetUpError
 from tests.api_diff.values import Object
 from tests.ports import free_port
+from tools.bench.go_programs import current_apiserver
 
 HOW_TO_INSTALL: Final = (
     "kube-apiserver is not installed: run `make kube-apiserver`, which needs micromamba, "
@@ -36,8 +38,17 @@ _MEMORY: Final = "/dev/shm"
 
 
 def find_apiserver() -> str | None:
-    """Return the kube-apiserver that ``make kube-apiserver`` has installed, or else the one on PATH."""
+    """Return the kube-apiserver that ``make kube-apiserver`` has installed, or else the one on PATH. It needs no
+    build, but may be older than the API that we serve."""
     return shutil.which("kube-apiserver", path=_ROOT / ".venv" / "kubernetes" / "bin") or shutil.which("kube-apiserver")
+
+
+def reference(*others: str) -> Path:
+    """Return the kube-apiserver of the release that we serve, with these programs beside it. This may build them."""
+    try:
+        return current_apiserver(others, lambda text: print(text, file=sys.stderr, flush=True))  # noqa: T201
+    except ConfigError as error:
+        raise SetUpError(str(error)) from error
 
 
 @contextmanager
@@ -81,31 +92,27 @@ def _wait_until_ready(server: Server, process: subprocess.Popen[bytes], log: Pat
 
 
 @contextmanager
-def own_servers(
-    log: Path | None = None, *, theirs_too: Sequence[str] = (), ours_too: Sequence[str] = ()
-) -> Iterator[Pair]:
-    """Start both servers, and remove them with their data when the block ends.
-
-    Args:
-        log: the file to which the log of Quarterdeck is copied at the end.
-        theirs_too, ours_too: more flags for the kube-apiserver, and for Quarterdeck.
-    """
-    with _servers(log, theirs_too, ours_too) as servers:
-        yield Pair(*servers)
-
-
-@contextmanager
-def kube_apiserver(flags: Sequence[str]) -> Iterator[Server]:
+def kube_apiserver(program: Path, flags: Sequence[str]) -> Iterator[Server]:
     """Start only the kube-apiserver."""
-    with _servers(None, flags, None) as (server,):
+    with own_servers(program, theirs_too=flags, ours_too=None) as (server,):
         yield server
 
 
 @contextmanager
-def _servers(log: Path | None, theirs_too: Sequence[str], ours_too: Sequence[str] | None) -> Iterator[list[Server]]:
-    etcd, apiserver = shutil.which("etcd"), find_apiserver()
-    if etcd is None or apiserver is None:
-        raise SetUpError(HOW_TO_INSTALL if etcd else "etcd is not installed; Debian's package is etcd-server")
+def own_servers(
+    apiserver: Path | None, log: Path | None = None, *, theirs_too: Sequence[str] = (), ours_too: Sequence[str] | None = ()
+) -> Iterator[list[Server]]:
+    """Start the kube-apiserver and Quarterdeck, and remove them with their data when the block ends.
+
+    Args:
+        apiserver: the program. None starts only Quarterdeck.
+        log: the file to which the log of Quarterdeck is copied at the end.
+        theirs_too: more flags for the kube-apiserver.
+        ours_too: more flags for Quarterdeck. None starts only the kube-apiserver.
+    """
+    etcd = shutil.which("etcd")
+    if apiserver and etcd is None:
+        raise SetUpError("etcd is not installed; Debian's package is etcd-server")
     with ExitStack() as stack:
         parent = _MEMORY if os.access(_MEMORY, os.W_OK) else None
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="api-diff-", dir=parent)))
@@ -137,6 +144,8 @@ def _servers(log: Path | None, theirs_too: Sequence[str], ours_too: Sequence[str
                 f"--service-cidr={_SERVICE_CIDR}", "--controllers=-job-controller", "--no-scheduler", *(ours_too or ()),
             ),
         }  # fmt: skip
+        if apiserver is None:
+            del commands["etcd"], commands["kube-apiserver"]
         if ours_too is None:
             del commands["Quarterdeck"]
         processes = {

@@ -17,6 +17,7 @@ from tests.api_diff import data
 from tests.api_diff.comparison import Aspect
 from tests.api_diff.results import Results
 from tests.manual.markdown import table
+from tools.bench.go_programs import KUBERNETES_RELEASE
 
 PAGE: Final = Path(__file__).parents[2] / "docs/reference/api-agreement.md"
 _BLOCK: Final = re.compile(r"(<!-- begin: written by make api-diff -->\n).*?(<!-- end -->)", re.DOTALL)
@@ -38,11 +39,12 @@ _ROWS: Final = (
     ("name, group and kind in errors", Aspect.DETAILS, ".*"),
     ("warnings", Aspect.WARNINGS, ".*"),
 )
-_HEAD: Final = """# Agreement with kube-apiserver
+_HEAD: Final = f"""# Agreement with kube-apiserver
 
-`make api-diff` sends the same requests to Quarterdeck and to kube-apiserver 1.34, and compares the answers. It takes
-about 15 minutes, and fails on a difference that [`tests/api_diff/expected`](../../tests/api_diff/expected) does not
-list. This page has every entry of that list, also those that the last run did not meet.
+`make api-diff` sends the same requests to Quarterdeck and to kube-apiserver {KUBERNETES_RELEASE}, which it builds
+with Go, and compares the answers. It takes about 15 minutes, and fails on a difference that
+[`tests/api_diff/expected`](../../tests/api_diff/expected) does not list. This page has every entry of that list, also
+those that the last run did not meet.
 
 The comparison ignores the wording of messages, and values that each server chooses, such as uids and times.
 
@@ -52,11 +54,6 @@ figures include these requests only if the table has a row for them."""
 _SECTIONS: Final = {
     "gap": ("Known gaps", "Quarterdeck should answer as Kubernetes does, but does not."),
     "deliberate": ("Deliberate differences", "Quarterdeck differs on purpose."),
-    "version": (
-        "Differences attributed to the release",
-        """Quarterdeck serves the API of Kubernetes 1.37, but the reference is 1.34. Each line says what we take 1.37
-to do. No run has compared these answers with kube-apiserver 1.37, so they do not count as agreement.""",
-    ),
 }
 
 
@@ -95,8 +92,8 @@ def _lines(results: Results, reference: str) -> list[str]:
         f"{results.server_errors or 'None'} of ours had status 500.",
         "Only equal answers agree. An answer with several differences counts in the rightmost of their columns.",
         "",
-        "| | compared | agree | attributed to the release | deliberate | known gaps | not listed |",
-        "|---|---:|---:|---:|---:|---:|---:|",
+        "| | compared | agree | deliberate | known gaps | not listed |",
+        "|---|---:|---:|---:|---:|---:|",
     ]
     for title, aspect, modes in _ROWS:
         rows = (row for (mode, one), row in results.figures.items() if one is aspect and re.fullmatch(modes, mode))

@@ -50,8 +50,6 @@ class Results:
         self.expected: Counter[str] = Counter()
         self._reported: set[tuple[str, str, str]] = set()
         self.cases = 0
-        #: The number of samples that only Quarterdeck got.
-        self.newer = 0
         #: The number of Quarterdeck's answers with status 500.
         self.server_errors = 0
 
@@ -99,7 +97,6 @@ class Results:
         for mode in dict.fromkeys(mode for mode, _ in self.figures):
             rows = (self.figures[mode, aspect] for aspect in Aspect)
             print(f"{mode:22}" + "".join(f"{row['different']}/{row.total()}".rjust(16) for row in rows))
-        print(f"samples that are newer than the reference: {self.newer}")
         print(f"answers with status 500: {self.server_errors}")
         print("\nexpected differences")
         for why, count in sorted(self.expected.items()):

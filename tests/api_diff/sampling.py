@@ -32,7 +32,7 @@ _METADATA_SHARES: Final = 8
 
 @dataclass(frozen=True)
 class Sample:
-    """An object from which cases are made. `data` describes ``newer`` and ``refused``.
+    """An object from which cases are made. `data` describes ``refused``.
 
     Attributes:
         label: the name in the titles of cases.
@@ -43,7 +43,6 @@ class Sample:
 
     obj: Object
     label: str
-    newer: Object | None = None
     refused: str = ""
     part: Place = ()
     share: tuple[int, int] = (0, 1)
@@ -60,7 +59,7 @@ class Sample:
     def is_storable(self) -> bool:
         """Whether both servers can store it. An APIService without its server would disturb discovery."""
         is_proxy = self.kind == "APIService" and "service" in self.obj["spec"]
-        return not (self.newer or self.refused or is_proxy or self.is_review)
+        return not (self.refused or is_proxy or self.is_review)
 
 
 @cache
@@ -68,8 +67,8 @@ def written() -> list[Sample]:
     """Return the samples in the files."""
     found = []
     for obj in data.documents("samples/*.yaml"):
-        newer, refused = obj.pop("newer", None), obj.pop("refused", "")
-        found.append(Sample(obj, obj.get("metadata", {}).get("name", obj["kind"]), newer, refused))
+        refused = obj.pop("refused", "")
+        found.append(Sample(obj, obj.get("metadata", {}).get("name", obj["kind"]), refused))
     return found
 
 
@@ -82,7 +81,7 @@ def all_samples() -> list[Sample]:
 def one_of_each_kind(samples: Sequence[Sample]) -> list[Sample]:
     """Return the first storable sample of each kind and version. If there is none, return the first valid one."""
     found: dict[tuple[str, str], Sample] = {}
-    for sample in sorted(samples, key=lambda one: (not one.is_storable, bool(one.newer))):
+    for sample in sorted(samples, key=lambda one: not one.is_storable):
         if not sample.refused:
             found.setdefault((sample.obj["apiVersion"], sample.kind), sample)
     return list(found.values())
@@ -102,12 +101,10 @@ def _workloads(pod: Sample) -> Iterator[Sample]:
             obj["spec"] = {"selector": selector if version == "v1" else {"matchLabels": selector}}
         if kind != "PodTemplate":
             spec = {**spec, "restartPolicy": "Never" if version == "batch/v1" else "Always"}
-        newer = pod.newer and {"dropped": [f"{shown(place)}.{path}" for path in pod.newer.get("dropped", ())]}
         obj = changed(obj, place, {"metadata": metadata, "spec": spec})
-        sample = Sample(obj, name, newer, pod.refused, place, (number, len(_WORKLOADS)))
+        sample = Sample(obj, name, pod.refused, place, (number, len(_WORKLOADS)))
         if "activeDeadlineSeconds" in spec and spec.get("restartPolicy") == "Always" and kind != "PodTemplate":
-            if not pod.newer:
-                yield replace(sample, label=f"{name} with a deadline", refused="its pods must not end")
+            yield replace(sample, label=f"{name} with a deadline", refused="its pods must not end")
             sample = replace(sample, obj=changed(obj, (*place, "spec", "activeDeadlineSeconds"), ABSENT))
         yield sample
 

@@ -19,7 +19,7 @@ from tests.api_diff.servers import (
     OWN_STATUS,
     STRATEGIC_PATCH,
     Answer,
-    Server,
+    Endpoint,
 )
 from tests.api_diff.values import Object, brief, changed, merged, walk
 
@@ -52,7 +52,7 @@ class Step:
         how = self.media.removeprefix("application/").partition("+")[0] if self.method == "PATCH" else self.method
         return f"{how}{self.subresource}{' forced' if self.force else ''} by {self.manager}"
 
-    def send(self, server: Server, url: str) -> Answer:
+    def send(self, server: Endpoint, url: str) -> Answer:
         query = {"fieldManager": self.manager, **({"force": "true"} if self.force else {})}
         url, body = url + self.subresource, self.body
         if self.method == "POST":

@@ -8,6 +8,7 @@ import json
 import ssl
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -76,7 +77,42 @@ class Answer:
 Answers = tuple[Answer, Answer]
 
 
-class Server:
+class Endpoint(ABC):
+    """Answers requests, one at a time."""
+
+    @abstractmethod
+    def begin(self, request: Request) -> None:
+        """Send a request. `finish` returns the answer."""
+
+    @abstractmethod
+    def finish(self) -> Answer: ...
+
+    def send(self, method: str, url: str, body: object = None, media: str = JSON, **query: str) -> Answer:
+        return self.ask(Request(method, url, body, media, query))
+
+    def ask(self, request: Request) -> Answer:
+        self.begin(request)
+        return self.finish()
+
+    def wait_for(self, url: str, is_done: Callable[[Answer], bool] = lambda answer: answer.accepted) -> Answer:
+        deadline = time.monotonic() + _TIMEOUT_S
+        while not is_done(answer := self.send("GET", url)):
+            if time.monotonic() > deadline:
+                raise SetUpError(f"GET {url} still answers {answer}: {brief(answer.body, 2000)}")
+            time.sleep(0.01)
+        return answer
+
+    def remove(self, url: str) -> None:
+        """Delete an object at once. Without controllers, nobody else would remove its finalizers."""
+        left = self.send("DELETE", url, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"}).body
+        if left.get("metadata", {}).get("finalizers"):
+            self.send("PATCH", url, {"metadata": {"finalizers": None}}, MERGE_PATCH)
+        if left.get("kind") == "Namespace" and (namespace := self.send("GET", url)).accepted:
+            self.send("PUT", f"{url}/finalize", {**namespace.body, "spec": {"finalizers": []}})
+            self.send("DELETE", url)
+
+
+class Server(Endpoint):
     """An API server, reached as the current context of a kubeconfig says: with a client certificate or a token."""
 
     def __init__(self, kubeconfig: Path) -> None:
@@ -115,7 +151,6 @@ class Server:
         self._connection.close()
 
     def begin(self, request: Request) -> None:
-        """Send a request. `finish` returns the answer."""
         body = request.body
         if body is not None and not isinstance(body, bytes):
             body = compact(body).encode()
@@ -144,30 +179,6 @@ class Server:
         warnings = (text.partition(' "')[2][:-1].replace('\\"', '"') for text in headers)
         return Answer(response.status, parsed, tuple(warnings))
 
-    def send(self, method: str, url: str, body: object = None, media: str = JSON, **query: str) -> Answer:
-        return self.ask(Request(method, url, body, media, query))
-
-    def ask(self, request: Request) -> Answer:
-        self.begin(request)
-        return self.finish()
-
-    def wait_for(self, url: str, is_done: Callable[[Answer], bool] = lambda answer: answer.accepted) -> Answer:
-        deadline = time.monotonic() + _TIMEOUT_S
-        while not is_done(answer := self.send("GET", url)):
-            if time.monotonic() > deadline:
-                raise SetUpError(f"GET {url} still answers {answer}: {brief(answer.body, 2000)}")
-            time.sleep(0.01)
-        return answer
-
-    def remove(self, url: str) -> None:
-        """Delete an object at once. Without controllers, nobody else would remove its finalizers."""
-        left = self.send("DELETE", url, {"gracePeriodSeconds": 0, "propagationPolicy": "Background"}).body
-        if left.get("metadata", {}).get("finalizers"):
-            self.send("PATCH", url, {"metadata": {"finalizers": None}}, MERGE_PATCH)
-        if left.get("kind") == "Namespace" and (namespace := self.send("GET", url)).accepted:
-            self.send("PUT", f"{url}/finalize", {**namespace.body, "spec": {"finalizers": []}})
-            self.send("DELETE", url)
-
 
 def _has_own_status(answer: Answer) -> bool:
     """Whether a kube-apiserver has finished the status of a new object."""
@@ -184,7 +195,7 @@ def _has_own_status(answer: Answer) -> bool:
 class Pair:
     """The reference and Quarterdeck."""
 
-    def __init__(self, kubernetes: Server, quarterdeck: Server) -> None:
+    def __init__(self, kubernetes: Endpoint, quarterdeck: Server) -> None:
         self.servers = (kubernetes, quarterdeck)
         self.quarterdeck = quarterdeck
         self._resources: dict[str, list[Object]] = {}

@@ -1,15 +1,17 @@
 """The comparison finds each sort of difference, and ignores only what servers choose for themselves."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 from tests.api_diff import data, wire
 from tests.api_diff.comparison import Aspect, compare
-from tests.api_diff.newer import wrong_values
+from tests.api_diff.recording import Recorder, Replay
 from tests.api_diff.report import with_results
 from tests.api_diff.results import Case, Results
-from tests.api_diff.servers import NO_ANSWER, Answer
+from tests.api_diff.servers import NO_ANSWER, Answer, Endpoint, SetUpError
 from tests.api_diff.values import ABSENT, changed
 
 pytestmark = pytest.mark.quick
@@ -103,9 +105,8 @@ def test_a_server_error_fails_the_run_even_if_the_reference_has_it_too(code):
 @pytest.mark.parametrize(
     ("entry", "columns"),
     [
-        ({"version": "text"}, "1 | 0 | 0 | 0"),
-        ({"deliberate": "text", "reason": "text"}, "0 | 1 | 0 | 0"),
-        ({"gap": "text"}, "0 | 0 | 1 | 0"),
+        ({"deliberate": "text", "reason": "text"}, "1 | 0 | 0"),
+        ({"gap": "text"}, "0 | 1 | 0"),
     ],
 )
 def test_a_listed_difference_counts_as_disagreement_but_does_not_fail_the_run(monkeypatch, entry, columns):
@@ -129,19 +130,21 @@ def test_the_report_replaces_only_its_block_and_does_not_round_up():
     results = Results()
     results.figures["create", Aspect.VERDICT].update(same=99_999, different=1)
     page = with_results("before\n<!-- begin: written by make api-diff -->\nold\n<!-- end -->\nafter\n", results, "v1")
-    assert "| accepted or refused: creates | 100,000 | 99.99 % | 0 | 0 | 0 | 1 |" in page
+    assert "| accepted or refused: creates | 100,000 | 99.99 % | 0 | 0 | 1 |" in page
     assert page.startswith("before\n")
     assert page.endswith("<!-- end -->\nafter\n")
     assert "old" not in page
 
 
-def test_a_newer_sample_must_keep_its_values_and_lose_the_dropped_ones():
-    sample = {"spec": {"kept": 1, "items": [{"alpha": 2}]}}
-    assert list(wrong_values(sample, {"spec": {"kept": 1, "items": [{}]}}, ["spec.items[].alpha"])) == []
-    assert list(wrong_values(sample, {"spec": {"items": [{"alpha": 2}]}}, ["spec.items"])) == [
-        "spec.kept is absent; want 1",
-        "spec.items[0].alpha is 2; want absent",
-    ]
+def test_a_replay_repeats_the_answers_in_order_and_refuses_other_requests(tmp_path):
+    answers = [Answer(201, {}, ("careful",), b"k8s\0"), refusal(409)]
+    recorder = Recorder(Mock(Endpoint, finish=iter(answers).__next__))
+    assert [recorder.send("POST", "/services", SERVICE) for _ in answers] == answers
+    recorder.save(tmp_path / "answers")
+    replay = Replay(tmp_path / "answers")
+    with pytest.raises(SetUpError, match="no answer to POST /services"):
+        replay.send("POST", "/services", b"another body")
+    assert [replay.send("POST", "/services", SERVICE) for _ in answers] == answers
 
 
 def test_a_field_of_an_encoded_object_is_left_out_or_emptied():

@@ -38,7 +38,7 @@ def test_samples_and_fixtures_of_one_kind_have_different_names():
     [
         ({"gap": "text", "reason": "text", "path": "spec"}, "only a deliberate"),
         ({"deliberate": "text", "path": "spec"}, "needs a reason"),
-        ({"gap": "text", "version": "text", "path": "spec"}, "exactly one of"),
+        ({"gap": "text", "deliberate": "text", "path": "spec"}, "exactly one of"),
         ({"gap": "", "path": "spec"}, "exactly one of"),
         ({"gap": "text", "path": "spec", "knid": "Pod"}, "unknown keys"),
         ({"gap": "text", "kind": "Pod", "mode": "create"}, "add a pattern"),

@@ -3,11 +3,6 @@
 # An entry covers the differing `fields` if all patterns of `when` occur in the text of the difference. The comparison
 # then goes on, unless the difference is `lasting`. Only lasting ones may refer to steps and to the earlier state.
 
-- name: suspended Job
-  why: A suspended Job has no `startTime`, as in Kubernetes 1.37.
-  fields: Job.startTime
-  when: ['^\+ Job .*Suspended=True']
-
 - name: empty slice
   why: An EndpointSlice without endpoints has the Service's ports, so that the first endpoint needs no new slice.
   fields: EndpointSlice.(ports?|protocol)
@@ -68,12 +63,6 @@
     `pod-template-generation`, so it takes the outdated pods of an orphaned predecessor for updated ones.
   fields: (DaemonSet|Pod)\..*
   when: ['^> \{delete: DaemonSet.*Orphan', '^> \{(create: DaemonSet|patch: DaemonSet.*template).*\n<', '^[-=] DaemonSet .*updatedNumber']
-  lasting: true
-
-- name: OnDelete completes
-  why: With `OnDelete`, a StatefulSet's `currentRevision` follows when all pods are updated, as in Kubernetes 1.37.
-  fields: StatefulSet.current.*|ControllerRevision.*
-  when: ['^> .*OnDelete', '^\+ StatefulSet .*currentRevision=(\S+) .*updateRevision=\1']
   lasting: true
 
 - name: paused without history

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import aiohttp
 
-from tests.api_diff.launch import find_apiserver, kube_apiserver
+from tests.api_diff.launch import kube_apiserver, reference
 from tests.api_diff.servers import JSON, MERGE_PATCH
 from tests.controller_diff.player import KINDS, WATCHED, Player, manifest, priority_classes
 from tests.controller_diff.states import owner_kind
@@ -23,10 +23,8 @@ _CONTROLLERS = (
     "deployment,replicaset,statefulset,daemonset,job,cronjob,disruption,endpointslice,garbagecollector,resourcequota,"
     "persistentvolume-binder,pvc-protection,pv-protection,ttl-after-finished,taint-eviction-controller"
 )
-#: Later releases have this feature by default.
-_GATES = "--feature-gates=DeploymentReplicaSetTerminatingReplicas=true"
 _IN_ORDER = "--feature-gates=SchedulerAsyncPreemption=false,SchedulerAsyncAPICalls=false"
-_API_FLAGS = (_GATES, "--disable-admission-plugins=TaintNodesByCondition", "--enable-priority-and-fairness=false")
+_API_FLAGS = ("--disable-admission-plugins=TaintNodesByCondition", "--enable-priority-and-fairness=false")
 _JOB_BACK_OFF_S = 23.0
 _VERBS = {"create": "POST", "patch": "PATCH", "status": "PATCH", "delete": "DELETE", "evict": "POST"}
 
@@ -142,9 +140,9 @@ class Kubernetes:
 async def kubernetes(logs: Path):
     """Run an empty control plane during the block."""
     async with AsyncExitStack() as stack:
-        server = stack.enter_context(kube_apiserver(_API_FLAGS))
-        folder = Path(find_apiserver()).parent
-        flags = [f"--kubeconfig={server.kubeconfig}", "--leader-elect=false", "--secure-port=0", _GATES]
+        apiserver = reference("kube-controller-manager", "kube-scheduler")
+        server, folder = stack.enter_context(kube_apiserver(apiserver, _API_FLAGS)), apiserver.parent
+        flags = [f"--kubeconfig={server.kubeconfig}", "--leader-elect=false", "--secure-port=0"]
         flags += ["--kube-api-qps=5000", "--kube-api-burst=5000"]
         for name, more in (
             ("kube-controller-manager", [f"--controllers={_CONTROLLERS}"]),

@@ -6,11 +6,13 @@ from tests.controller_diff.comparison import kept_differences
 from tests.controller_diff.histories import generate
 from tests.controller_diff.options import unvaried_fields
 from tests.manual.markdown import table
+from tools.bench.go_programs import KUBERNETES_RELEASE
 
-_HEAD = """## Controllers and scheduler
+_HEAD = f"""## Controllers and scheduler
 
-`make controller-diff` plays generated histories on Quarterdeck and on the control plane of Kubernetes 1.34, with
-scripted kubelets. After each step, it compares which objects exist, their owners, and their statuses and conditions.
+`make controller-diff` plays generated histories on Quarterdeck and on the control plane of Kubernetes
+{KUBERNETES_RELEASE}, with scripted kubelets.
+After each step, it compares which objects exist, their owners, and their statuses and conditions.
 That includes all that `kubectl rollout status` reads. For the scheduler, it compares the possible nodes and the victims
 of preemption. It ignores Events, scores, delays, and the wording of errors.
 

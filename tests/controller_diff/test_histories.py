@@ -13,12 +13,11 @@ from controlplane.client.workqueue import WorkQueue
 from controlplane.controllers.expectations import Expectations
 from controlplane.controllers.workloads import deployment_decide
 from controlplane.controllers.workloads.cronjob import CronJobController
-from tests.autoscaler_diff.run import find_controller_manager
-from tests.conftest import not_run
 from tests.controller_diff import comparison, recorded, simulated
 from tests.controller_diff.comparison import FAULT_RATES, Difference, are_compatible, under_faults
 from tests.controller_diff.histories import FAMILIES
 from tests.controller_diff.steps import create, patch, volume
+from tools.bench.go_programs import KUBERNETES
 
 ANSWERS = recorded.load_all()
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}, "storageClassName": "$H"}
@@ -116,18 +115,17 @@ def test_the_search_finds_a_planted_bug(family, bug, rule, monkeypatch):
 
 
 def test_a_kept_difference_hides_no_other_field():
-    theirs = ["Job a Suspended=True/JobSuspended startTime"]
-    assert are_compatible(theirs, ["Job a Suspended=True/JobSuspended"])
-    assert not are_compatible(theirs, ["Job a Suspended=True/JobSuspended failed=1"])
-    assert not are_compatible(["Job a startTime"], ["Job a"])
+    theirs = ["Job a SuccessCriteriaMet=True"]
+    assert are_compatible(theirs, ["Job a SuccessCriteriaMet=True Suspended=True"])
+    assert not are_compatible(theirs, ["Job a SuccessCriteriaMet=True Suspended=True failed=1"])
+    assert not are_compatible(["Job a"], ["Job a Suspended=True"])
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.needs("etcd", "etcd-server")
+@pytest.mark.needs(str(KUBERNETES / "kube-scheduler"), "built by `make controller-diff`")
 def test_kubernetes_agrees_on_a_history_of_each_family():
-    if find_controller_manager() is None:
-        not_run("kube-controller-manager is not installed: run `make kube-apiserver`, which needs micromamba")
     command = [sys.executable, "-m", "tests.controller_diff", f"0-{len(FAMILIES)}"]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -143,7 +143,8 @@ def control_plane(folder):
     (folder / "stages.yaml").write_text("\n---".join(one for one in stages if "name: pod-complete" not in one))
     api_flags = ["--default-unreachable-toleration-seconds=2", "--disable-admission-plugins=ServiceAccount"]
     with ExitStack() as stack:
-        server = stack.enter_context(kube_apiserver([*api_flags, "--enable-priority-and-fairness=false"]))
+        apiserver = Path(find_apiserver())
+        server = stack.enter_context(kube_apiserver(apiserver, [*api_flags, "--enable-priority-and-fairness=false"]))
         config = f"--kubeconfig={server.kubeconfig}"
         flags = [config, "--leader-elect=false", "--secure-port=0", "--kube-api-qps=5000", "--kube-api-burst=5000"]
         manager = [
@@ -152,7 +153,7 @@ def control_plane(folder):
             "--flex-volume-plugin-dir=plugins",
         ]
         for name, more in (("kube-controller-manager", manager), ("kube-scheduler", [])):
-            stack.enter_context(program(folder / f"{name}.log", Path(find_apiserver()).with_name(name), *flags, *more))
+            stack.enter_context(program(folder / f"{name}.log", apiserver.with_name(name), *flags, *more))
         kwok = ["--config=stages.yaml", "--manage-nodes-with-label-selector=alive=yes", "--cidr=10.0.0.1/16"]
         kwok += [config, "--node-lease-duration-seconds=60", "--v=WARN"]
         stack.enter_context(program(folder / "kwok.log", "kwok", *kwok))

@@ -40,7 +40,7 @@ from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, 
 from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITH_RELEASE, WITHOUT_ETCD
 from tools.bench.context import BenchContext
 from tools.bench.figures import table
-from tools.bench.go_programs import current_etcd, current_kwok, put_on_path, version_of
+from tools.bench.go_programs import CONTROL_PLANE, KUBERNETES_RELEASE, current_apiserver, current_etcd, current_kwok, put_on_path, version_of
 from tools.bench.kwok import find_kwok
 from tools.bench.page import BY_DEFAULT, SECTIONS
 from tools.bench.peers import OURS, PEER, RELEASE
@@ -90,8 +90,8 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
               help="First of 1,000 ports for the clusters.")  # fmt: skip
 @click.option("--etcd", metavar="PATH", help="The etcd program to compare with. Default: etcd 3.7 on PATH, or built.")
 @click.option("--kube-apiserver", metavar="PATH",
-              help="That program, in one folder with the other stock programs, as in conda-forge's package "
-                   "kubernetes-server. Default: the one on PATH.")  # fmt: skip
+              help="That program, in one folder with the other stock programs. "
+                   f"Default: Kubernetes {KUBERNETES_RELEASE} on PATH, or built.")  # fmt: skip
 @click.option("--kwok", metavar="PATH", help="KWOK, with stage-fast.yaml in its folder. Default: on PATH, or built.")
 @click.option("--release", metavar="REF|FOLDER",
               help="Compare with this release instead: a git ref, or a source folder that is set up.")  # fmt: skip
@@ -131,7 +131,8 @@ def main(
             report.load(out)  # a damaged file must be noticed before the first case
         if "check-perf" in names and shutil.which("etcdctl") is None:
             raise ConfigError("etcdctl is not on PATH: install Debian's etcd-client, or add --without check-perf")
-        kube_apiserver = find_program(kube_apiserver)
+        if kube_apiserver or (PEER in sides and WITH_KUBERNETES.intersection(names)):
+            kube_apiserver = _kube_apiserver(kube_apiserver)
         etcd = None if PEER not in sides or WITHOUT_ETCD.issuperset(names) else current_etcd(etcd, _say)
         kwok = _kwok(kwok) if WITH_KWOK.intersection(names) else None
         earlier = None if release is None else prepare_release(release, _say, compiled=compiled())
@@ -168,6 +169,17 @@ def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings
     if chosen != names:
         _say(f"the budget is too short for: {', '.join(name for name in names if name not in chosen)}")
     return chosen
+
+
+def _kube_apiserver(asked: str | None) -> str | None:
+    """Return the path of kube-apiserver. Only a missing program that the user has named is an error."""
+    if asked:
+        return find_program(asked)
+    try:
+        return str(current_apiserver(CONTROL_PLANE, _say))
+    except ConfigError as error:
+        _say(str(error))
+        return find_program(None)  # any release will do then, because the results name it
 
 
 def _kwok(asked: str | None) -> str | None:

@@ -125,7 +125,7 @@ async def _fronts(context: BenchContext) -> AsyncIterator[list[ApiFront]]:
                 fronts.append(of_replicas(store))
                 await working(fronts[-1])
             elif context.kube_apiserver is None:
-                context.skipped = "kube-apiserver is not on PATH; conda-forge's package kubernetes-server contains it"
+                context.skipped = "the comparison needs Go to build kube-apiserver, or --kube-apiserver"
             else:
                 server = kube_apiserver(context.kube_apiserver, store, context.port_base + _PORT)
                 fronts.append(await stack.enter_async_context(server))

@@ -60,7 +60,7 @@ async def envtest(context: BenchContext) -> None:
     """Measure the time until the API is healthy, and the resident memory of both programs at that moment."""
     programs = {OURS: our_programs(context.folder / "envtest")}
     if context.kube_apiserver is None:
-        context.skipped = "the comparison needs kube-apiserver on PATH, or --kube-apiserver"
+        context.skipped = "the comparison needs Go to build kube-apiserver, or --kube-apiserver"
     else:
         programs[PEER] = EnvtestPrograms(etcd.program("etcd"), context.kube_apiserver)
     for turn, kind in enumerate(context.turns(list(programs))):

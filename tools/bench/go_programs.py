@@ -21,7 +21,9 @@ from tools.bench.kwok import STAGES
 __all__ = [
     "CONTROL_PLANE",
     "KUBERNETES",
+    "KUBERNETES_RELEASE",
     "KUBERNETES_VERSION",
+    "current_apiserver",
     "current_etcd",
     "current_kubernetes",
     "current_kwok",
@@ -48,6 +50,7 @@ _KWOK_MODULE, _KWOK_VERSION = "sigs.k8s.io/kwok", "v0.8.0"
 #: The folders in KWOK's module whose stages make up the file that its releases contain.
 _KWOK_STAGES: Final = ("node/fast", "node/heartbeat-with-lease", "pod/fast")
 KUBERNETES_VERSION: Final = "v1.37.2"
+KUBERNETES_RELEASE: Final = KUBERNETES_VERSION[1:].rpartition(".")[0]
 #: The folder with the programs of :func:`current_kubernetes`.
 KUBERNETES: Final = _FOLDER / f"kubernetes-{KUBERNETES_VERSION}"
 CONTROL_PLANE: Final = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
@@ -125,6 +128,17 @@ def current_kubernetes(names: Iterable[str], say: _Say) -> Path:
                 raise ConfigError(f"the build of {name} has failed: {error.stderr[-1000:].strip()}") from error
             Path(temporary, name).replace(KUBERNETES / name)
     return KUBERNETES
+
+
+def current_apiserver(others: Iterable[str], say: _Say) -> Path:
+    """Return a kube-apiserver of the release that we serve, with these other programs in its folder: the one on PATH,
+    or one that is built here. Raises ConfigError."""
+    names = ("kube-apiserver", *others)
+    if (found := shutil.which(names[0])) and version_of(found).startswith(f"{KUBERNETES_RELEASE}."):
+        program = Path(found).absolute()
+        if all(program.with_name(name).is_file() for name in names):
+            return program
+    return current_kubernetes(names, say) / names[0]
 
 
 def version_of(program: str) -> str:

@@ -144,7 +144,7 @@ _METHOD: Final = (
 _COMMAND: Final = (
     "`make bench` measures all sections except `scale` and `etcd-*` in about 45 minutes, and writes this page and "
     "[its data]({link}). It builds etcd "
-    "3.7 and KWOK with Go, and needs etcdctl, restic, keepalived and Kubernetes' programs on PATH. The name below a "
+    "3.7, KWOK and Kubernetes 1.37 with Go, and needs etcdctl, restic and keepalived on PATH. The name below a "
     'table renews only that section: `make bench BENCH="--only NAME"`.'
 )
 

@@ -32,8 +32,7 @@ def control_planes(context: BenchContext) -> list[str]:
     if not missing or PEER not in context.settings.sides:
         return list(context.settings.sides)
     context.skipped = (
-        f"the stock control plane needs {', '.join(missing)} (conda-forge's package kubernetes-server) on PATH, or "
-        "in the folder of --kube-apiserver"
+        f"the stock control plane needs {', '.join(missing)} on PATH, or in the folder of --kube-apiserver"
     )
     return context.settings.own_sides
 

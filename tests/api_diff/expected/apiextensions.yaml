@@ -33,22 +33,6 @@
   reason: The overflow makes Kubernetes apply a limit that nobody wrote.
   kind: ^CustomResourceDefinition$
   case: (minimum|maximum|multipleOf) = 9223372036854775808
-- version: the formats k8s-short-name and k8s-long-name are checked
-  kind: ^Gizmo$
-  name: too strict|cause extra
-  path: ^formats\.(short|long)Name$
-- version: the format int32 is checked
-  kind: ^(Widget|CustomResourceDefinition)$
-  name: too strict|cause extra
-  quarterdeck: Checked value must be of type integer with format int32
-- version: unknown formats get a warning for all types, not only for strings
-  kind: ^CustomResourceDefinition$
-  name: warning extra
-  quarterdeck: ^unrecognized format "date-time"
-- version: a set of objects or lists gets a warning
-  kind: ^CustomResourceDefinition$
-  name: warning extra
-  quarterdeck: "^x-kubernetes-list-type: set for items"
 - deliberate: At most 20 errors of one schema, or of one custom object, are reported.
   reason: The limit bounds the work and the size of the answer for a large invalid object.
   kind: ^(CustomResourceDefinition|Gizmo|Widget)$

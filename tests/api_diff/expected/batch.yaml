@@ -1,13 +1,3 @@
-- version: suspended Jobs may change resources
-  kind: ^Job$
-  name: too lax
-  path: ^spec\.template$
-  case: \.resources
-- version: a changed startTime of a Job is invalid, not required
-  kind: ^Job$
-  name: other type
-  path: ^status\.startTime$
-  kubernetes: FieldValueRequired
 - deliberate: Times of a Job that differ only by a fraction of a second are equal, because fractions are never stored.
   reason: The write changes nothing. Kubernetes refuses a client that sends the same time twice.
   kind: ^Job$

@@ -1,14 +1,3 @@
-- {version: externalIPs are deprecated, kind: Service, name: warning extra, quarterdeck: externalIPs is deprec}
-- {version: PreferClose is deprecated, kind: Service, name: warning extra, quarterdeck: PreferClose}
-- version: names of Services may begin with a digit
-  kind: ^(Service|Ingress)$
-  name: too lax|cause missing
-  kubernetes: '"[0-9][-a-z0-9]*": a DNS-1035'
-- version: a change of a node's providerID is Invalid, not Forbidden
-  kind: ^Node$
-  name: other type
-  path: ^spec\.providerID$
-  kubernetes: FieldValueForbidden
 - deliberate: A new cluster has a default StorageClass, `local`.
   reason: Claims work without an installed storage driver.
   path: storageClassName

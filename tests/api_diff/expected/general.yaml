@@ -1,14 +1,3 @@
-- version: addresses and networks must be in their strict form, without leading zeros or host bits
-  name: too strict|cause extra|other path|other type
-  case: '"(192\.0\.02\.1|198\.51\.100\.1/24)"'
-- version: requests for tokens have attestations
-  case: ^token with attestations
-  name: warning missing
-  kubernetes: ^unknown field "spec\.attestations"
-- version: requests for tokens have attestations
-  case: '^token with attestations: .*spec\.attestations'
-  name: too strict
-  quarterdeck: ^400 .*attestations
 - deliberate: >-
     By default, pods of ReplicaSets and ReplicationControllers without persistent volumes tolerate an unreachable node
     for 0 s, not for 300 s, so that they are replaced at once.

@@ -21,10 +21,6 @@
   reason: The object is valid, and a client must be able to read its scale in order to set it.
   mode: sequence|subresource
   kubernetes: ^500 .*the spec replicas field .* does not exist
-- version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
-  kind: ^ServiceCIDR$
-  name: owner missing
-  kubernetes: 'owns status|/status/\S+ owns spec'
 - gap: >-
     When a write of a pod's status leaves out `observedGeneration`, the stored value stays, and so does its owner.
     Kubernetes keeps the value without an owner.
@@ -42,11 +38,6 @@
   kind: ^ServiceAccount$
   case: 'secrets\[\d\]( = null|\.name = (""|absent))$'
   name: owners recorded
-- version: a write of a ServiceCIDR owns no status, and a write of its status owns no spec
-  kind: ^ServiceCIDR$
-  case: spec through the status
-  name: owner extra
-  path: ^spec\.cidrs$
 - gap: An apply with `managedFields` is refused also if an entry is unreadable. Kubernetes then ignores the whole list.
   mode: apply$
   case: 'metadata\.managedFields\[0\]( = null|\.time = .*)$'

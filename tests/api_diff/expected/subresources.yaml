@@ -29,8 +29,3 @@
   case: 'spec\.audiences( = \[\]|\[0\] = absent)$'
   name: owner missing
   path: ^spec\.audiences$
-- version: an ephemeral container may not have a restartPolicy, which 1.34 drops
-  mode: ^subresource$
-  name: too strict
-  path: ^spec\.ephemeralContainers\[\]\.restartPolicy$
-  quarterdeck: cannot be set for an Ephemeral Container$

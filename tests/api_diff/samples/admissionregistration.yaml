@@ -99,7 +99,6 @@ spec:
     - {apiGroups: [unused.example.com], apiVersions: [v1], operations: [UPDATE], resources: [things], resourceNames: [one], scope: Cluster}
     excludeResourceRules: [{apiGroups: [unused.example.com], apiVersions: [v1], operations: [CREATE], resources: [others]}]
 ---
-newer: {why: MutatingAdmissionPolicies are served in v1}
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicy
 metadata: {name: api-diff}
@@ -120,7 +119,6 @@ spec:
   - {patchType: ApplyConfiguration, applyConfiguration: {expression: "Object{spec: Object.spec{size: variables.size}}"}}
   - {patchType: JSONPatch, jsonPatch: {expression: "[JSONPatch{op: 'remove', path: '/spec/old'}]"}}
 ---
-newer: {why: MutatingAdmissionPolicyBindings are served in v1}
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicyBinding
 metadata: {name: api-diff}
@@ -135,7 +133,6 @@ spec:
     - {apiGroups: [unused.example.com], apiVersions: [v1], operations: [UPDATE], resources: [things], resourceNames: [one], scope: Cluster}
     excludeResourceRules: [{apiGroups: [unused.example.com], apiVersions: [v1], operations: [CREATE], resources: [others], scope: "*"}]
 ---
-newer: {why: MutatingAdmissionPolicyBindings are served in v1}
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingAdmissionPolicyBinding
 metadata: {name: api-diff-selective}

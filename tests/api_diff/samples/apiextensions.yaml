@@ -142,7 +142,6 @@ spec:
         patternProperties: {"^x": {type: string}}
         additionalItems: false
 ---
-newer: {why: the status of a definition has a generation}
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: pipes.sample.example.com}

@@ -164,7 +164,6 @@ metadata: {name: db-1}
 revision: 1
 data: {spec: {image: "db:1"}}
 ---
-newer: {why: 1.35 counts terminating pods}
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: terminating}
@@ -173,7 +172,6 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: "web:1"}]}}
 status: {replicas: 1, terminatingReplicas: 2}
 ---
-newer: {why: 1.35 counts terminating pods}
 apiVersion: apps/v1
 kind: ReplicaSet
 metadata: {name: terminating}
@@ -182,7 +180,6 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: web, image: "web:1"}]}}
 status: {replicas: 1, terminatingReplicas: 2}
 ---
-newer: {why: 1.37 updates several pods at once and knows the health of volumes}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: several}

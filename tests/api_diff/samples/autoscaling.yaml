@@ -67,7 +67,6 @@ spec:
       metric: {name: queue, selector: {matchLabels: {name: jobs}, matchExpressions: [{key: zone, operator: In, values: [a]}]}}
       target: {type: AverageValue, averageValue: 1k, averageUtilization: 50}
 ---
-newer: {why: 1.35 added tolerances and 1.37 the generation of conditions}
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata: {name: tolerant}

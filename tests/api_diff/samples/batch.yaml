@@ -92,7 +92,6 @@ status:
   startTime: "2025-01-01T00:00:00Z"
   conditions: [{type: FailureTarget, status: "True"}, {type: Failed, status: "True"}]
 ---
-newer: {why: the gate WorkloadWithJob is off, dropped: [spec.scheduling]}
 apiVersion: batch/v1
 kind: Job
 metadata: {name: gang}
@@ -105,7 +104,6 @@ spec:
     resourceClaims: [{name: gpu, resourceClaimName: gpu, resourceClaimTemplateName: gpu}]
   template: {spec: {restartPolicy: Never, containers: [{name: work, image: "work:1"}]}}
 ---
-newer: {why: the gate WorkloadWithJob is off, dropped: [spec.jobTemplate.spec.scheduling]}
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: gang}

@@ -26,7 +26,6 @@ status:
     RUIvekFGQmdNclpYQURRUUJwcWxDUm1sSU5Td0REMjJoK3hQZk9vNlE5Nk5HU0d5TEhRZWYzN2F0NDJwYmYKVTRob2RMTUFKSkVp\
     VXhtTEs0QUJVWWNGcTNkdVlTeFBnQXJ0cU1ZSgotLS0tLUVORCBDRVJUSUZJQ0FURS0tLS0tCg=="
 ---
-newer: {why: ClusterTrustBundles are served in v1}
 apiVersion: certificates.k8s.io/v1
 kind: ClusterTrustBundle
 metadata: {name: "example.com:clients:api-diff"}
@@ -41,7 +40,6 @@ spec:
     U4hodLMAJJEiUxmLK4ABUYcFq3duYSxPgArtqMYJ
     -----END CERTIFICATE-----
 ---
-newer: {why: PodCertificateRequests are served in v1}
 apiVersion: certificates.k8s.io/v1
 kind: PodCertificateRequest
 metadata: {name: web}

@@ -200,7 +200,6 @@ status:
 apiVersion: v1
 kind: Node
 metadata: {name: api-diff-newer}
-newer: {why: these fields are newer than 1.34, dropped: [spec.podPreemptionPolicy]}
 spec: {podPreemptionPolicy: {disableResizePreemption: [example.com/autoscaler]}}
 status: {declaredFeatures: [FeatureA, FeatureB/part], nodeInfo: {runningInUserNamespace: true}}
 ---

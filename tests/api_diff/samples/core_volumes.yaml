@@ -46,7 +46,6 @@ spec: {accessModes: [ReadWriteOnce], volumeMode: Block, resources: {requests: {s
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: newer}
-newer: {why: the health of volumes is newer than 1.34, dropped: [status.healthStatus]}
 spec: {accessModes: [ReadWriteOnce], storageClassName: fast, resources: {requests: {storage: 2Gi}}}
 status:
   healthStatus:

@@ -1,7 +1,6 @@
 apiVersion: v1
 kind: Pod
 metadata: {name: newer-fields}
-newer: {why: their gates are on in 1.37}
 spec:
   automountServiceAccountToken: false
   hostnameOverride: web.example.com
@@ -41,7 +40,6 @@ status:
 apiVersion: v1
 kind: Pod
 metadata: {name: stop-signal}
-newer: {why: the gate is off but agents send the signal}
 spec:
   automountServiceAccountToken: false
   os: {name: linux}
@@ -50,28 +48,6 @@ spec:
 apiVersion: v1
 kind: Pod
 metadata: {name: alpha-fields}
-newer:
-  why: their gates are off in 1.37
-  dropped:
-  - spec.schedulingGroup
-  - spec.evictionResponders
-  - spec.containers[].livenessProbe.grpc.mode
-  - spec.containers[].readinessProbe.httpGet.protocol
-  - spec.containers[].volumeMounts[].bindMountOptions
-  - spec.volumes[].emptyDir.mode
-  - spec.volumes[].configMap.defaultUser
-  - spec.volumes[].configMap.items[].user
-  - spec.volumes[].secret.defaultUser
-  - spec.volumes[].downwardAPI.defaultUser
-  - spec.volumes[].downwardAPI.items[].user
-  - spec.volumes[].projected.defaultUser
-  - spec.volumes[].projected.sources[].serviceAccountToken.user
-  - spec.volumes[].projected.sources[].clusterTrustBundle.user
-  - spec.volumes[].projected.sources[].podCertificate.user
-  - status.nodeAllocatableResourceClaimStatuses
-  - status.volumeHealth
-  - status.containerStatuses[].stopSignal
-  - status.containerStatuses[].volumeMounts[].volumeStatus
 spec:
   automountServiceAccountToken: false
   schedulingGroup: {podGroupName: group}

@@ -7,7 +7,6 @@ spec:
   - cel: {expression: "cel.bind(gpu, device.capacity['gpu.example.com'], gpu.memory.compareTo(quantity('1Gi')) >= 0)"}
   config: [{opaque: {driver: gpu.example.com, parameters: {mode: shared}}}]
 ---
-newer: {why: extended resources can be backed by devices}
 apiVersion: resource.k8s.io/v1
 kind: DeviceClass
 metadata: {name: api-diff-extended}
@@ -53,12 +52,6 @@ status:
     conditions:
     - {type: Ready, status: "True", reason: Set, message: ready, observedGeneration: 1, lastTransitionTime: "2025-01-01T00:00:00Z"}
 ---
-newer:
-  why: taints, binding conditions and shared capacities of devices are on by default
-  dropped:
-  - spec.devices.requests[].exactly.derivedAttributes
-  - spec.devices.requests[].firstAvailable[].derivedAttributes
-  - status.allocation.devices.results[].skipNodeOperations
 apiVersion: resource.k8s.io/v1
 kind: ResourceClaim
 metadata: {name: shares}
@@ -111,11 +104,6 @@ spec:
       constraints: [{requests: [main], matchAttribute: gpu.example.com/numa}]
       config: [{requests: [spare], opaque: {driver: gpu.example.com, parameters: {mode: shared}}}]
 ---
-newer:
-  why: taints and shared capacities of devices are on by default
-  dropped:
-  - spec.spec.devices.requests[].exactly.derivedAttributes
-  - spec.spec.devices.requests[].firstAvailable[].derivedAttributes
 apiVersion: resource.k8s.io/v1
 kind: ResourceClaimTemplate
 metadata: {name: shares}
@@ -166,17 +154,6 @@ kind: ResourceSlice
 metadata: {name: api-diff-everywhere}
 spec: {driver: nic.example.com, pool: {name: fabric, generation: 1, resourceSliceCount: 1}, allNodes: true}
 ---
-newer:
-  why: partitions, taints, binding conditions and shared capacities of devices are on by default
-  dropped:
-  - spec.partitionTypeAttribute
-  - spec.skipNodeOperations
-  - spec.devices[].nodeAllocatableResources
-  - spec.devices[].consumesCounters[].compatibilityGroups
-  - spec.devices[].attributes.cores.ints
-  - spec.devices[].attributes.cores.bools
-  - spec.devices[].attributes.cores.strings
-  - spec.devices[].attributes.cores.versions
 apiVersion: resource.k8s.io/v1
 kind: ResourceSlice
 metadata: {name: api-diff-partitions}
@@ -207,7 +184,6 @@ spec:
       lanes: {value: "8", requestPolicy: {default: "2", validValues: ["2", "4"]}}
   - {name: near, nodeSelector: {nodeSelectorTerms: [{matchExpressions: [{key: rack, operator: Exists}]}]}}
 ---
-newer: {why: partitions of devices are on by default}
 apiVersion: resource.k8s.io/v1
 kind: ResourceSlice
 metadata: {name: api-diff-counters}
@@ -217,7 +193,6 @@ spec:
   allNodes: true
   sharedCounters: [{name: gpu-0, counters: {memory: {value: 16Gi}}}]
 ---
-newer: {why: DeviceTaintRules are served in v1}
 apiVersion: resource.k8s.io/v1
 kind: DeviceTaintRule
 metadata: {name: api-diff}

@@ -36,7 +36,6 @@ spec:
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttachment
 metadata: {name: api-diff-newer}
-newer: {why: error codes are on since 1.35}
 spec: {attacher: disk.example.com, nodeName: node-1, source: {persistentVolumeName: disk-1}}
 status: {attachError: {errorCode: 8}, detachError: {errorCode: 8}}
 ---
@@ -56,7 +55,6 @@ spec:
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata: {name: api-diff-newer.example.com}
-newer: {why: the gates of these fields are off in 1.34}
 spec:
   tokenRequests: [{audience: vault}]
   nodeAllocatableUpdatePeriodSeconds: 60
@@ -71,7 +69,6 @@ spec: {drivers: [{name: disk.example.com, nodeID: one, topologyKeys: [example.co
 apiVersion: storage.k8s.io/v1
 kind: CSINode
 metadata: {name: api-diff-newer}
-newer: {why: the health of volumes is newer than 1.34, dropped: [status]}
 spec: {drivers: [{name: disk.example.com, nodeID: one}]}
 status:
   storageHealth:

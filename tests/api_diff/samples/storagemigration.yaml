@@ -1,4 +1,3 @@
-newer: {why: StorageVersionMigrations are served in v1}
 apiVersion: storagemigration.k8s.io/v1
 kind: StorageVersionMigration
 metadata: {name: api-diff}

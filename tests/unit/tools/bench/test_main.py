@@ -90,6 +90,21 @@ def test_an_old_etcd_without_go_is_refused_with_the_remedy(run, tmp_path, monkey
     assert "etcd 3.4.23" in (tmp_path / "page.md").read_text()
 
 
+@pytest.mark.parametrize(
+    ("on_path", "flags", "used"),
+    [("1.34.3", (), "1.37.2"), ("1.37.9", (), "1.37.9"), ("1.34.3", ("--kube-apiserver=kube-apiserver",), "1.34.3")],
+)
+def test_kubernetes_has_our_release_unless_another_is_named(run, tmp_path, monkeypatch, on_path, flags, used) -> None:
+    (built := tmp_path / "built").mkdir()
+    monkeypatch.setattr(go_programs, "KUBERNETES", built)
+    for folder, version in ((tmp_path, on_path), (built, "1.37.2")):
+        for name in go_programs.CONTROL_PLANE:
+            (folder / name).write_text(f"#!/bin/sh\necho Kubernetes v{version}\n")
+            (folder / name).chmod(0o755)
+    assert run(*flags, api=measures(150)).exit_code == 0
+    assert f"Kubernetes {used}" in (tmp_path / "page-raw.json").read_text()
+
+
 @pytest.fixture
 def release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder that looks like a release that is set up, but not compiled."""
