@@ -20,7 +20,7 @@ from controlplane.api.stored.objects import Committed, ObjectStore, Stale, put_o
 from controlplane.base.cooperative import share_loop
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ApiError
-from controlplane.kube.names import check_path_segment
+from controlplane.kube.names import check_label_key, check_label_value, check_path_segment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import KVStore
@@ -108,6 +108,9 @@ def _check(bindings: Sequence[api_pb2.Binding]) -> None:
                 raise _bad(f'bindings[{index}].{name}: Invalid value: "{value}": {problem}')
         if not binding.node_name:
             raise _bad(f"bindings[{index}].node_name: Required value")
+        for key, value in binding.labels.items():
+            if problem := check_label_key(key) or check_label_value(value):
+                raise _bad(f"bindings[{index}].labels: Invalid value: {problem}")
         if (binding.namespace, binding.name) in seen:
             raise _bad(f'bindings[{index}]: Duplicate value: "{binding.namespace}/{binding.name}"')
         seen.add((binding.namespace, binding.name))
@@ -164,7 +167,7 @@ def _judge(
         return _refused("Conflict", f'pod "{binding.name}" has been modified since it was read')
     revision = int(pod.metadata.resourceVersion)
     pod.spec.nodeName = binding.node_name
-    pod.metadata.labels.update(labels)
+    pod.metadata.labels.update({**binding.labels, **labels})
     pod.metadata.annotations.update(binding.annotations)
     pod.status.ClearField("nominatedNodeName")
     _set_scheduled(pod, now_s)

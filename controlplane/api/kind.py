@@ -156,6 +156,7 @@ class Kind:
             or None. A generator costs nothing if the client does not read warnings.
         set_times: fills in the timestamps that the client omitted in an update. It gets the new object, the stored
             object, and the current time in seconds.
+        validate_times: adds the errors of an update that depend on the time. It gets the same arguments first.
         creates_on_update: whether an update of a missing object creates it.
         returns_deleted: whether the answer to a deletion is the object, not a Status.
         status_on_create: whether the status that a client sends with a new object is kept, as nodes need when they
@@ -251,6 +252,7 @@ class Kind:
     ask_rules: Callable[[Any, Any, FieldErrors], None] = no_rule
     empty_lists: tuple[tuple[str, ...], ...] = ()
     fill: Callable[[Any], None] | None = None
+    validate_times: Callable[[Any, Any, int, FieldErrors], None] | None = None
 
     @cached_property
     def group(self) -> str:

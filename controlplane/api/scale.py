@@ -29,7 +29,6 @@ from controlplane.kube.encoding.schema import published
 from controlplane.kube.encoding.values import at
 from controlplane.kube.errors import bad_request
 from controlplane.kube.field_errors import FieldErrors
-from controlplane.kube.validation import validate_meta
 from controlplane.pb.k8s.autoscaling_v1_pb2 import Scale
 from controlplane.pb.quarterdeck.v1.api_pb2 import PatchRequest
 
@@ -139,7 +138,6 @@ def _check(kind: Kind, scale: Scale, old: Any) -> None:
     check_identity(kind, scale, old)
     faults = FieldErrors()
     if kind.has_go_type:  # the replicas of a custom resource are validated with the resource
-        validate_meta(scale.metadata, faults)
         faults.at_least("spec.replicas", replicas, 0)
     elif replicas == _NOT_SET:
         raise bad_request(f'the spec replicas field ".{".".join(kind.scale.replicas)}" cannot be empty')

@@ -29,7 +29,7 @@ from controlplane.api.contention import ContendedObjects, WriterTurn
 from controlplane.api.ownership.recording import FieldWriter, keep_times, record_create
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.patches.other_versions import take_from_other_versions
-from controlplane.api.registry import Kind
+from controlplane.api.registry import Kind, invalid
 from controlplane.api.request import ANY_VERSION, CONTROL_PLANE, Request
 from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import (
@@ -57,6 +57,7 @@ from controlplane.kube.errors import (
     UnavailableError,
     bad_request,
 )
+from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import PatientCaller
 
@@ -259,7 +260,11 @@ class Writes:
 
         def timed_change(old: Any) -> Any:
             new = change(old)
-            kind.set_times(new, old, self._now_s())
+            kind.set_times(new, old, now_s := self._now_s())
+            if kind.validate_times:
+                kind.validate_times(new, old, now_s, faults := FieldErrors())
+                if faults.causes:
+                    raise invalid(kind, name, faults)
             return new
 
         def id_of_commit(number: int) -> bytes:

@@ -62,14 +62,14 @@ def validate_meta(meta: ObjectMeta, faults: FieldErrors, path: str = "metadata")
     validate_labels(meta.labels, f"{path}.labels", faults)
     validate_annotations(meta.annotations, f"{path}.annotations", faults)
     at, controllers = f"{path}.ownerReferences", 0
-    for owner in meta.ownerReferences:
-        if owner.apiVersion.count("/") > 1 or not owner.apiVersion.rpartition("/")[2]:
-            faults.invalid(f"{at}.apiVersion", owner.apiVersion, "version must not be empty")
-        for name in ("kind", "name", "uid"):
+    for index, owner in enumerate(meta.ownerReferences):
+        if owner.apiVersion.count("/") > 1 or owner.apiVersion.endswith("/"):
+            faults.invalid(f"{at}[{index}].apiVersion", owner.apiVersion, "must be VERSION or GROUP/VERSION")
+        for name in ("apiVersion", "kind", "name", "uid"):
             if not getattr(owner, name):
-                faults.invalid(f"{at}.{name}", "", "must not be empty")
+                faults.required(f"{at}[{index}].{name}", "must not be empty")
         if owner.kind == "Event" and owner.apiVersion == "v1":
-            faults.invalid(at, owner.name, "an Event may not be an owner")
+            faults.invalid(f"{at}[{index}]", owner.name, "an Event may not be an owner")
         controllers += owner.controller
     if controllers > 1:
         faults.invalid(at, f"{controllers} controllers", "Only one reference can have Controller set to true")
@@ -115,9 +115,9 @@ def validate_conditions(conditions: Iterable[Condition], path: str, faults: Fiel
     types: set[str] = set()
     for index, one in enumerate(conditions):
         at = f"{path}[{index}]"
-        faults.unique(f"{at}.type", one.type, types)
-        faults.check(f"{at}.type", one.type, check_label_key(one.type))
-        faults.one_of(f"{at}.status", one.status, ("False", "True", "Unknown"))
+        faults.unique(at, one.type, types)
+        faults.required_name(f"{at}.type", one.type, check_label_key)
+        faults.required_one_of(f"{at}.status", one.status, ("False", "True", "Unknown"))
         faults.at_least(f"{at}.observedGeneration", one.observedGeneration, 0)
         faults.present(f"{at}.lastTransitionTime", one.lastTransitionTime.seconds)
         if faults.present(f"{at}.reason", one.reason) and not _REASON.fullmatch(one.reason):

@@ -105,10 +105,8 @@ def _read(sent: Any, target: RequestTarget, request: Request) -> Any:
     for name in ("uid", "selfLink", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"):
         meta.ClearField(name)
     review.ClearField("status")
-    if isinstance(review, authentication.TokenRequest):
-        review.spec.ClearField("attestations")  # its feature gate is off
-        if not review.spec.HasField("expirationSeconds"):
-            review.spec.expirationSeconds = LIFE_S
+    if isinstance(review, authentication.TokenRequest) and not review.spec.HasField("expirationSeconds"):
+        review.spec.expirationSeconds = LIFE_S
     return review
 
 
@@ -175,6 +173,9 @@ async def _token(question: _Question, review: authentication.TokenRequest) -> No
         spec.expirationSeconds = LIFE_S_MAX
     await _restrict_node(question, spec)
     meta.name, meta.uid = target.name, await access.tokens.account_uid(target.namespace, target.name)
+    if spec.attestations:
+        faults.invalid("spec.attestations", "(set)", "only tokens for webhooks have them, and those are not issued")
+        raise invalid(target.kind, "", faults)
     token, expires_s = await access.tokens.issue(target.namespace, target.name, to_json(spec))
     meta.creationTimestamp.seconds = expires_s - spec.expirationSeconds
     review.status.token, review.status.expirationTimestamp.seconds = token, expires_s

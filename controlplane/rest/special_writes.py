@@ -9,6 +9,7 @@ from aiohttp import web
 from controlplane.api.registry import Kind, KindTable
 from controlplane.base.errors import Code
 from controlplane.kube.errors import ConflictError, ErrorSubject, NotFoundError, bad_request
+from controlplane.kube.names import check_name_subdomain
 from controlplane.pb.k8s.core_v1_pb2 import Binding
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rest import bodies
@@ -34,7 +35,7 @@ def binding(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.B
         raise bad_request("name in URL does not match name in Binding object")
     if not meta.name:
         raise bad_request("metadata.name: must name a Pod")
-    if node.kind not in ("", "Node") or not node.name:
+    if node.kind not in ("", "Node") or check_name_subdomain(node.name):
         raise bad_request("target: must name a Node")
     return api_pb2.Binding(
         namespace=target.namespace,
@@ -43,6 +44,7 @@ def binding(request: web.Request, target: RequestTarget, sent: Any) -> api_pb2.B
         resource_version=meta.resourceVersion,
         node_name=node.name,
         annotations=meta.annotations,
+        labels=meta.labels,
     )
 
 

@@ -184,9 +184,9 @@ def compare_details(theirs: Answer, ours: Answer) -> Iterator[Difference]:
 
 
 def compare_warnings(theirs: Answer, ours: Answer) -> Iterator[Difference]:
-    """Compare what warnings are about, which is the text before the first colon. The wording may differ."""
+    """Compare what warnings are about: the text before the first colon or semicolon. The wording may differ."""
     left, right = (
-        {text.partition(": ")[0].replace(_AFTER_ADMISSION, ""): text for text in answer.warnings}
+        {re.split("[:;] ", text)[0].replace(_AFTER_ADMISSION, ""): text for text in answer.warnings}
         for answer in (theirs, ours)
     )
     for about in sorted(left.keys() ^ right.keys()):

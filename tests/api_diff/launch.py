@@ -100,7 +100,11 @@ def kube_apiserver(program: Path, flags: Sequence[str]) -> Iterator[Server]:
 
 @contextmanager
 def own_servers(
-    apiserver: Path | None, log: Path | None = None, *, theirs_too: Sequence[str] = (), ours_too: Sequence[str] | None = ()
+    apiserver: Path | None,
+    log: Path | None = None,
+    *,
+    theirs_too: Sequence[str] = (),
+    ours_too: Sequence[str] | None = (),
 ) -> Iterator[list[Server]]:
     """Start the kube-apiserver and Quarterdeck, and remove them with their data when the block ends.
 

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Final
 
 from tests.api_diff import data
-from tests.api_diff.values import ABSENT, Object, Place, changed, shown
+from tests.api_diff.values import ABSENT, Object, Place, changed
 
 #: The kinds that have a pod template, with their API version and the place of the template.
 _WORKLOADS: Final[dict[str, tuple[str, Place]]] = {

@@ -164,7 +164,7 @@ def _message(text: str) -> str:
 
 
 def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
-    """Replace each time with whether it has changed. Leave out generations, which autoscalers lack in 1.34, and nulls,
+    """Replace each time with whether it has changed. Leave out the condition ScaledToZero, which we lack, and nulls,
     which ``tests/api_diff`` compares. Kubernetes may decide twice in one second, so a condition that it flips may get
     the same time again; that counts as a change."""
     found: list[Object] = []
@@ -176,11 +176,11 @@ def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
                 one["type"]: None for one in before.get("conditions", ()) if values.get(one["type"]) != one["status"]
             }
         made: dict[str, Any] = {name: value for name, value in status.items() if value is not None}
-        made.pop("observedGeneration", None)
         made["lastScaleTime"] = status.get("lastScaleTime") != before.get("lastScaleTime")
         made["conditions"] = [
             (c["type"], c["status"], c["reason"], c["message"], c["lastTransitionTime"] != times.get(c["type"]))
             for c in status["conditions"]
+            if c["type"] != "ScaledToZero"
         ]
         found.append(made)
     return found

@@ -40,7 +40,15 @@ from tools.bench.budget import NAMES, BenchProgress, BenchSettings, affordable, 
 from tools.bench.cases import CASES, WITH_KUBERNETES, WITH_KWOK, WITH_RELEASE, WITHOUT_ETCD
 from tools.bench.context import BenchContext
 from tools.bench.figures import table
-from tools.bench.go_programs import CONTROL_PLANE, KUBERNETES_RELEASE, current_apiserver, current_etcd, current_kwok, put_on_path, version_of
+from tools.bench.go_programs import (
+    CONTROL_PLANE,
+    KUBERNETES_RELEASE,
+    current_apiserver,
+    current_etcd,
+    current_kwok,
+    put_on_path,
+    version_of,
+)
 from tools.bench.kwok import find_kwok
 from tools.bench.page import BY_DEFAULT, SECTIONS
 from tools.bench.peers import OURS, PEER, RELEASE

@@ -63,6 +63,7 @@ KINDS: Final = (
         validate_update=immutable_fields("spec"),
         validate_status=rules.validate_pod_request_status,
         validate_status_update=rules.validate_outcome,
+        validate_times=rules.validate_issue_time,
         versioned_updates=True,
         status_metadata=(),
         selectable=text_fields("spec.nodeName", "spec.podName", "spec.signerName"),

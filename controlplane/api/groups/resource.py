@@ -35,7 +35,7 @@ KINDS: Final = (
         set_times=slices.set_rule_time,
         validate=slices.validate_rule,
         validate_status=slices.validate_rule_status,
-        desired=("spec",), returns_deleted=True,
+        desired=("spec",),
         versioned_updates=True,
         status_metadata=(),
         acted_on=False,
@@ -63,7 +63,7 @@ KINDS: Final = (
     Kind(
         *names_of("resource.k8s.io/v1", "ResourceClaimTemplate"),
         default=claims.default_template,
-        validate_create=claims.validate_template,
+        validate=claims.validate_template,
         validate_update=immutable_fields("spec"),
         returns_deleted=True,
         acted_on=False,

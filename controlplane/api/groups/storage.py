@@ -27,6 +27,7 @@ KINDS: Final = (
         on_update=rules.prepare_csi_driver_update,
         validate=rules.validate_csi_driver,
         validate_update=rules.validate_csi_driver_update,
+        warnings=rules.csi_driver_warnings,
         returns_deleted=True,
         versioned_updates=True,
         columns=(
@@ -41,9 +42,8 @@ KINDS: Final = (
     ),
     Kind(
         *names_of("storage.k8s.io/v1", "CSINode"),
-        with_status=False,  # the feature gate CSIVolumeHealth is off
-        on_create=rules.prepare_csi_node,
-        on_update=rules.prepare_csi_node,
+        on_status=rules.prepare_csi_node,
+        status_metadata=(),
         validate=rules.validate_csi_node,
         validate_update=rules.validate_csi_node_update,
         returns_deleted=True,

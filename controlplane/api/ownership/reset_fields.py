@@ -17,20 +17,24 @@ __all__ = ["outside", "ownable", "reset_fields"]
 
 _SPEC: Final = path_of("spec")
 _STATUS: Final = path_of("status")
+_ALL_BUT_STATUS: Final = (_SPEC, path_of("metadata"))
 _CSRS: Final = "certificatesigningrequests.certificates.k8s.io"
 _ONLY_STATUS: Final = (
     "apiservices.apiregistration.k8s.io",
-    "customresourcedefinitions.apiextensions.k8s.io",
+    "csinodes.storage.k8s.io",
     "devicetaintrules.resource.k8s.io",
     "flowschemas.flowcontrol.apiserver.k8s.io",
+    "podcertificaterequests.certificates.k8s.io",
     "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io",
+    "resourceclaims.resource.k8s.io",
+    "servicecidrs.networking.k8s.io",
     "storageversionmigrations.storagemigration.k8s.io",
     "validatingadmissionpolicies.admissionregistration.k8s.io",
     "volumeattachments.storage.k8s.io",
 )
 #: The resources and subresources that differ from the rule.
 _EXCEPTIONS: Final[dict[tuple[str, str], tuple[Path, ...]]] = {
-    **{(resource, "status"): (_SPEC, path_of("metadata")) for resource in _ONLY_STATUS},
+    **{(resource, "status"): _ALL_BUT_STATUS for resource in _ONLY_STATUS},
     (_CSRS, ""): (_SPEC, _STATUS),
     (_CSRS, "approval"): (_SPEC, path_of("status", "certificate")),
     (_CSRS, "status"): (_SPEC, path_of("status", "conditions")),
@@ -41,6 +45,8 @@ _EXCEPTIONS: Final[dict[tuple[str, str], tuple[Path, ...]]] = {
 
 def reset_fields(kind: Kind, subresource: str) -> tuple[Path, ...]:
     """The fields that a write to a kind or its subresource resets, each with all its content."""
+    if subresource == "status" and not kind.has_go_type:
+        return _ALL_BUT_STATUS
     usual = (_SPEC,) if subresource == "status" else (_STATUS,) if kind.has_status else ()
     return _EXCEPTIONS.get((kind.qualified, subresource), usual)
 

@@ -303,8 +303,10 @@ def default_stateful_set(stateful_set: StatefulSet) -> None:
         strategy.type = "RollingUpdate"
         strategy.rollingUpdate.SetInParent()
     rolling = strategy.rollingUpdate
-    if strategy.type == "RollingUpdate" and strategy.HasField("rollingUpdate") and not rolling.HasField("partition"):
-        rolling.partition = 0
+    if strategy.type == "RollingUpdate" and strategy.HasField("rollingUpdate"):
+        set_absent(rolling, partition=0)
+        if not rolling.HasField("maxUnavailable"):
+            rolling.maxUnavailable.CopyFrom(IntOrString(type=0, intVal=1))
     set_absent(spec, revisionHistoryLimit=_HISTORY)
     kept = spec.persistentVolumeClaimRetentionPolicy
     kept.whenDeleted = kept.whenDeleted or "Retain"
@@ -379,8 +381,8 @@ def validate_stateful_set_update(new: StatefulSet, old: StatefulSet, faults: Fie
     changes = FieldErrors()
     for name in ("selector", "volumeClaimTemplates", "serviceName", "podManagementPolicy"):
         immutable(name, getattr(complete.spec, name), getattr(old.spec, name), changes)
-    if changes.causes:
-        faults.forbidden("spec", _IMMUTABLE_SPEC)
+    for change in changes.causes:
+        faults.invalid(f"spec.{change.field}", "(changed)", f"field is immutable: {_IMMUTABLE_SPEC}")
 
 
 def stateful_set_warnings(new: StatefulSet, old: StatefulSet | None) -> Iterator[str]:

@@ -41,12 +41,9 @@ def validate_access_review(review: AccessReview, faults: FieldErrors) -> None:
     if answer_json(review.metadata).keys() - _IGNORED_METADATA:
         faults.invalid("metadata", "<value omitted>", "must be empty")
     is_resource, is_url = spec.HasField("resourceAttributes"), spec.HasField("nonResourceAttributes")
-    if is_resource and is_url:
-        why = "cannot be specified in combination with resourceAttributes"
-        faults.invalid("spec.nonResourceAttributes", "<value omitted>", why)
-    elif not is_resource and not is_url:
+    if is_resource == is_url:
         why = "exactly one of nonResourceAttributes or resourceAttributes must be specified"
-        faults.invalid("spec.resourceAttributes", None, why)
+        faults.invalid("spec", "<value omitted>", why)
     if not isinstance(review, SelfSubjectAccessReview) and not (review.spec.user or review.spec.groups):
         faults.invalid("spec.user", "", "at least one of user or group must be specified")
     resource, path = spec.resourceAttributes, "spec.resourceAttributes"

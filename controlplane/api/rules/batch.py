@@ -27,7 +27,7 @@ from controlplane.kube.job_indexes import IndexSet, problem_of_indexes
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.names import check_label_key, check_label_value, check_name_label, check_name_subdomain
 from controlplane.kube.objects import containers_of
-from controlplane.kube.validation import forgive_stored, immutable, validate_label_selector
+from controlplane.kube.validation import immutable, validate_label_selector
 from controlplane.pb.k8s.batch_v1_pb2 import (
     CronJob,
     Job,
@@ -139,13 +139,11 @@ def validate_job(job: Job, faults: FieldErrors) -> None:
         faults.invalid("metadata.name", name, f"the host name of the last pod would be {longest}: {why}")
 
 
-def validate_generated_selector(job: Job, faults: FieldErrors, *, with_prefixed: bool = True) -> None:
+def validate_generated_selector(job: Job, faults: FieldErrors) -> None:
     """Validate that a Job without ``manualSelector`` selects only its own pods."""
     spec, generated = job.spec, _generated_labels(job)
     if spec.manualSelector or not spec.HasField("selector"):
         return
-    if not with_prefixed:
-        del generated[CONTROLLER_UID], generated[JOB_NAME]
     for key, value in generated.items():
         if (found := spec.template.metadata.labels.get(key)) is None:
             faults.required(f"spec.template.metadata.labels[{key}]", f"must be '{value}'")
@@ -282,12 +280,7 @@ def _validate_condition_patterns(rule: PodFailurePolicyRule, path: str, faults: 
 def validate_job_update(new: Job, old: Job, faults: FieldErrors) -> None:
     """The pod template and the fields that identify or count the Job's pods are immutable, with two exceptions. An
     Indexed Job can be scaled, and a queue can change where and how large the pods of a suspended Job are."""
-    spec, stored, generated = new.spec, old.spec, FieldErrors()
-    # Early versions of Kubernetes generated only the labels without a prefix.
-    with_prefixed = all(key in stored.template.metadata.labels for key in (CONTROLLER_UID, JOB_NAME))
-    validate_generated_selector(new, generated, with_prefixed=with_prefixed)
-    forgive_stored(generated, lambda before: validate_generated_selector(old, before, with_prefixed=with_prefixed))
-    faults.causes += generated.causes
+    spec, stored = new.spec, old.spec
     for name in _IMMUTABLE if spec.completionMode == INDEXED else ("completions", *_IMMUTABLE):
         immutable(f"spec.{name}", _optional(spec, name), _optional(stored, name), faults)
     is_scaled = spec.HasField("completions") and spec.completions != _optional(stored, "completions")
@@ -295,7 +288,7 @@ def validate_job_update(new: Job, old: Job, faults: FieldErrors) -> None:
         faults.invalid("spec.completions", spec.completions, "can only be modified in tandem with spec.parallelism")
     has_stopped = not old.status.HasField("startTime") or condition_of(old.status, "Suspended") is not None
     if stored.suspend and has_stopped and not old.status.active:
-        immutable("spec.template", _without_placement(spec.template), _without_placement(stored.template), faults)
+        immutable("spec.template.spec", _without_placement(spec.template), _without_placement(stored.template), faults)
     else:
         immutable("spec.template", spec.template, stored.template, faults)
 

@@ -22,6 +22,7 @@ __all__ = [
     "keep_spec",
     "set_condition_times",
     "validate_decision",
+    "validate_issue_time",
     "validate_outcome",
     "validate_pod_request",
     "validate_pod_request_status",
@@ -40,6 +41,7 @@ _ANNOTATIONS_BYTES_MAX: Final = 256 * 1024
 _UID_MAX: Final = 128
 _HOUR_S: Final = 3600
 _DAY_S: Final = 24 * _HOUR_S
+_CLOCK_SKEW_S: Final = 300
 #: The refresh of a certificate begins at least this long after its start, and before its end.
 _REFRESH_MARGIN_S: Final = 600
 _EXPIRATION_S_MIN: Final = 600
@@ -140,21 +142,26 @@ def validate_decision(new: CertificateSigningRequest, old: CertificateSigningReq
 # -- ClusterTrustBundles --------------------------------------------------------------------------------------------
 
 
+def _check_bundle_name(name: str, signer: str) -> str | None:
+    prefix = f"{signer.replace('/', ':')}:" if signer else ""
+    if not signer and ":" in name:
+        return 'ClusterTrustBundle without signer name must not have ":" in its name'
+    if not name.startswith(prefix):
+        return f"ClusterTrustBundle for signerName {signer} must be named with prefix {prefix}"
+    return check_name_subdomain(name.removeprefix(prefix))
+
+
 def validate_trust_bundle(bundle: ClusterTrustBundle, faults: FieldErrors) -> None:
     """Validate a bundle. The name of a signer's bundle starts with the signer's name, with colons for slashes."""
     from controlplane.api.rules.x509_checks import check_trust_anchors
 
-    name, signer = bundle.metadata.name, bundle.spec.signerName
-    prefix = f"{signer.replace('/', ':')}:" if signer else ""
+    meta, signer = bundle.metadata, bundle.spec.signerName
     if signer:
         faults.check("spec.signerName", signer, check_signer_name(signer))
-    if not signer and ":" in name:
-        faults.invalid("metadata.name", name, 'ClusterTrustBundle without signer name must not have ":" in its name')
-    elif not name.startswith(prefix):
-        why = f"ClusterTrustBundle for signerName {signer} must be named with prefix {prefix}"
-        faults.invalid("metadata.name", name, why)
-    else:
-        faults.check("metadata.name", name, check_name_subdomain(name.removeprefix(prefix)))
+    if meta.generateName:
+        faults.check("metadata.generateName", meta.generateName, _check_bundle_name(f"{meta.generateName}a", signer))
+    if meta.name:
+        faults.check("metadata.name", meta.name, _check_bundle_name(meta.name, signer))
     if len(bundle.spec.trustBundle) > _BUNDLE_BYTES_MAX:
         faults.too_long("spec.trustBundle", _BUNDLE_BYTES_MAX)
         return
@@ -214,12 +221,16 @@ def validate_pod_request_status(request: PodCertificateRequest, faults: FieldErr
     status = request.status
     validate_conditions(status.conditions, "status.conditions", faults)
     for index, one in enumerate(status.conditions):
-        at = f"status.conditions[{index}]"
-        faults.one_of(f"{at}.type", one.type, OUTCOMES)
+        at = f"status.conditions.[{index}]"  # Kubernetes' path
+        if one.type not in OUTCOMES:
+            faults.unsupported(f"{at}.type", one.type, OUTCOMES)
+            continue
         faults.one_of(f"{at}.status", one.status, ("True",))
         if index:
             why = 'There may be at most one condition with type "Issued", "Denied", or "Failed"'
             faults.invalid(f"{at}.type", one.type, why)
+    if faults.causes:
+        return
     if any((one.type, one.status) == ("Issued", "True") for one in status.conditions):
         _issued(request, faults)
     elif any(field.name != "conditions" for field, _ in status.ListFields()):
@@ -256,6 +267,16 @@ def _issued(request: PodCertificateRequest, faults: FieldErrors) -> None:
         time_s = getattr(request.status, name).seconds
         if faults.present(f"status.{name}", time_s, rule) and not earliest_s <= time_s <= latest_s:
             faults.invalid(f"status.{name}", time_text(time_s), rule)
+
+
+def validate_issue_time(
+    new: PodCertificateRequest, old: PodCertificateRequest, now_s: int, faults: FieldErrors
+) -> None:
+    """Refuse a new certificate whose validity does not begin about now."""
+    start_s = new.status.notBefore.seconds
+    if start_s != old.status.notBefore.seconds and abs(start_s - now_s) >= _CLOCK_SKEW_S:
+        why = f"must be within {_CLOCK_SKEW_S // 60} minutes of the server's time, {time_text(now_s)}"
+        faults.invalid("status.notBefore", time_text(start_s), why)
 
 
 def validate_outcome(new: PodCertificateRequest, old: PodCertificateRequest, faults: FieldErrors) -> None:

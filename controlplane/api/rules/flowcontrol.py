@@ -173,17 +173,16 @@ def validate_level(level: PriorityLevelConfiguration, faults: FieldErrors) -> No
         faults.forbidden("metadata.annotations", f"annotation '{_RESERVED_ANNOTATION}' is forbidden")
     if (name == "exempt") != (spec.type == "Exempt"):
         faults.invalid("spec.type", spec.type, "type must be 'Exempt' if and only if name is 'exempt'")
-    faults.one_of("spec.type", spec.type, ("Exempt", "Limited"))
+    faults.required_one_of("spec.type", spec.type, ("Exempt", "Limited"))
+    if spec.type != "Limited" and spec.HasField("limited"):
+        faults.forbidden("spec.limited", "must be nil if the type is not Limited")
+    if spec.type != "Exempt" and spec.HasField("exempt"):
+        faults.forbidden("spec.exempt", "must be nil if the type is not Exempt")
     if spec.type == "Exempt":
-        if spec.HasField("limited"):
-            faults.forbidden("spec.limited", "must be nil if the type is not Limited")
         faults.at_least("spec.exempt.nominalConcurrencyShares", spec.exempt.nominalConcurrencyShares, 0)
         faults.between("spec.exempt.lendablePercent", spec.exempt.lendablePercent, 0, 100)
-    elif spec.type == "Limited":
-        if spec.HasField("exempt"):
-            faults.forbidden("spec.exempt", "must be nil if the type is Limited")
-        if faults.present("spec.limited", spec.HasField("limited"), "must not be empty when type is Limited"):
-            _limited(spec.limited, "spec.limited", faults)
+    elif spec.type == "Limited" and faults.present("spec.limited", spec.HasField("limited"), "the type is Limited"):
+        _limited(spec.limited, "spec.limited", faults)
     is_exempt = spec.type == "Exempt" and not spec.HasField("limited")
     if (name == "exempt" and not is_exempt) or (name == "catch-all" and not same(spec, _CATCH_ALL_LEVEL)):
         faults.invalid("spec", "<value omitted>", f"spec of '{name}' must equal the fixed value")
@@ -192,8 +191,8 @@ def validate_level(level: PriorityLevelConfiguration, faults: FieldErrors) -> No
 def _limited(limited: LimitedPriorityLevelConfiguration, path: str, faults: FieldErrors) -> None:
     faults.at_least(f"{path}.nominalConcurrencyShares", limited.nominalConcurrencyShares, 0)
     response, at = limited.limitResponse, f"{path}.limitResponse"
-    faults.one_of(f"{at}.type", response.type, ("Queue", "Reject"))
-    if response.type == "Reject" and response.HasField("queuing"):
+    faults.required_one_of(f"{at}.type", response.type, ("Queue", "Reject"))
+    if response.type != "Queue" and response.HasField("queuing"):
         faults.forbidden(f"{at}.queuing", "must be nil if the type is not Queue")
     elif response.type == "Queue" and faults.present(f"{at}.queuing", response.HasField("queuing")):
         _queuing(response.queuing, f"{at}.queuing", faults)

@@ -23,7 +23,7 @@ def validate_runtime_class(runtime: RuntimeClass, faults: FieldErrors) -> None:
     validate_labels(runtime.scheduling.nodeSelector, "scheduling.nodeSelector", faults)
     seen: set[tuple[str, ...]] = set()
     for index, one in enumerate(runtime.scheduling.tolerations):
-        validate_toleration(one, f"scheduling.tolerations.tolerations[{index}]", faults)  # Kubernetes' path
+        validate_toleration(one, f"scheduling.tolerations[{index}]", faults)
         faults.unique(f"scheduling.tolerations[{index}]", (one.key, one.operator, one.value, one.effect), seen)
 
 

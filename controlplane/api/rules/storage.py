@@ -25,6 +25,7 @@ from controlplane.pb.k8s.storage_v1_pb2 import (
 
 __all__ = [
     "capacity_warnings",
+    "csi_driver_warnings",
     "default_attachment",
     "default_csi_driver",
     "prepare_csi_driver_update",
@@ -189,6 +190,12 @@ def validate_csi_driver(driver: CSIDriver, faults: FieldErrors) -> None:
 def validate_csi_driver_update(new: CSIDriver, old: CSIDriver, faults: FieldErrors) -> None:
     immutable("spec.attachedRequired", new.spec.attachRequired, old.spec.attachRequired, faults)  # Kubernetes' path
     immutable("spec.volumeLifecycleModes", new.spec.volumeLifecycleModes, old.spec.volumeLifecycleModes, faults)
+
+
+def csi_driver_warnings(new: CSIDriver, old: CSIDriver | None) -> Iterator[str]:
+    has_new_requests = new.spec.tokenRequests and (old is None or new.spec.tokenRequests != old.spec.tokenRequests)
+    if has_new_requests and not new.spec.HasField("serviceAccountTokenInSecrets"):
+        yield "spec.serviceAccountTokenInSecrets is unset; set it if the driver allows it, or tokens may be logged"
 
 
 # -- CSINode ----------------------------------------------------------------------------------------------------------

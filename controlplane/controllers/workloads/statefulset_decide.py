@@ -184,15 +184,10 @@ def _roll(stateful_set: StatefulSet, step: SetStep, known: _Pods, update: str) -
     ]
     if not old:
         return
-    # Without ``maxUnavailable``, an update waits only for pods with higher ordinals. Unavailable pods with lower
-    # ordinals may be the ones that the update should fix.
-    judged = wanted if rolling.HasField("maxUnavailable") else range(old[0] + 1, wanted.stop)
-    down = {ordinal for ordinal in judged if not known.is_available(known.by_ordinal[ordinal])}
-    most = 1
-    if rolling.HasField("maxUnavailable"):
-        most = max(1, resolve_count(rolling.maxUnavailable, len(wanted), round_up=False))
+    down = {ordinal for ordinal in wanted if not known.is_available(known.by_ordinal[ordinal])}
+    most = max(1, resolve_count(rolling.maxUnavailable, len(wanted), round_up=False))
     for ordinal in old:
-        if len(step.delete) < most and (ordinal in down or len(down) < most):
+        if len(step.delete) < PODS_PER_STEP and (ordinal in down or len(down) < most):
             step.delete.append(known.by_ordinal[ordinal])
             down.add(ordinal)
 

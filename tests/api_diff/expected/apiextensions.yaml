@@ -73,3 +73,16 @@
   mode: ^strategic patch$
   name: ^warning (extra|missing)$
   path: ^unknown field "spec\.versions\[\]\.schema\.openAPIV3Schema\.\S*properties\.
+- gap: A fraction in an integer field of a custom object is refused for its type alone, not also for its range.
+  kind: ^(CustomResourceDefinition|Gizmo|Lamp|Widget)$
+  name: ^(cause missing|other type)$
+  kubernetes: 'must be of type integer: "number".*Checked value must be of type integer'
+- gap: The answer to a write that empties the conditions of a CustomResourceDefinition has `null` for them, not `[]`.
+  kind: ^CustomResourceDefinition$
+  name: empty or absent
+  path: ^status\.conditions$
+- gap: A write of the status of a CustomResourceDefinition that has an empty spec does not own `storedVersions`.
+  kind: ^CustomResourceDefinition$
+  case: spec through the status
+  name: owner missing
+  path: ^status\.storedVersions$

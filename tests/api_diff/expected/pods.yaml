@@ -8,3 +8,11 @@
   name: ^403 instead of 500$
   kubernetes: invalid resource name
   quarterdeck: RuntimeClass .* not found
+- gap: >-
+    A pod keeps the statuses of its claims, and their owner, if a write leaves them out or empties their list. Kubernetes
+    forgets the owner, and stores an empty list.
+  kind: ^Pod$
+  case: 'status(\.(resourceClaimStatuses(\[0\])?|extendedResourceClaimStatus))? = '
+  name: ^(other value|owner extra)$
+  path: ^status\.(resourceClaimStatuses|extendedResourceClaimStatus)
+  kubernetes: ^(absent|not so)$

@@ -26,7 +26,7 @@
 - deliberate: A binding whose target is not a named node gets status 400, not 500.
   reason: Clients repeat a request after status 500, but this request can never succeed.
   name: ^400 instead of 500$
-  kubernetes: '^500 : \[?target\.(name: Required|kind: Unsupported) value'
+  kubernetes: '^500 : \[?target\.(name: Required|name: Invalid|kind: Unsupported) value'
 - deliberate: An eviction with an invalid `dryRun` in its options gets status 400 or 422, not 500.
   reason: Clients repeat a request after status 500, but this request can never succeed.
   name: ^(400|422) instead of 500$

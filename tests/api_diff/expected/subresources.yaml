@@ -29,3 +29,14 @@
   case: 'spec\.audiences( = \[\]|\[0\] = absent)$'
   name: owner missing
   path: ^spec\.audiences$
+- deliberate: A binding with a malformed label is refused. Kubernetes copies the label to the pod.
+  reason: No selector could name that label.
+  mode: ^subresource$
+  name: ^(too strict|422 instead of 409)$
+  quarterdeck: 'bindings\[0\]\.labels: Invalid value'
+- deliberate: An apply with a number that exceeds 64 bits is refused, also in a field that its subresource ignores.
+  reason: The body is not a valid object, and every other write refuses it.
+  mode: ^subresource$
+  case: '(apply|strategic patch) with too large: \S+ = 9223372036854775808$'
+  name: ^too strict$
+  quarterdeck: must be an integer from -9223372036854775808

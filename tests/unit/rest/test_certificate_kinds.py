@@ -14,6 +14,7 @@ from tests.unit.rest.certificate_kinds_support import (
     GROUP,
     OTHER_KEY,
     REQUESTS,
+    START,
     bundle,
     certificate,
     encoded,
@@ -27,6 +28,7 @@ from tests.unit.rest.server_support import Site
 @pytest.fixture
 async def site():
     async with Site() as site:
+        site.cluster.clock.advance(START.timestamp() - site.cluster.clock.wall_ms() / 1000)
         yield site
 
 
@@ -123,6 +125,16 @@ async def test_an_invalid_answer_is_refused(site, error):
     status, refused = await site.ask("PUT", f"{REQUESTS}/r/status", {**made, "status": INVALID_ANSWERS[error]})
     assert status == 422
     assert error in refused["message"]
+
+
+@pytest.mark.parametrize(("late_s", "code"), [(0, 200), (200, 200), (301, 422)])
+async def test_a_certificate_must_begin_about_when_it_is_issued(site, late_s, code):
+    _, made = await site.ask("POST", REQUESTS, request())
+    site.cluster.clock.advance(late_s)
+    assert (await site.ask("PUT", f"{REQUESTS}/r/status", {**made, "status": issued()}))[0] == code
+    site.cluster.clock.advance(3_600)
+    labelled = {"metadata": {"labels": {"a": "b"}}}
+    assert (await site.ask("PATCH", f"{REQUESTS}/r", labelled, "application/merge-patch+json"))[0] == 200
 
 
 SIGNING = f"/apis/{GROUP}/certificatesigningrequests"

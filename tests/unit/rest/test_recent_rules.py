@@ -68,3 +68,48 @@ async def test_a_device_taint_gets_a_new_time_only_with_a_new_effect(site: Site)
     ):
         _, changed = await site.ask("PATCH", f"{TAINTS}/a", {"spec": {"taint": change}}, MERGE)
         assert changed["spec"]["taint"]["timeAdded"] == expected
+
+
+PODS = "/api/v1/namespaces/default/pods"
+POD_SPEC = {"containers": [{"name": "app", "image": "app:1"}]}
+
+
+@pytest.mark.parametrize(("node", "label", "status"), [("n1", "a", 201), ("two words", "a", 400), ("n1", "a b", 422)])
+async def test_a_valid_binding_gives_its_labels_to_the_pod(site, node, label, status):
+    await site.ask("POST", PODS, {"metadata": {"name": "p"}, "spec": POD_SPEC})
+    binding = {"metadata": {"name": "p", "labels": {"rack": label}}, "target": {"name": node}}
+    assert (await site.ask("POST", f"{PODS}/p/binding", binding))[0] == status
+    _, pod = await site.ask("GET", f"{PODS}/p")
+    assert pod["metadata"].get("labels") == ({"rack": label} if status == 201 else None)
+
+
+async def test_a_pod_keeps_the_status_of_its_claims_if_a_write_leaves_it_out(site):
+    spec = {**POD_SPEC, "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "gpu"}]}
+    await site.ask("POST", PODS, {"metadata": {"name": "p"}, "spec": spec})
+    claims = [{"name": "gpu", "resourceClaimName": "p-gpu"}]
+    for sent in (claims, None):
+        _, pod = await site.ask("PATCH", f"{PODS}/p/status", {"status": {"resourceClaimStatuses": sent}}, MERGE)
+        assert pod["status"]["resourceClaimStatuses"] == claims
+
+
+async def test_a_stateful_set_updates_one_pod_at_a_time_and_names_its_immutable_fields(site):
+    sets, labels = "/apis/apps/v1/namespaces/default/statefulsets", {"app": "db"}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": POD_SPEC}}
+    _, made = await site.ask("POST", sets, {"metadata": {"name": "db"}, "spec": spec})
+    assert made["spec"]["updateStrategy"]["rollingUpdate"] == {"partition": 0, "maxUnavailable": 1}
+    _, refused = await site.ask("PATCH", f"{sets}/db", {"spec": {"serviceName": "other"}}, MERGE)
+    assert [cause["field"] for cause in refused["details"]["causes"]] == ["spec.serviceName"]
+
+
+async def test_the_status_of_a_csi_node_is_served_but_stays_empty(site):
+    nodes = "/apis/storage.k8s.io/v1/csinodes"
+    _, made = await site.ask("POST", nodes, {"metadata": {"name": "n"}, "spec": {"drivers": []}})
+    code, written = await site.ask("PUT", f"{nodes}/n/status", {**made, "status": {"storageHealth": [{"name": "d"}]}})
+    assert (code, written["status"]) == (200, {})
+
+
+async def test_a_token_with_attestations_is_refused(site):
+    accounts = "/api/v1/namespaces/default/serviceaccounts"
+    await site.ask("POST", accounts, {"metadata": {"name": "a"}})
+    _, refused = await site.ask("POST", f"{accounts}/a/token", {"spec": {"attestations": {"a": ["b"]}}})
+    assert "spec.attestations: Invalid" in refused["message"]

@@ -40,6 +40,10 @@ def complete_pod_status(new: Pod, old: Pod) -> None:
         status.podIP = status.podIPs[0].ip
     if stored.qosClass and not status.qosClass:
         status.qosClass = stored.qosClass
+    if not status.resourceClaimStatuses:
+        status.resourceClaimStatuses.extend(stored.resourceClaimStatuses)
+    if stored.HasField("extendedResourceClaimStatus") and not status.HasField("extendedResourceClaimStatus"):
+        status.extendedResourceClaimStatus.CopyFrom(stored.extendedResourceClaimStatus)
     _keep_observed_generations(status, stored)
     status.ClearField("nodeAllocatableResourceClaimStatuses")
     status.ClearField("volumeHealth")
@@ -50,7 +54,6 @@ def complete_pod_status(new: Pod, old: Pod) -> None:
         if reported.HasField("resources"):
             round_up_resources(reported.resources)
     for container in containers:
-        container.ClearField("stopSignal")
         for mount in container.volumeMounts:
             mount.ClearField("volumeStatus")
 

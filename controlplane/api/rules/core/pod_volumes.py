@@ -227,7 +227,8 @@ def _trust_bundle(source: core.ClusterTrustBundleProjection, path: str, faults: 
         faults.invalid(path, source.name, "may not specify both `name` and `signerName`")
     elif source.HasField("name"):
         # The name of a signer's bundle starts with the signer and a colon.
-        faults.required_name(f"{path}.name", source.name, lambda name: check_name_subdomain(name.rpartition(":")[2]))
+        faults.present(f"{path}.name", source.name)
+        faults.check(f"{path}.name", source.name, check_name_subdomain(source.name.rpartition(":")[2]))
         if source.HasField("labelSelector"):
             faults.invalid(f"{path}.labelSelector", "(a selector)", "must be unset if `name` is specified")
     elif source.HasField("signerName"):

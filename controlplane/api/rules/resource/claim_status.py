@@ -8,7 +8,13 @@ from typing import Final
 
 from controlplane.api.rules.addresses import check_interface
 from controlplane.api.rules.core.pod_scheduling import validate_node_selector
-from controlplane.api.rules.resource.claims import ITEMS_MAX, default_tolerations, request_names, validate_request_name
+from controlplane.api.rules.resource.claims import (
+    ITEMS_MAX,
+    default_tolerations,
+    request_names,
+    validate_request_name,
+    validate_tolerated_taint,
+)
 from controlplane.api.rules.resource.parts import (
     items_of,
     validate_binding_conditions,
@@ -86,6 +92,8 @@ def _allocation(allocation: AllocationResult, path: str, faults: FieldErrors, na
         validate_request_name(result.request, f"{at}.request", faults, names)
         _device(result, at, faults)
         validate_binding_conditions(result, at, faults)
+        for index, toleration in enumerate(result.tolerations):
+            validate_tolerated_taint(toleration, f"{at}.tolerations[{index}]", faults)
     for at, config in items_of(allocation.devices.config, f"{path}.devices.config", faults, 2 * ITEMS_MAX):
         faults.required_one_of(f"{at}.source", config.source, ("FromClaim", "FromClass"))
         for place, name in items_of(config.requests, f"{at}.requests", faults, ITEMS_MAX, str):

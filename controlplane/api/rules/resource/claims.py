@@ -41,6 +41,7 @@ __all__ = [
     "validate_class",
     "validate_request_name",
     "validate_template",
+    "validate_tolerated_taint",
 ]
 
 #: Maximum number of requests, constraints, configurations, selectors and allocated devices.
@@ -166,16 +167,21 @@ def _selectors(selectors: Sequence[DeviceSelector], path: str, faults: FieldErro
             faults.check(f"{at}.cel.expression", text, check_selector(text, steps))
 
 
-def _toleration(toleration: DeviceToleration, path: str, faults: FieldErrors) -> None:
+def validate_tolerated_taint(toleration: DeviceToleration, path: str, faults: FieldErrors) -> None:
+    """Validate a toleration except its value, which Kubernetes does not check in an allocation."""
     if toleration.key:
         faults.check(f"{path}.key", toleration.key, check_label_key(toleration.key))
     faults.one_of(f"{path}.operator", toleration.operator, ("Equal", "Exists"))
+    if toleration.effect:
+        faults.one_of(f"{path}.effect", toleration.effect, EFFECTS)
+
+
+def _toleration(toleration: DeviceToleration, path: str, faults: FieldErrors) -> None:
+    validate_tolerated_taint(toleration, path, faults)
     if toleration.operator == "Exists" and toleration.value:
         faults.invalid(f"{path}.value", toleration.value, "must be empty for operator `Exists`")
     elif toleration.operator == "Equal":
         faults.check(f"{path}.value", toleration.value, check_label_value(toleration.value))
-    if toleration.effect:
-        faults.one_of(f"{path}.effect", toleration.effect, EFFECTS)
 
 
 def _constraint(constraint: DeviceConstraint, path: str, faults: FieldErrors, names: set[str]) -> None:

@@ -210,11 +210,13 @@ def _valid_values(policy: CapacityRequestPolicy, capacity: int, path: str, fault
 def _valid_range(policy: CapacityRequestPolicy, capacity: int, path: str, faults: FieldErrors) -> None:
     valid = policy.validRange
     default, low, step = _amount(policy.default), _amount(valid.min), _amount(valid.step)
-    if low > min(default, capacity):
-        faults.invalid(f"{path}.min", valid.min.string, "must not be larger than the default or the capacity value")
+    if low > capacity:
+        faults.invalid(f"{path}.min", valid.min.string, "must not be larger than the capacity value")
     high = _amount(valid.max) if valid.HasField("max") else default
-    if valid.HasField("max") and not max(low, default) <= high <= capacity:
-        faults.invalid(f"{path}.max", valid.max.string, "must be between min, the default and the capacity value")
+    if not low <= default <= high:
+        faults.invalid(f"{path}.default", policy.default.string, "must be between min and max")
+    if valid.HasField("max") and not low <= high <= capacity:
+        faults.invalid(f"{path}.max", valid.max.string, "must be between min and the capacity value")
     if not valid.HasField("step"):
         return
     if step <= 0 or low + step > capacity:

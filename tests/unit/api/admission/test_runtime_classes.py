@@ -107,7 +107,7 @@ async def test_a_pod_without_a_class_may_not_state_an_overhead(cluster: Cluster)
         ({"handler": ""}, "handler: "),
         ({"overhead": {"podFixed": {"memory": "-1"}}}, r"overhead.limits\[memory\]: Invalid value"),
         ({"scheduling": {"nodeSelector": {"a b": "c"}}}, "scheduling.nodeSelector"),
-        ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations.tolerations\[0\].operator"),
+        ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations\[0\].operator"),
     ],
 )
 async def test_an_invalid_class_is_refused(cluster: Cluster, fields: dict[str, Any], why: str) -> None:

@@ -63,7 +63,7 @@ WRONG = [
     (meta(annotations={"a b": ""}), "metadata.annotations", "name part must be"),
     (meta(annotations={"a": "x" * 262144}), "metadata.annotations", "may not be more than 262144 bytes"),
     (meta(finalizers=["a b"]), "metadata.finalizers", "name part must be"),
-    (meta(ownerReferences=[{"kind": "Pod"}]), "metadata.ownerReferences.apiVersion", "must not be empty"),
+    (meta(ownerReferences=[{"kind": "Pod"}]), "metadata.ownerReferences[0].apiVersion", "must not be empty"),
     (meta(name="A"), "metadata.name", "must consist of lower case letters"),
     (meta("Namespace", name="a.b", namespace=""), "metadata.name", "a lowercase RFC 1123 label"),
     ({**meta(), "data": {"a/b": "x"}}, "data[a/b]", "a valid config key must"),

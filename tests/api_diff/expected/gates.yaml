@@ -1,0 +1,37 @@
+# Fields that Kubernetes drops, most of them because their feature gates are off.
+- &unowned
+  deliberate: >-
+    Nobody owns a field that is dropped because its feature gate is off, or a dropped annotation about init containers.
+    Kubernetes records an owner before it drops them.
+  reason: Such an owner causes conflicts about a field that the object does not have.
+  name: ^owner missing$
+  kubernetes: "owns \\S*/(schedulingGroup|evictionResponders|bindMountOptions|defaultUser|(grpc|emptyDir)/mode|httpGet/protocol\
+    |stopSignal|nodeAllocatableResourceClaimStatuses|partitionTypeAttribute|skipNodeOperations\
+    |pod\\.(alpha|beta)\\.kubernetes\\.io/init-containers)(/|$)"
+- <<: *unowned
+  case: alpha-fields|emptyDir(\.mode =| = \{"mode")|stop-signal|stopSignal
+  name: ^owner (missing|extra)$
+  path: \.(emptyDir|lifecycle)(\.\.)?$
+  kubernetes: ""
+- <<: *unowned
+  mode: apply$
+  name: ^(too lax|4\d\d instead of 409|cause missing)$
+  kubernetes: "^409 Conflict: Apply failed[\\s\\S]*(init-containers|schedulingGroup|evictionResponders|defaultUser|partitionTypeAttribute)"
+- deliberate: An update of a ResourceSlice that adds only dropped fields keeps its generation. Kubernetes counts it.
+  reason: The stored spec has not changed.
+  kind: ^ResourceSlice$
+  case: ^api-diff-partitions|from api-diff-partitions|partitionTypeAttribute|skipNodeOperations|nodeAllocatableResources|compatibilityGroups|\b(ints|bools|strings|versions)\b
+  name: ^generation$
+  kubernetes: ^2$
+  quarterdeck: ^1$
+- &signal
+  deliberate: A container keeps its `lifecycle.stopSignal`, as with Kubernetes' feature gate `ContainerStopSignals`.
+  reason: Agents send that signal.
+  name: ^other value$
+  path: \.lifecycle(\.stopSignal)?$
+  quarterdeck: '"SIG\w+"'
+- <<: *signal
+  case: '(stopSignal"?( =|:) "SIG|from stop-signal|stop-signal: .*\.lifecycle)'
+  name: ^(generation|too strict|cause extra)$
+  path: ^metadata\.generation$|\.lifecycle$|^spec(\.template(\.spec)?)?$
+  quarterdeck: ""
