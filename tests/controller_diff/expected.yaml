@@ -3,6 +3,11 @@
 # An entry covers the differing `fields` if all patterns of `when` occur in the text of the difference. The comparison
 # then goes on, unless the difference is `lasting`. Only lasting ones may refer to steps and to the earlier state.
 
+- name: unused claim
+  why: A bound claim lacks the condition `Unused`, a beta feature that tells since when no pod has used it.
+  fields: PersistentVolumeClaim.Unused
+  when: ['^- PersistentVolumeClaim .*Unused=']
+
 - name: empty slice
   why: An EndpointSlice without endpoints has the Service's ports, so that the first endpoint needs no new slice.
   fields: EndpointSlice.(ports?|protocol)

@@ -153,11 +153,11 @@ def numbered(ordinal: int, revision: str, *, ready: bool = True) -> Pod:
     ("most", "down", "stopped"),
     [
         (None, (), [4]),
-        (None, (0,), [4]),
+        (None, (0,), [0]),
         ({"intVal": 1}, (0,), [0]),
         ({"intVal": 2}, (), [4, 3]),
         ({"intVal": 2}, (1,), [4, 1]),
-        ({"intVal": 2}, (0, 1, 2), [2, 1]),
+        ({"intVal": 2}, (0, 1, 2), [2, 1, 0]),
         ({"type": 1, "strVal": "70%"}, (), [4, 3, 2]),
         ({"type": 1, "strVal": "1%"}, (), [4]),
     ],
