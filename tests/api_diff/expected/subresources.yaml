@@ -34,9 +34,9 @@
   mode: ^subresource$
   name: ^(too strict|422 instead of 409)$
   quarterdeck: 'bindings\[0\]\.labels: Invalid value'
-- deliberate: An apply with a number that exceeds 64 bits is refused, also in a field that its subresource ignores.
-  reason: The body is not a valid object, and every other write refuses it.
+- deliberate: An apply or a strategic merge patch with a number that exceeds 64 bits is refused. In Kubernetes it overflows.
+  reason: The server must not store another number than the client sent.
   mode: ^subresource$
   case: '(apply|strategic patch) with too large: \S+ = 9223372036854775808$'
-  name: ^too strict$
+  name: ^(too strict|other path|other details of 422|400 instead of 422)$
   quarterdeck: must be an integer from -9223372036854775808

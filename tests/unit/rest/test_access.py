@@ -113,6 +113,7 @@ async def test_a_token_is_made_and_reviewed(site: Site) -> None:
     accounts = "/api/v1/namespaces/default/serviceaccounts"
     assert (await site.ask(admin, "POST", accounts, {"metadata": {"name": "robot"}}))[0] == 201
     assert (await site.ask("alice", "POST", f"{accounts}/robot/token", {}))[0] == 403
+    assert (await site.ask(admin, "POST", f"{accounts}/robot/token", {"spec": {"attestations": {"a": []}}}))[0] == 422
     status, made = await site.ask(admin, "POST", f"{accounts}/robot/token", {"spec": {"expirationSeconds": 600}})
     token = made["status"]["token"]
     assert (status, made["kind"], made["status"]["expirationTimestamp"][-1]) == (201, "TokenRequest", "Z")

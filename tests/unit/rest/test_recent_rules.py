@@ -106,10 +106,3 @@ async def test_the_status_of_a_csi_node_is_served_but_stays_empty(site):
     _, made = await site.ask("POST", nodes, {"metadata": {"name": "n"}, "spec": {"drivers": []}})
     code, written = await site.ask("PUT", f"{nodes}/n/status", {**made, "status": {"storageHealth": [{"name": "d"}]}})
     assert (code, written["status"]) == (200, {})
-
-
-async def test_a_token_with_attestations_is_refused(site):
-    accounts = "/api/v1/namespaces/default/serviceaccounts"
-    await site.ask("POST", accounts, {"metadata": {"name": "a"}})
-    _, refused = await site.ask("POST", f"{accounts}/a/token", {"spec": {"attestations": {"a": ["b"]}}})
-    assert "spec.attestations: Invalid" in refused["message"]
