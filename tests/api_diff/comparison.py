@@ -43,6 +43,7 @@ class Difference:
 CHOSEN: Final = re.compile(
     r"metadata\.(uid|creationTimestamp|deletionTimestamp)|details\.uid|.*controller-uid"
     r"|spec\.(clusterIP|clusterIPs\[\]|healthCheckNodePort|ports\[\]\.nodePort|boundObjectRef\.uid)"
+    r"|spec\.(taint|devices\[\]\.taints\[\])\.timeAdded"
     r"|status\.(lastPhaseTransitionTime|conditions\[\]\.last\w+Time|token|expirationTimestamp|disruptedPods\..*)"
 )
 #: Paths that are not compared as a part of the object.

@@ -18,6 +18,7 @@ from controlplane.kube.encoding.envelope import message_of
 from tests.api_diff import data, wire
 from tests.api_diff.cases import Run, case_of, is_understood, usual_differences
 from tests.api_diff.mistakes import UNCHANGED, Change
+from tests.api_diff.recording import Replay
 from tests.api_diff.sampling import Sample
 from tests.api_diff.servers import DRY_RUN, OWN_STATUS, PROTOBUF, Request
 from tests.api_diff.values import ABSENT, compact
@@ -99,5 +100,7 @@ def _stored(run: Run, sample: Sample) -> None:
 def _judge(run: Run, sample: Sample, change: Change, requests: Sequence[Request]) -> None:
     """Let the reference read an object from JSON and from protobuf."""
     reference = run.pair.servers[0]
+    if isinstance(reference, Replay):  # no recording has an answer to what Quarterdeck has just written
+        return
     answers = reference.ask(requests[0]), reference.ask(replace(requests[1], media=PROTOBUF))
     run.results.add(case_of("protobuf answer", sample, change, requests[0].body), answers)

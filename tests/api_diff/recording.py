@@ -1,6 +1,7 @@
 """Record the answers of kube-apiserver, and replay them where that program is not built.
 
 The requests depend only on the options, the samples and earlier answers, so a run with the same options repeats them.
+The exception is the check of our answers in protobuf, which only a running kube-apiserver can do.
 The file has a line of JSON for each answer, with a digest of its request. ``xzless`` shows it.
 """
 

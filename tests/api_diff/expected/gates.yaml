@@ -1,12 +1,12 @@
 # Fields that Kubernetes drops, most of them because their feature gates are off.
 - &unowned
   deliberate: >-
-    Nobody owns a field that is dropped because its feature gate is off, or a dropped annotation about init containers.
-    Kubernetes records an owner before it drops them.
+    Nobody owns a field of a pod's spec or of a ResourceSlice that is dropped because its feature gate is off, or a
+    dropped annotation about init containers. Kubernetes records an owner before it drops them.
   reason: Such an owner causes conflicts about a field that the object does not have.
   name: ^owner missing$
   kubernetes: "owns \\S*/(schedulingGroup|evictionResponders|bindMountOptions|defaultUser|(grpc|emptyDir)/mode|httpGet/protocol\
-    |stopSignal|nodeAllocatableResourceClaimStatuses|partitionTypeAttribute|skipNodeOperations\
+    |stopSignal|partitionTypeAttribute|skipNodeOperations\
     |pod\\.(alpha|beta)\\.kubernetes\\.io/init-containers)(/|$)"
 - <<: *unowned
   case: alpha-fields|emptyDir(\.mode =| = \{"mode")|stop-signal|stopSignal
@@ -16,7 +16,7 @@
 - <<: *unowned
   mode: apply$
   name: ^(too lax|4\d\d instead of 409|cause missing)$
-  kubernetes: "^409 Conflict: Apply failed[\\s\\S]*(init-containers|schedulingGroup|evictionResponders|defaultUser|partitionTypeAttribute)"
+  kubernetes: "^409 Conflict: Apply failed[\\s\\S]*(init-containers|stopSignal|schedulingGroup|evictionResponders|defaultUser|partitionTypeAttribute)"
 - deliberate: An update of a ResourceSlice that adds only dropped fields keeps its generation. Kubernetes counts it.
   reason: The stored spec has not changed.
   kind: ^ResourceSlice$
@@ -35,3 +35,10 @@
   name: ^(generation|too strict|cause extra)$
   path: ^metadata\.generation$|\.lifecycle$|^spec(\.template(\.spec)?)?$
   quarterdeck: ""
+- <<: *signal
+  mode: apply$
+  name: ^owner extra$
+  quarterdeck: ""
+- gap: In a list that is dropped because its feature gate is off, nobody owns the missing name of an item.
+  name: ^owner (missing|extra)$
+  path: (scheduling\.resourceClaims|volumeHealth|nodeAllocatableResourceClaimStatuses(\[\]\.\w+)?)\[\](\.\.|\.name|\.resourceClaimName)?$

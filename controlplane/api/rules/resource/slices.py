@@ -141,11 +141,11 @@ def _device(device: Device, path: str, faults: FieldErrors) -> None:
         faults.invalid(path, count, f"the total number of attributes and capacities must not exceed {_ATTRIBUTES_MAX}")
     for name, attribute in sorted(device.attributes.items()):
         at = f"{path}.attributes[{_shortened(name, _ATTRIBUTE_KEY_MAX)}]"
-        validate_attribute_name(name, at, faults)
+        validate_attribute_name(name, f"{path}.attributes", faults)
         _attribute(attribute, at, faults)
     for name, capacity in sorted(device.capacity.items()):
         at = f"{path}.capacity[{_shortened(name, _ATTRIBUTE_KEY_MAX)}]"
-        validate_attribute_name(name, at, faults)
+        validate_attribute_name(name, f"{path}.capacity", faults)
         if capacity.HasField("requestPolicy") and not device.allowMultipleAllocations:
             faults.forbidden(f"{at}.requestPolicy", "allowMultipleAllocations must be true")
         elif capacity.HasField("requestPolicy"):
