@@ -367,7 +367,7 @@ ageing: setup-dev ## Age a replica by a year in virtual time, and report what ke
 	@$(BIN)/python -m tests.ageing
 
 # It is not put on PATH, where tests would find Kubernetes' other programs too.
-kube-apiserver: setup ## Install kube-apiserver 1.34 for the tests of envtest (needs micromamba)
+kube-apiserver: setup ## Install Kubernetes 1.34 for the tests that CI runs (needs micromamba)
 	@[ -x $(VENV)/kubernetes/bin/kube-apiserver ] || micromamba create --yes --quiet --prefix $(abspath $(VENV))/kubernetes \
 	  --channel conda-forge kubernetes-server=1.34.3 >/dev/null
 

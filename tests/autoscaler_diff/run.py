@@ -9,6 +9,7 @@ import asyncio
 import copy
 import json
 import re
+import shutil
 import ssl
 import time
 from collections import defaultdict
@@ -22,7 +23,7 @@ import aiohttp
 from controlplane.base import identity
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.local.pki import Pki
-from tests.api_diff.launch import own_servers, reference
+from tests.api_diff.launch import find_apiserver, own_servers
 from tests.api_diff.servers import MERGE_PATCH, Server
 from tests.api_diff.values import Object
 from tests.autoscaler_diff.cases import POD_SPECS, STATES, Case
@@ -35,9 +36,18 @@ _TIMEOUT_S: Final = 400
 _CORE: Final = "/api/v1/namespaces/default"
 _DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
 _AUTOSCALERS: Final = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
-_MANAGER: Final = "kube-controller-manager"
 _CONTROLLER: Final = "--controllers=horizontal-pod-autoscaler-controller"
+#: Later releases of Kubernetes have these features by default.
+_GATES: Final = "--feature-gates=HPAConfigurableTolerance=true,HPAScaleToZero=true"
+#: Kubernetes 1.34 mixes up the parts of this message. We have the order of 1.37.
+_MIXED_UP: Final = re.compile(r"(unable to get metric \S+): (\w+) on (\w+) (\w+)/")
 _RIVALS: Final = re.compile(r"(?<=multiple HPAs: \[)[^]]*")
+
+
+def find_controller_manager() -> str | None:
+    """Return the kube-controller-manager that was installed together with the kube-apiserver."""
+    apiserver = find_apiserver()
+    return apiserver and shutil.which("kube-controller-manager", path=Path(apiserver).parent)
 
 
 class _Side:
@@ -160,11 +170,12 @@ def _autoscalers(name: str, case: Case) -> Iterator[Object]:
 def _message(text: str) -> str:
     """Remove the differences between equal messages. Kubernetes visits autoscalers and pods in a random order."""
     text = re.sub(r"(Pod c\d+)-\d+", r"\1", text)
+    text = _MIXED_UP.sub(r"\1 on \2 \3/\4: ", text)
     return _RIVALS.sub(lambda names: " ".join(sorted(names[0].split())), text)
 
 
 def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
-    """Replace each time with whether it has changed. Leave out the condition ScaledToZero, which we lack, and nulls,
+    """Replace each time with whether it has changed. Leave out generations, which autoscalers lack in 1.34, and nulls,
     which ``tests/api_diff`` compares. Kubernetes may decide twice in one second, so a condition that it flips may get
     the same time again; that counts as a change."""
     found: list[Object] = []
@@ -176,11 +187,11 @@ def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
                 one["type"]: None for one in before.get("conditions", ()) if values.get(one["type"]) != one["status"]
             }
         made: dict[str, Any] = {name: value for name, value in status.items() if value is not None}
+        made.pop("observedGeneration", None)
         made["lastScaleTime"] = status.get("lastScaleTime") != before.get("lastScaleTime")
         made["conditions"] = [
             (c["type"], c["status"], c["reason"], c["message"], c["lastTransitionTime"] != times.get(c["type"]))
             for c in status["conditions"]
-            if c["type"] != "ScaledToZero"
         ]
         found.append(made)
     return found
@@ -198,8 +209,8 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
         scripts = [ScriptedMetrics(cases, now_s, asks_for_each=is_theirs) for is_theirs in (True, False)]
         for metrics in scripts:
             await stack.enter_async_context(metrics.serving(tls))
-        apiserver = reference(_MANAGER)
-        servers = stack.enter_context(own_servers(apiserver, folder / "quarterdeck.log", ours_too=flags))
+        apiserver, log = Path(str(find_apiserver())), folder / "quarterdeck.log"
+        servers = stack.enter_context(own_servers(apiserver, log, theirs_too=[_GATES], ours_too=flags))
         http = await stack.enter_async_context(aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()))
         await stack.enter_async_context(asyncio.timeout(_TIMEOUT_S))
         sides = [_Side(servers[n], scripts[n], http, is_theirs=n == 0) for n in (0, 1)]
@@ -208,7 +219,7 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
             stack.callback(asyncio.create_task(side.watch()).cancel)
         stack.enter_context(
             program(
-                folder / "kube-controller-manager.log", apiserver.with_name(_MANAGER), *flags,
+                folder / "kube-controller-manager.log", find_controller_manager(), *flags, _GATES,
                 f"--kubeconfig={servers[0].kubeconfig}", "--leader-elect=false", "--secure-port=0",
                 "--kube-api-qps=2000", "--kube-api-burst=2000",
             )

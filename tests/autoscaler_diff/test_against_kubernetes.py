@@ -14,14 +14,13 @@ import pytest
 
 from tests.api_diff.values import Object
 from tests.autoscaler_diff.cases import random_case, written_cases
-from tests.autoscaler_diff.run import run_cases
-from tools.bench.go_programs import KUBERNETES
+from tests.autoscaler_diff.run import find_controller_manager, run_cases
+from tests.conftest import not_run
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.needs("etcd", "etcd-server"),
-    pytest.mark.needs(str(KUBERNETES / "kube-controller-manager"), "built by `make controller-diff`"),
 ]
 
 #: The initialization periods are such that no pod leaves its period during the test.
@@ -52,6 +51,8 @@ def differences(theirs: Object, ours: Object) -> Iterator[str]:
 
 @pytest.mark.parametrize("settings", SETTINGS)
 async def test_both_autoscalers_do_the_same(settings: str, tmp_path: Path) -> None:
+    if find_controller_manager() is None:
+        not_run("kube-controller-manager is not installed: run `make kube-apiserver`, which needs micromamba")
     first, last = map(
         int, os.environ.get("AUTOSCALER_SEEDS", "0-100" if settings == "patient" else "100-200").split("-")
     )

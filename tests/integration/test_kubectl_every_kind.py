@@ -75,7 +75,8 @@ class Cluster:
         for spec in (one["spec"] for one in fixtures if one["kind"] == "CustomResourceDefinition"):
             server.wait_for(f"/apis/{spec['group']}/{spec['versions'][0]['name']}/{spec['names']['plural']}")
         self.resources = self._discover()
-        known = [*(copy.deepcopy(one.obj) for one in one_of_each_kind(written())), BINDING]
+        whole = [one for one in written() if one.label != "gang"]  # the server drops a field of these samples
+        known = [*(copy.deepcopy(one.obj) for one in one_of_each_kind(whole)), BINDING]
         for endpoint in (endpoint for one in known for endpoint in one.get("endpoints", ())):
             # As in Kubernetes, each write with this dropped field raises the generation, so no diff would be empty.
             endpoint.pop("deprecatedTopology", None)

@@ -56,9 +56,8 @@ _VALUE_BYTES_MAX: Final = 64
 _VALID_VALUES_MAX: Final = 10
 _TAINTS_MAX: Final = 16
 _CONDITIONS_MAX: Final = 8
-#: Keys of attributes and capacities, and keys of counters, are shortened to these lengths in the paths of errors.
+#: Keys of attributes and capacities are shortened to this length in the paths of errors.
 _ATTRIBUTE_KEY_MAX: Final = 96
-_COUNTER_KEY_MAX: Final = 63
 _NAME: Final = attrgetter("name")
 _NUMBER: Final = r"(0|[1-9][0-9]*+)"
 _PRERELEASE: Final = rf"([0-9]*+[A-Za-z-][0-9A-Za-z-]*+|{_NUMBER})"
@@ -175,7 +174,7 @@ def _attribute(attribute: DeviceAttribute, path: str, faults: FieldErrors) -> No
 def _counters(counters: Mapping[str, Counter], path: str, faults: FieldErrors) -> None:
     if faults.present(path, counters) and faults.at_most_items(path, counters, _COUNTERS_MAX):
         for name in sorted(counters):
-            validate_label(name, f"{path}[{_shortened(name, _COUNTER_KEY_MAX)}]", faults)
+            validate_label(name, path, faults)
 
 
 def _amount(quantity: Quantity) -> int:
