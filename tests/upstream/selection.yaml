@@ -74,3 +74,5 @@ known failures:
   Quarterdeck has neither `/metrics/slis` nor `kubelet_terminated_containers_total`.:
     - should grab all metrics slis from API server
     - should report terminated_containers_total metric
+  The annotation `topology-mode` has no effect. Its successor `trafficDistribution` works.:
+    - Topology Hints should distribute endpoints evenly
