@@ -255,7 +255,8 @@ class SimulatedRuntime:
     def open_stdin(self, container_id: str) -> int:
         _no_process()
 
-    async def end_stdin(self, container_id: str) -> None: ...
+    async def end_stdin(self, container_id: str) -> bool:
+        return False
 
     def resize(self, container_id: str, width: int, height: int) -> None: ...
 

@@ -381,9 +381,9 @@ class Runtime(Protocol):
         """
         ...
 
-    async def end_stdin(self, container_id: str) -> None:
-        """Report that an attached client has ended its input, and that its descriptor is closed. See
-        ``ContainerConfig.stdin_once``."""
+    async def end_stdin(self, container_id: str) -> bool:
+        """Report that an attached client has ended its input, and that its descriptor is closed. Return whether the
+        container's input ends with it; see ``ContainerConfig.stdin_once``."""
         ...
 
     def resize(self, container_id: str, width: int, height: int) -> None:

@@ -543,10 +543,12 @@ class ProcessRuntime:
         why = f'container {record.name} has no standard input: set "stdin: true" in the container'
         raise ContainerRuntimeError("AttachError", why)
 
-    async def end_stdin(self, container_id: str) -> None:
+    async def end_stdin(self, container_id: str) -> bool:
         run = self._runs.get(container_id)  # the container may have been removed with its pod
-        if run is not None and run.record.helper_pid and not run.record.tty:
-            await sweep(frozenset((run.record.id,)), procs.COMMAND_MARKER)
+        if run is None or not run.record.helper_pid or run.record.tty:
+            return False
+        await sweep(frozenset((run.record.id,)), procs.COMMAND_MARKER)
+        return True
 
     def resize(self, container_id: str, width: int, height: int) -> None:
         run = self._run(container_id)

@@ -29,6 +29,8 @@ _OPEN_MAX: Final = 100
 _HANG_UP_S: Final = 1.0
 #: The polling interval for the output of a terminal. It is short, because users wait for the echo of their input.
 _TYPIST_POLL_S: Final = 0.02
+#: A client that is detached at the end of its input still gets the output of this time.
+_DETACH_S: Final = 1.0
 
 Write = Callable[[ExecOutput], Awaitable[None]]
 
@@ -91,8 +93,8 @@ class ExecServer:
     async def _attach(
         self, container_id: str, start: ExecStart, inputs: AsyncIterator[ExecInput], write: Write
     ) -> None:
-        """Send the container's output from now on, until the container ends. If the runtime provides no streams, read
-        the output from the log, which contains both stdout and stderr."""
+        """Send the container's output from now on, until the container ends or the client is detached. If the runtime
+        provides no streams, read the output from the log, which contains both stdout and stderr."""
         info = self._runtime.status(container_id)
         if info.state is not ContainerState.RUNNING:
             raise StatusError(Code.INVALID_ARGUMENT, f"container {info.name} is not running")
@@ -108,14 +110,21 @@ class ExecServer:
         if stdin >= 0:
             typing.callback(os.close, stdin)
         run = asyncio.get_running_loop().create_task(self._runtime.wait(container_id))
+        detached = asyncio.Event()
         try:
             printed = info.log_path.stat().st_size  # read the size before the container gets any input
-            async with _beside(self._pour(container_id, stdin, typing, inputs)):
+            async with _beside(self._pour(container_id, stdin, typing, inputs, detached)):
                 await write(ExecOutput(started=True))
                 poll_s = _TYPIST_POLL_S if info.tty else logs.FOLLOW_POLL_S
-                async for data in logs.follow(info.log_path, printed, ended=run.done, clock=self._clock, poll_s=poll_s):
+                async for data in logs.follow(
+                    info.log_path,
+                    printed,
+                    ended=lambda: run.done() or detached.is_set(),
+                    clock=self._clock,
+                    poll_s=poll_s,
+                ):
                     await write(ExecOutput(stdout=data))
-            await write(ExecOutput(exit_code=run.result().exit_code))
+            await write(ExecOutput(exit_code=run.result().exit_code if run.done() else 0))
         finally:
             run.cancel()
             typing.close()
@@ -123,8 +132,16 @@ class ExecServer:
                 if start.stdin:
                     await self._runtime.end_stdin(container_id)
 
-    async def _pour(self, container_id: str, stdin: int, typing: ExitStack, inputs: AsyncIterator[ExecInput]) -> None:
-        """Forward the client's input and window size to the container. ``typing`` closes ``stdin``."""
+    async def _pour(
+        self,
+        container_id: str,
+        stdin: int,
+        typing: ExitStack,
+        inputs: AsyncIterator[ExecInput],
+        detached: asyncio.Event,
+    ) -> None:
+        """Forward the client's input and window size to the container. ``typing`` closes ``stdin``. As in containerd,
+        the end of that input detaches the client, unless it also ends the container's input."""
         async for message in inputs:
             match message.WhichOneof("input"):
                 case "size":
@@ -134,7 +151,9 @@ class ExecServer:
                 case "eof" if stdin >= 0:
                     stdin = -1
                     typing.close()
-                    await self._runtime.end_stdin(container_id)
+                    if not await self._runtime.end_stdin(container_id):
+                        await self._clock.sleep(_DETACH_S)
+                        detached.set()
 
 
 async def _feed(command: Command, inputs: AsyncIterator[ExecInput], *, stdin: bool) -> None:

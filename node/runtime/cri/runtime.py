@@ -579,8 +579,9 @@ class CriRuntime:
     def open_stdin(self, container_id: str) -> int:
         raise ContainerRuntimeError("AttachError", "with a CRI runtime, use attach to send input to a container")
 
-    async def end_stdin(self, container_id: str) -> None:
+    async def end_stdin(self, container_id: str) -> bool:
         """Do nothing, because the container runtime implements ``stdinOnce`` itself."""
+        return False
 
     def resize(self, container_id: str, width: int, height: int) -> None:
         """Do nothing, because the streams of :meth:`attach` transport the window size."""

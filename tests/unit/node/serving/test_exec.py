@@ -298,3 +298,16 @@ async def test_what_a_container_does_not_have_is_refused_to_the_attached(
 ) -> None:
     with pytest.raises(StatusError, match=re.escape(why)):
         await Client(await container(), **asked).call
+
+
+async def test_the_end_of_its_input_detaches_a_client_unless_the_container_has_stdin_once(
+    container: Container, process_runtime: ProcessRuntime
+) -> None:
+    """Regression: `echo text | kubectl run -i --leave-stdin-open …` never ended."""
+    client = Client(await container("cat", stdin=True), stdin=True)
+    client.send(stdin=b"typed\n")
+    client.send(eof=True)
+    assert await client.ended() == 0
+    (info,) = process_runtime.list_containers()
+    assert info.state.name == "RUNNING"
+    await eventually(lambda: info.log_path.read_text() == "typed\n")
