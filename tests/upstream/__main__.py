@@ -23,9 +23,11 @@ from chaos.cluster.machines import PATIENCE_S
 from chaos.judge.findings import Verdict
 from chaos.report import line
 from chaos.tracebacks import LogWatch, summary
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local import containerd
 from controlplane.local.kubeconfig import kubeconfig_of, save
+from controlplane.machine.api_address import uncertified
 from tests.conformance.page import PAGE, page
 from tests.upstream.faults import FAULTS, FaultRecord, under_faults
 from tests.upstream.images import filled_registry
@@ -100,6 +102,10 @@ async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, repo
     server = {"server": f"https://{host}:{cluster.spec.replicas[0].client.rpartition(':')[2]}"}
     kubeconfig = cluster.root / "kubeconfig"
     save(kubeconfig, kubeconfig_of("admin", cluster.pki.admin, {"e2e": server}, current="e2e"))
+    if not replica and (
+        late := await uncertified(cluster.spec.endpoints, host, cluster.credentials().client, SystemClock())
+    ):
+        raise ConfigError(f"{', '.join(late)} got no certificate for the API's address; see the logs in {reports}")
     nodes = [f"node/{name}" for name in (cluster.names[1:] if arguments.runtime == KUBELET else NODES)]
     kubectl = ("kubectl", f"--kubeconfig={kubeconfig}", f"--cache-dir={cluster.root / 'cache'}")
     for zone, node in enumerate(nodes):  # tests of topology skip themselves without three zones

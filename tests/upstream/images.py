@@ -162,6 +162,7 @@ _Layer = Callable[[Path], None]
 _STAND_INS: Final[Mapping[str, tuple[Sequence[_Layer], Mapping[str, Any]]]] = {
     "agnhost": ((_tools, _agnhost, _served_image, _coredns), {"Entrypoint": ["/agnhost"], "Cmd": ["pause"]}),
     "busybox": ((_debian,), {"Cmd": ["sh"]}),
+    "distroless-iptables": ((_debian,), {}),
     "etcd": ((partial(_program, "etcd", "usr/local/bin/etcd"),), {}),
     "glibc-dns-testing": ((partial(_tools, more=["coreutils"]),), {"Cmd": ["bash"]}),
     "ipc-utils": ((_tools,), {"Cmd": ["sh"]}),

@@ -52,7 +52,7 @@ def reason_of_failure(test: str) -> str | None:
 
 
 def limit_of_host(test: str, message: str) -> str | None:
-    """Return why no Kubernetes could pass a failed test on this host, or None. No limit excuses a conformance test."""
+    """Return the limit of this host that explains a failed test, or None. No limit excuses a conformance test."""
     for why, limit in HOST_LIMITS.items():
         matches = "[Conformance]" not in test and re.search(limit["message"], message)
         if matches and subprocess.run(limit["command"].split(), capture_output=True, check=False).returncode:

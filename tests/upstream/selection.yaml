@@ -76,3 +76,7 @@ known failures:
     - should report terminated_containers_total metric
   The annotation `topology-mode` has no effect. Its successor `trafficDistribution` works.:
     - Topology Hints should distribute endpoints evenly
+  Agents do not grow the file system on a local block device.:
+    - loopback local block volume should support online expansion
+  Unlike kube-proxy, agents do not raise the machine's `nf_conntrack_tcp_timeout_close_wait` to an hour.:
+    - should set TCP CLOSE_WAIT timeout
