@@ -186,8 +186,11 @@ def _roll(stateful_set: StatefulSet, step: SetStep, known: _Pods, update: str) -
         return
     down = {ordinal for ordinal in wanted if not known.is_available(known.by_ordinal[ordinal])}
     most = max(1, resolve_count(rolling.maxUnavailable, len(wanted), round_up=False))
+    # Kubernetes stops all unavailable old pods at once, but they may still serve, as during ``minReadySeconds``.
+    if most == 1 and any(ordinal >= _lowest_new(stateful_set) for ordinal in down.difference(old)):
+        return
     for ordinal in old:
-        if len(step.delete) < PODS_PER_STEP and (ordinal in down or len(down) < most):
+        if len(step.delete) < most and (ordinal in down or len(down) < most):
             step.delete.append(known.by_ordinal[ordinal])
             down.add(ordinal)
 
