@@ -174,7 +174,7 @@ async def _token(question: _Question, review: authentication.TokenRequest) -> No
     await _restrict_node(question, spec)
     meta.name, meta.uid = target.name, await access.tokens.account_uid(target.namespace, target.name)
     if spec.attestations:
-        faults.invalid("spec.attestations", "(set)", "only tokens for webhooks have them, and those are not issued")
+        faults.invalid("spec.attestations", "(set)", "attestations are not supported; remove the field")
         raise invalid(target.kind, "", faults)
     token, expires_s = await access.tokens.issue(target.namespace, target.name, to_json(spec))
     meta.creationTimestamp.seconds = expires_s - spec.expirationSeconds

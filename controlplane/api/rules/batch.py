@@ -139,11 +139,13 @@ def validate_job(job: Job, faults: FieldErrors) -> None:
         faults.invalid("metadata.name", name, f"the host name of the last pod would be {longest}: {why}")
 
 
-def validate_generated_selector(job: Job, faults: FieldErrors) -> None:
+def validate_generated_selector(job: Job, faults: FieldErrors, *, with_prefixed: bool = True) -> None:
     """Validate that a Job without ``manualSelector`` selects only its own pods."""
     spec, generated = job.spec, _generated_labels(job)
     if spec.manualSelector or not spec.HasField("selector"):
         return
+    if not with_prefixed:
+        del generated[CONTROLLER_UID], generated[JOB_NAME]
     for key, value in generated.items():
         if (found := spec.template.metadata.labels.get(key)) is None:
             faults.required(f"spec.template.metadata.labels[{key}]", f"must be '{value}'")
