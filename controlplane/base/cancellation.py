@@ -10,17 +10,30 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from controlplane.base.errors import StatusError
 
-__all__ = ["TaskGroup", "keep_cancellation", "shared_task"]
+__all__ = ["TaskGroup", "despite_cancellation", "keep_cancellation", "shared_task"]
 
 log = logging.getLogger("quarterdeck.cancellation")
 
 T = TypeVar("T")
+
+
+async def despite_cancellation(work: Awaitable[object]) -> None:
+    """Wait for work. A cancellation takes effect only when the work has ended."""
+    task, cancellation = asyncio.ensure_future(work), None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from task.exception()
+    task.result()
 
 
 def keep_cancellation(pending: BaseException | None = None) -> _Guard:

@@ -24,13 +24,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from controlplane.base import subordinate_ids
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import despite_cancellation, keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.directories import remove_tree
 from controlplane.base.limits import MIB
 from controlplane.kube.backups import size_text
 from controlplane.pb.quarterdeck.v1.backup_pb2 import SavedVolume
-from node.backup.processes import despite_cancellation, helper_process
+from node.backup.processes import helper_process
 
 __all__ = ["VolumeCopy", "VolumeSurvey", "volume_copy"]
 

@@ -1,4 +1,4 @@
-"""Starts helper processes that exchange lines with the agent, and protects cleanup from cancellation."""
+"""Starts helper processes that exchange lines with the agent."""
 
 from __future__ import annotations
 
@@ -6,26 +6,13 @@ import asyncio
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import despite_cancellation, keep_cancellation
 
 __all__ = ["despite_cancellation", "helper_process"]
-
-
-async def despite_cancellation(work: Awaitable[object]) -> None:
-    """Wait for work. A cancellation takes effect only when the work has ended."""
-    task, cancellation = asyncio.ensure_future(work), None
-    while not task.done():
-        try:
-            await asyncio.wait([task])
-        except asyncio.CancelledError as error:
-            cancellation = error
-    if cancellation is not None:
-        raise cancellation from task.exception()
-    task.result()
 
 
 @asynccontextmanager

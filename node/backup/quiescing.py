@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.cancellation import despite_cancellation, keep_cancellation
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node.backup import hooks, pause
-from node.backup.processes import despite_cancellation, helper_process
+from node.backup.processes import helper_process
 from node.layout import Layout, read_json, write_json
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState, Runtime
 

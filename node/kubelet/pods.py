@@ -244,7 +244,7 @@ class NodePods:
 
     async def housekeep(self) -> None:
         """Check all containers. End containers that belong to no pod, and count the others. Evict pods whose volumes
-        are too large, and release the memory of volumes of ended pods."""
+        are too large, and release the memory and the devices of ended pods."""
         states = dict.fromkeys(ContainerState, 0)
         for info in self._deps.runtime.list_containers():
             states[info.state] += 1
@@ -258,6 +258,7 @@ class NodePods:
             if worker.phase in _OVER and not worker.running:
                 try:
                     release_memory(self._layout, worker.pod)
+                    await release_devices(self._layout, worker.uid)
                 except OSError as error:
                     log.warning("event=memory-not-released pod=%s why=%s", worker.uid, error)
             if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):

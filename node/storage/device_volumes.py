@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.cancellation import despite_cancellation
 from controlplane.base.directories import is_mounted
 from node.layout import Layout
 from node.rules.environment import ContainerConfigError
@@ -67,7 +68,8 @@ async def mount_device(
         if is_mounted(target):
             return target
         if await run_tool("blkid", "-p", str(device)) == (_NOTHING_FOUND, ""):
-            await _format(layout, device, wanted.type or "ext4", is_allowed=may_format)
+            # Half a file system would be neither blank nor usable.
+            await despite_cancellation(_format(layout, device, wanted.type or "ext4", is_allowed=may_format))
         options = ",".join((*INERT, *wanted.options))
         _, errors = await run_tool("mount", "-t", wanted.type or "auto", "-o", options, "--", str(device), str(target))
         if not is_mounted(target):
