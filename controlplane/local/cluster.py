@@ -489,7 +489,6 @@ class LocalCluster:
         killed += self.processes.stop([member.name for member in self.spec.store])
         if self.spec.has_images:
             self._remove_containers()
-        unmount_below(self.root / "nodes")  # killed agents leave their mounts
         killed += self.processes.stop(self.spec.fixtures)
         if self.spec.hosts == "netns" and hosts_missing() is None and self.hosts.mine():
             self.hosts.remove()
@@ -509,6 +508,7 @@ class LocalCluster:
                 self.containerd.remove_pods()
         self.processes.stop([CONTAINERD])
         self.containerd.remove_traces()
+        unmount_below(self.root / "nodes")  # unmount what agents had mounted for containers that were about to start
 
     def destroy(self) -> None:
         """Remove the folder. Call :meth:`down` first.
@@ -618,7 +618,7 @@ class LocalCluster:
         pods.kill_all(self.node_dir(name))
         if self.spec.has_images:
             self.containerd.remove_pods(self.node_dir(name))
-        unmount_below(self.node_dir(name))
+            unmount_below(self.node_dir(name))
         with self._changing_spec():
             self.become(self.spec.without_node(name))
             with contextlib.suppress(OSError):  # files that cannot be removed do no harm
