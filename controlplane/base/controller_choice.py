@@ -45,6 +45,7 @@ KUBERNETES_NAMES: Final = {
     "statefulset": "statefulset-controller",
     "storageversionmigrator": "storage-version-migrator-controller",
     "tainteviction": "taint-eviction-controller",
+    "validatingadmissionpolicy-status": "validatingadmissionpolicy-status-controller",
     "volumeattributesclass-protection": "volumeattributesclass-protection-controller",
 }
 

@@ -8,6 +8,7 @@ from controlplane.controllers.cluster.cleanup import CertificateRequestSweeper, 
 from controlplane.controllers.cluster.custom_resources import CustomResourceCleanup
 from controlplane.controllers.cluster.gc import GarbageCollector
 from controlplane.controllers.cluster.namespace import NamespaceController
+from controlplane.controllers.cluster.policy_status import PolicyStatus
 from controlplane.controllers.cluster.resourcequota import ResourceQuotaController
 from controlplane.controllers.cluster.storage_migration import StorageMigrator
 from controlplane.controllers.manager import ControllerFactory
@@ -56,6 +57,7 @@ def all_controllers() -> list[ControllerFactory]:
         GarbageCollector,
         CustomResourceCleanup,
         StorageMigrator,
+        PolicyStatus,
         ClusterRoleAggregation,
         TaintEviction,
         PodReadiness,

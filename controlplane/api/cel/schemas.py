@@ -32,8 +32,9 @@ from controlplane.api.cel.types import (
     list_of,
     map_of,
 )
+from controlplane.kube.encoding.schema import Schema
 
-__all__ = ["Convert", "Node", "conversion_of", "type_of"]
+__all__ = ["Convert", "Node", "conversion_of", "type_in_policy", "type_of"]
 
 Node = Mapping[str, Any]
 
@@ -99,6 +100,22 @@ def type_of(node: Node, name: str = "object", *, is_object: bool = False) -> Typ
             return _TEXTS.get(node.get("format", ""), STRING)
         case kind:
             return _PLAIN.get(kind or "")
+
+
+def type_in_policy(schema: Schema | None, name: str) -> Type:
+    """Return the type of a value in an admission policy, which also sees all metadata and unknown fields."""
+    if schema is None or schema.preserves_unknown:
+        return DYN
+    if schema.type == "array":
+        return list_of(type_in_policy(schema.items, f"{name}.@idx"))
+    if schema.type != "object":
+        return type_of(schema.node) or DYN
+    if not (keys := schema.node.get("properties")):
+        return map_of(STRING, type_in_policy(schema.field(""), f"{name}.@elem"))
+    return ObjectType(
+        name,
+        lambda: {said: type_in_policy(schema.field(key), f"{name}.{key}") for key in keys for said in spelled(key)},
+    )
 
 
 def _fields(node: Node, *, is_object: bool) -> Mapping[str, Node]:

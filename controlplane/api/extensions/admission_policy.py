@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
@@ -15,12 +15,14 @@ from typing import Any, Final, NamedTuple, TypeVar
 from controlplane.api.cel.authorizer import AUTHORIZER_TYPES
 from controlplane.api.cel.objects import JSON_PATCH, OBJECT, as_json
 from controlplane.api.cel.program import CelError, EvaluationError, Program, TooManyStepsError, compile_expression
-from controlplane.api.cel.schemas import type_of
+from controlplane.api.cel.schemas import type_in_policy, type_of
 from controlplane.api.cel.types import BOOL, DYN, NULL, STRING, ObjectType, Type, list_of
 from controlplane.api.extensions.admission_match import EXPRESSIONS_STEPS_MAX
 from controlplane.base.regex import Steps
+from controlplane.kube.encoding.schema import Schema
 from controlplane.kube.field_errors import FieldErrors
 from controlplane.pb.k8s.admissionregistration_v1_pb2 import (
+    ExpressionWarning,
     MatchCondition,
     MutatingAdmissionPolicy,
     ValidatingAdmissionPolicy,
@@ -37,9 +39,14 @@ __all__ = [
     "judge_expressions",
     "mutating_policy_of",
     "policy_of",
+    "type_warnings",
 ]
 
 Json = Mapping[str, Any]
+
+#: Limits of the type warnings in a policy's status: their number, and the length of the text about one kind.
+_WARNINGS_MAX: Final = 50
+_WARNING_CHARS_MAX: Final = 1_000
 
 # -- variables of expressions ---------------------------------------------------------------------------------------
 
@@ -404,6 +411,38 @@ def judge_expressions(
     for number, annotation in enumerate(policy.spec.auditAnnotations):
         path = f"spec.auditAnnotations[{number}].valueExpression"
         _judge(annotation.valueExpression, known, path, faults, steps, STRING, NULL)
+
+
+def type_warnings(
+    policy: ValidatingAdmissionPolicy, schemas: Mapping[str, Schema | None], params: Schema | None
+) -> list[ExpressionWarning]:
+    """Check the validations against the schemas of kinds, by name. The check ends when it has used up its budget."""
+    steps, found = Steps(EXPRESSIONS_STEPS_MAX), dict[str, list[str]]()
+    for name, schema in schemas.items():
+        known = {**_variables({}), "params": type_in_policy(params, "params")}
+        known["object"] = known["oldObject"] = type_in_policy(schema, "object")
+        for path, error in _type_errors(policy, known, steps):
+            found.setdefault(path, []).append(f"{name}: {error}"[:_WARNING_CHARS_MAX])
+    warnings = [ExpressionWarning(fieldRef=path, warning="\n".join(errors)) for path, errors in found.items()]
+    return warnings[:_WARNINGS_MAX]
+
+
+def _type_errors(
+    policy: ValidatingAdmissionPolicy, known: dict[str, Type], steps: Steps
+) -> Iterator[tuple[str, CelError]]:
+    types: dict[str, Type] = {}
+    known["variables"] = ObjectType("kubernetes.variables", lambda: types)
+    for variable in policy.spec.variables:
+        types[variable.Name] = _judge(variable.Expression, known, "", FieldErrors(), steps)
+    for number, one in enumerate(policy.spec.validations):
+        for field, text in (("expression", one.Expression), ("messageExpression", one.messageExpression)):
+            try:
+                if text:
+                    compile_expression(text, known, steps=steps)
+            except CelError as error:
+                if isinstance(error.__cause__, TooManyStepsError):
+                    return
+                yield f"spec.validations[{number}].{field}", error
 
 
 def _judge(
