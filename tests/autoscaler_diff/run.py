@@ -192,6 +192,7 @@ def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
         made["conditions"] = [
             (c["type"], c["status"], c["reason"], c["message"], c["lastTransitionTime"] != times.get(c["type"]))
             for c in status["conditions"]
+            if c["type"] != "ScaledToZero"  # a documented difference
         ]
         found.append(made)
     return found

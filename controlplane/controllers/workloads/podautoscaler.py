@@ -29,6 +29,7 @@ from controlplane.controllers.workloads.podautoscaler_decide import (
     decide,
     decide_by_range,
     without_selector,
+    zero_conditions,
 )
 from controlplane.controllers.workloads.podautoscaler_history import ReplicaChange, ScaleHistory
 from controlplane.controllers.workloads.podautoscaler_metric_decide import TargetState
@@ -192,6 +193,7 @@ class PodAutoscaler(Controller):
             conditions.append(await self._rescale(autoscaler, target, made.replicas, made.why, progress, timers))
         if made.replicas is not None and made.replicas == progress.replicas:
             status.desiredReplicas = made.replicas
+        conditions += zero_conditions(autoscaler, progress.replicas)
         if progress.scaled_at:
             status.lastScaleTime.seconds = progress.scaled_at
         status.currentReplicas = target.replicas

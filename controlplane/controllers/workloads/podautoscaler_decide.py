@@ -27,7 +27,7 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import (
     MetricStatus,
 )
 
-__all__ = ["Condition", "ScaleDecision", "Timers", "decide", "decide_by_range", "without_selector"]
+__all__ = ["Condition", "ScaleDecision", "Timers", "decide", "decide_by_range", "without_selector", "zero_conditions"]
 
 
 class Condition(NamedTuple):
@@ -89,6 +89,14 @@ def decide_by_range(spec: HorizontalPodAutoscalerSpec, current: int) -> ScaleDec
     if current < spec.minReplicas:
         return ScaleDecision(spec.minReplicas, "Current number of replicas below Spec.MinReplicas")
     return None
+
+
+def zero_conditions(autoscaler: HorizontalPodAutoscaler, replicas: int) -> list[Condition]:
+    """Return the condition ``ScaledToZero``. It first appears when the autoscaler keeps its target without replicas."""
+    if not replicas and not autoscaler.spec.minReplicas:
+        return [Condition("ScaledToZero", True, "ScaledToZero", "the target has no replicas until a metric rises")]
+    ended = Condition("ScaledToZero", False, "NotScaledToZero", "the autoscaler does not keep the target at zero")
+    return [ended] if any(one.type == ended.type for one in autoscaler.status.conditions) else []
 
 
 def without_selector(reason: str, message: str) -> ScaleDecision:

@@ -190,10 +190,11 @@ async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[s
     spec = {"minReplicas": 0, "behavior": eager}
     await scale_by(site, "External", {"metric": {"name": "queue"}, "target": target}, path, [{"value": "0"}], **spec)
     assert (await site.replicas(), (await site.row())[2]) == (0, "0")
+    assert (await reasons(site))["ScaledToZero"] == "ScaledToZero"
     site.documents[path] = {"items": [{"value": "10"}]}
     site.clock.advance(15)
     await site.live(0.2)
-    assert await site.replicas() == 1
+    assert (await site.replicas(), (await reasons(site))["ScaledToZero"]) == (1, "NotScaledToZero")
 
 
 POD_METRICS = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods?labelSelector=app%3Dweb"
