@@ -7,6 +7,7 @@ reaches a volume. A mount point is only ever removed with ``rmdir``.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -48,9 +49,10 @@ class MountPoints:
         directory = self.of_pod(layout, uid)
         if directory.is_dir():
             unmount_below(directory)
-            for target in directory.iterdir():
-                target.rmdir()
-            directory.rmdir()
+            with suppress(FileNotFoundError):  # the pod's end and its removal may release at the same time
+                for target in directory.iterdir():
+                    target.rmdir()
+                directory.rmdir()
 
 
 NFS: Final = MountPoints(".nfs")

@@ -172,6 +172,11 @@ def test_an_update_stops_as_many_pods_as_may_be_unavailable(
     assert [int(pod.metadata.name.removeprefix("db-")) for pod in doomed] == stopped
 
 
+def test_an_update_waits_for_its_new_pod_even_if_the_old_pods_are_unavailable() -> None:
+    pods = [numbered(ordinal, "new" if ordinal == 4 else "old", ready=False) for ordinal in range(5)]
+    assert step(pods, replicas=5, updateStrategy={"rollingUpdate": {}}).delete == []
+
+
 def test_an_update_to_pods_that_do_not_get_ready_stops_there() -> None:
     pods = [numbered(ordinal, "new" if ordinal > 2 else "old", ready=ordinal < 3) for ordinal in range(5)]
     assert step(pods, replicas=5, updateStrategy={"rollingUpdate": {"maxUnavailable": {"intVal": 2}}}).delete == []

@@ -23,6 +23,7 @@ from node.storage.device_volumes import FileSystem, release_devices
 from node.storage.pod_sources import BoundVolume
 from node.storage.volumes import PodVolumes, VolumeError, mounts_of
 from tests.unit.node.storage.volumes_support import FACTS, Objects
+from tests.unit.node.support import eventually
 
 pytestmark = pytest.mark.hosts  # mounting needs root
 
@@ -151,3 +152,14 @@ async def test_the_default_runtime_refuses_a_read_only_device(disk: Disk) -> Non
     configs = ContainerConfigs(disk.layout, disk.objects, node_name="n", host_ip="127.0.0.1", clock=SystemClock())
     with pytest.raises(VolumeError, match="--runtime cri"):
         await configs.make(pod, pod.spec.containers[0], "127.0.0.2", 0)
+
+
+async def test_a_cancelled_start_lets_mkfs_finish(disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "mkfs.ext4").write_text(f"#!/bin/sh\ncd {tmp_path}; touch began; sleep 0.5 && touch ended")
+    (tmp_path / "mkfs.ext4").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    start = asyncio.create_task(disk.start(pod_of()))
+    await eventually((tmp_path / "began").exists)
+    start.cancel()
+    await asyncio.wait([start])
+    assert (tmp_path / "ended").exists()
