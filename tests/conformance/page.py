@@ -31,7 +31,8 @@ make e2e RUNTIME=kubelet FOCUS=…       # with kubelets instead of agents, to s
 
 The first run builds the suite from its Go module into `.venv/bench`, which takes half an hour on two cores. Each run
 leaves `e2e.log`, JUnit and the machines' logs in `reports/e2e/`. The machines are namespaces with their own files and
-control groups. Neither they nor the suite have a route out.
+control groups. Neither they nor the suite have a route out. The nodes get three zones, and `TESTS=other` runs
+without a default IngressClass.
 
 **The results are no certification, and the images are stand-ins.** They have Kubernetes' test programs, but Debian's
 packages instead of Alpine's. `IMAGES=registry.k8s.io` first copies the real images. No run has used those yet.

@@ -13,6 +13,7 @@ import re
 import shutil
 import signal
 import sys
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import datetime
 from pathlib import Path
@@ -61,10 +62,11 @@ def parse_arguments() -> argparse.Namespace:
     add("--store", choices=("embedded", "etcd"), help="where the cluster keeps its state (default: embedded)")
     add("--faults", choices=FAULTS, help="kill leaders, or restart all replicas in turn; leaves out the serial tests")
     add("--images", metavar="REGISTRY", help="copy the real images from there, such as registry.k8s.io")
-    add("--jobs", type=int, default=12, help="number of tests that run at a time (default: 12)")
+    add("--jobs", type=int, help="number of tests that run at a time (default: 12, and 8 with --faults)")
     add("--inside", type=Path, help=argparse.SUPPRESS)
     parser.set_defaults(**_VARIABLES)
     arguments = parser.parse_args()
+    arguments.jobs = arguments.jobs or (8 if arguments.faults else 12)
     if arguments.faults == "kills" and arguments.store == "etcd":
         parser.error("on etcd, the replicas have no Raft leader to kill; use --faults restarts")
     if arguments.faults and arguments.runtime == KUBELET:
@@ -95,6 +97,16 @@ def prepare(arguments: argparse.Namespace) -> None:
         compileall.compile_dir(_ROOT / package, quiet=1)
 
 
+def adapt_cluster(kubeconfig: Path, nodes: Sequence[str], tests: str) -> None:
+    """Meet the assumptions of tests: the nodes are in three zones, and no IngressClass is the default."""
+    kubectl = ("kubectl", f"--kubeconfig={kubeconfig}", f"--cache-dir={kubeconfig.with_name('cache')}")
+    for zone, node in enumerate(nodes):
+        run_step(*kubectl, "wait", "node", node, "--for=create", f"--timeout={PATIENCE_S:g}s")
+        run_step(*kubectl, "label", "node", node, f"topology.kubernetes.io/zone=zone-{zone}")
+    if tests == "other":
+        run_step(*kubectl, "annotate", "ingressclasses", "--all", "ingressclass.kubernetes.io/is-default-class-")
+
+
 async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:
     """Return the number of selected tests. The suite repeats no broken request, so kills spare the replica it uses."""
     replica = SPARED if arguments.faults == "kills" else cluster.names[0] if arguments.runtime == KUBELET else None
@@ -106,11 +118,7 @@ async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, repo
         late := await uncertified(cluster.spec.endpoints, host, cluster.credentials().client, SystemClock())
     ):
         raise ConfigError(f"{', '.join(late)} got no certificate for the API's address; see the logs in {reports}")
-    nodes = [f"node/{name}" for name in (cluster.names[1:] if arguments.runtime == KUBELET else NODES)]
-    kubectl = ("kubectl", f"--kubeconfig={kubeconfig}", f"--cache-dir={cluster.root / 'cache'}")
-    for zone, node in enumerate(nodes):  # tests of topology skip themselves without three zones
-        run_step(*kubectl, "wait", node, "--for=create", f"--timeout={PATIENCE_S:g}s")
-        run_step(*kubectl, "label", node, f"topology.kubernetes.io/zone=zone-{zone}")
+    adapt_cluster(kubeconfig, cluster.names[1:] if arguments.runtime == KUBELET else NODES, arguments.tests)
     options = ginkgo_options(arguments.tests, arguments.focus, only_parallel=bool(arguments.faults))
     async with AsyncExitStack() as stack:
         if arguments.faults:

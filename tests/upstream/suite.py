@@ -56,7 +56,7 @@ async def run_suite(options: Sequence[str], kubeconfig: Path, reports: Path, say
     """Run Ginkgo with these options, write :data:`LOG` and :data:`JUNIT` into ``reports``, and return the number of
     selected tests."""
     command = [
-        KUBERNETES / "ginkgo", "-v", "--no-color", "--silence-skips", "--timeout=12h", *options,
+        KUBERNETES / "ginkgo", "-v", "--no-color", "--silence-skips", "--timeout=4h", *options,
         KUBERNETES / "e2e.test", "--", "--provider=skeleton", f"--kubeconfig={kubeconfig}", f"--report-dir={reports}",
         "--disable-log-dump",
     ]  # fmt: skip
