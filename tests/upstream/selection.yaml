@@ -38,6 +38,8 @@ left out:
     - DNS configMap nameserver
     - CockroachDB
     - pull image from invalid registry
+  Tests that need a runtime handler named `test-handler` on each node.:
+    - should run a Pod requesting a RuntimeClass with scheduling
   Tests that load AppArmor profiles into the host's kernel.:
     - AppArmor load
 
