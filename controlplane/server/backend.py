@@ -270,7 +270,7 @@ class EmbeddedBackend:
         self._known_restore = 0
         self.store.leases.listen(lambda _: self._note_replaced())
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
-        self.compactor = AutoCompactor(self.kv, clock, self._leads, retention)
+        self.compactor = AutoCompactor(self.kv, clock, self._leads, retention, self.raft)
         self._history = HistoryLimiter(self.kv, self.store, clock, self._leads)
         #: An operator who has asked for more history than the default gets all of it, as in etcd.
         self._limits_history = retention.seconds is not None and retention.seconds <= RETENTION_DEFAULT_S

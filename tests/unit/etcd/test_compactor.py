@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import Retention, parse_retention
 from controlplane.etcd.compaction import AutoCompactor
 from tests.unit.etcd.fakes import Replica, put, settle
@@ -64,6 +66,37 @@ async def test_only_the_leader_compacts_and_a_new_leader_knows_the_age_of_revisi
     await pass_time(replica, 12)
     assert replica.store.compact_revision > 10
     task.cancel()
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_replicas_that_restart_in_turn_still_compact_and_keep_the_retention(seed: int) -> None:
+    """Regression: a replica counted the retention from its own start, so such a cluster never compacted."""
+    replica, rand, handlers, tasks = Replica(), random.Random(seed), {}, {}
+
+    async def call(peer, _channel, payload, *, timeout_ms):
+        if peer not in handlers or rand.random() < 0.1:
+            raise StatusError(Code.UNAVAILABLE, "no answer")
+        return await handlers[peer]("", payload)
+
+    def start(name):
+        raft = SimpleNamespace(
+            serve=lambda _channel, handler: handlers.update({name: handler}),
+            status=lambda: SimpleNamespace(member_id=name, members=[SimpleNamespace(id=n, name=n) for n in "abc"]),
+            call=call,
+        )
+        compactor = AutoCompactor(replica.kv, replica.clock, lambda: name == "a", Retention(seconds=60), raft)
+        return asyncio.ensure_future(compactor.run())
+
+    for name in "abc" * 5:
+        if name in tasks:
+            tasks[name].cancel()
+        tasks[name] = start(name)
+        await settle()
+        await pass_time(replica, rand.choice((12, 18)))
+        assert not replica.store.compact_revision or replica.store.revision - replica.store.compact_revision >= 10
+    assert replica.store.revision - replica.store.compact_revision <= 20
+    for task in tasks.values():
+        task.cancel()
 
 
 async def test_a_compaction_that_fails_is_tried_again() -> None:
