@@ -212,7 +212,7 @@ class ContainerWorker:
     async def _back_off(self, backoff: RestartBackoff, ended: ContainerInfo) -> None:
         scope, view, name = self._scope, self.view, self.container.name
         began_ms = ended.started_at_ms or ended.created_at_ms
-        pause_s = backoff.after_run((ended.finished_at_ms - began_ms) / 1000)
+        pause_s = backoff.after_run((ended.finished_at_ms - began_ms) / 1000, (ended.image, view.size))
         if pause_s > 0:
             view.waiting_reason = "CrashLoopBackOff"
             view.waiting_message = f"back-off {pause_s:g}s restarting failed container={name}"

@@ -70,11 +70,13 @@ class RestartBackoff:
 
     def __init__(self) -> None:
         self._quick_ends = 0
+        self._definition: object = None
 
-    def after_run(self, lasted_s: float) -> float:
-        """Return the pause in seconds after a run that lasted ``lasted_s`` seconds."""
-        if lasted_s >= BACKOFF_RESET_S:
-            self._quick_ends = 0
+    def after_run(self, lasted_s: float, definition: object = None) -> float:
+        """Return the pause in seconds after a run that lasted ``lasted_s`` seconds. A run with another
+        ``definition`` than the previous one, such as a new image, begins with the shortest pause."""
+        if lasted_s >= BACKOFF_RESET_S or definition != self._definition:
+            self._quick_ends, self._definition = 0, definition
         self._quick_ends += 1
         if self._quick_ends == 1:
             return 0.0

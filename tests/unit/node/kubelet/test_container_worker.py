@@ -130,6 +130,16 @@ async def test_a_new_image_ends_the_pause_after_crashes(bench: Bench) -> None:
     assert worker.status().containerStatuses[0].state.HasField("running")
 
 
+async def test_a_new_image_that_crashes_too_starts_with_short_pauses(bench: Bench) -> None:
+    bench.runtime.check_image = lambda _image: None  # type: ignore[method-assign]
+    bench.runtime.exit_of = lambda _name, attempt: 1 if attempt < 11 else None
+    worker = await bench.begin(make_pod("a", image="broken:1"))
+    await bench.clock.run_for(140)
+    worker.update(make_pod("a", image="broken:2"))
+    await bench.clock.run_for(5)
+    assert worker.status().containerStatuses[0].state.HasField("running")
+
+
 async def test_an_image_that_cannot_be_had_can_be_corrected(bench: Bench) -> None:
     worker = await bench.begin(make_pod("a", image="nginx"))
     worker.update(make_pod("a"))
