@@ -42,6 +42,8 @@ log = logging.getLogger("quarterdeck.pods")
 _RETRY_S: Final = 1.0
 #: The pause between two updates of all pods' volumes, and the pause between two pods of one update.
 _REFRESH_S: Final = 5.0
+#: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
+_UNMOUNT_S = 1.0
 _REFRESH_NEXT_S: Final = 0.05
 _EVICTION_GRACE_S: Final = 1.0
 #: The time in which a working container runtime ends containers after their grace period.
@@ -258,7 +260,7 @@ class NodePods:
             if worker.phase in _OVER and not worker.running:
                 try:
                     release_memory(self._layout, worker.pod)
-                    await release_devices(self._layout, worker.uid)
+                    await asyncio.wait_for(release_devices(self._layout, worker.uid), _UNMOUNT_S)
                 except OSError as error:
                     log.warning("event=memory-not-released pod=%s why=%s", worker.uid, error)
             if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):

@@ -190,7 +190,7 @@ def _roll(stateful_set: StatefulSet, step: SetStep, known: _Pods, update: str) -
     if most == 1 and any(ordinal >= _lowest_new(stateful_set) for ordinal in down.difference(old)):
         return
     for ordinal in old:
-        if len(step.delete) < most and (ordinal in down or len(down) < most):
+        if len(step.delete) < min(most, PODS_PER_STEP) and (ordinal in down or len(down) < most):
             step.delete.append(known.by_ordinal[ordinal])
             down.add(ordinal)
 
