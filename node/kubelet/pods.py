@@ -260,9 +260,10 @@ class NodePods:
             if worker.phase in _OVER and not worker.running:
                 try:
                     release_memory(self._layout, worker.pod)
-                    await asyncio.wait_for(release_devices(self._layout, worker.uid), _UNMOUNT_S)
+                    async with asyncio.timeout(_UNMOUNT_S):
+                        await release_devices(self._layout, worker.uid)
                 except OSError as error:
-                    log.warning("event=memory-not-released pod=%s why=%s", worker.uid, error)
+                    log.warning("event=memory-not-released pod=%s why=%r", worker.uid, error)
             if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):
                 await self._evict_if_oversized(worker)
 
