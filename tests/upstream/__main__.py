@@ -109,7 +109,8 @@ def adapt_cluster(kubeconfig: Path, nodes: Sequence[str], tests: str) -> None:
 
 async def run_tests(arguments: argparse.Namespace, cluster: MachineCluster, reports: Path, faults: FaultRecord) -> int:
     """Return the number of selected tests. The suite repeats no broken request, so kills spare the replica it uses."""
-    replica = SPARED if arguments.faults == "kills" else cluster.names[0] if arguments.runtime == KUBELET else None
+    # On a busy host, the API's address may leave a starved machine, which resets the connections through it.
+    replica = {None: cluster.names[0], "kills": SPARED, "restarts": None}[arguments.faults]
     host = cluster.machines.hosts.address(replica) if replica else cluster.address
     server = {"server": f"https://{host}:{cluster.spec.replicas[0].client.rpartition(':')[2]}"}
     kubeconfig = cluster.root / "kubeconfig"
