@@ -39,6 +39,9 @@ log = logging.getLogger("quarterdeck.pods")
 _RUNS_KEPT: Final = 2
 #: The pause before another attempt to resize a container.
 _RESIZE_RETRY_S: Final = 5.0
+#: A container runs on for this time after its image was changed. A kubelet takes about as long to report a restart, so
+#: clients expect that the pod is still ready right after their update.
+_NEW_IMAGE_DELAY_S: Final = 1.0
 #: The reason of a run that a restart of all containers has made obsolete.
 _RESET: Final = "RestartingAllContainers"
 
@@ -169,6 +172,8 @@ class ContainerWorker:
         scope, view = self._scope, self.view
         await scope.confirmed.wait()
         while True:
+            if may_be_replaced and run.image not in ("", self.container.image):
+                await scope.deps.clock.sleep(_NEW_IMAGE_DELAY_S)
             self._redefined.clear()
             if may_be_replaced and (why := self._why_restart(run)):
                 self._is_replaced = True

@@ -107,7 +107,9 @@ async def test_a_new_image_is_run_in_place_of_the_old_one(bench: Bench, policy: 
     changed = make_pod("a", image="web:2", restart_policy=policy)
     changed.metadata.generation = 2
     worker.update(changed)
+    await bench.clock.run_for(0.5)
     assert worker.status().containerStatuses[0].image == "web:1"
+    assert worker.status().containerStatuses[0].ready
     await bench.clock.run_for(1)
     status = worker.status()
     container = status.containerStatuses[0]
