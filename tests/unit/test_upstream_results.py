@@ -28,6 +28,7 @@ def test_interrupted_tests_and_a_failed_set_up_count_as_failures(tmp_path):
     "change",
     [
         {"failed": ["new"]},
+        {"failed": ["new"], "causes": {"new": "a busy host"}},
         {"failed": ["known [Conformance]"]},
         {"passed": 96, "failed": ["known"] * 4},
         {"selected": 102},

@@ -22,7 +22,8 @@ _PASSED_MIN: Final = 0.97
 @dataclass(frozen=True, slots=True)
 class RecordedRun:
     """``skipped`` counts the tests that skipped themselves. ``problems`` are failures outside the tests.
-    ``not_judged`` maps those of the failed tests that this host cannot pass to the reason."""
+    ``not_judged`` maps those of the failed tests that this host cannot pass to the reason. ``causes`` is written by
+    hand, for failures of this run that are not known ones. It excuses none of them."""
 
     command: str
     commit: str
@@ -33,6 +34,7 @@ class RecordedRun:
     faults: str
     problems: list[str]
     not_judged: dict[str, str] = field(default_factory=dict)
+    causes: dict[str, str] = field(default_factory=dict)
 
     @property
     def not_run(self) -> int:
@@ -45,7 +47,7 @@ class RecordedRun:
         return is_enough and not self.not_run and not self.problems and all(map(reason_of_failure, ours))
 
     def reason(self, test: str) -> str | None:
-        return self.not_judged.get(test) or reason_of_failure(test)
+        return self.not_judged.get(test) or self.causes.get(test) or reason_of_failure(test)
 
 
 def read_runs(path: Path = RESULTS) -> list[RecordedRun]:

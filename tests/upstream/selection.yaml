@@ -63,7 +63,7 @@ known failures:
   Agents ignore `hostUsers`, and say so in an Event. So Pod Security does not relax its rules for such pods.:
     - HostUsers (metrics should report|must create the user namespace)
     - should allow userns pod
-  Only a pod that starts with `spec.resources` has a control group and resources of its own.:
+  Only a pod with `spec.resources` reports pod-level resources in its status.:
     - pod-level resize with requests and limits add
   The default runtime treats every `mountPropagation` as `HostToContainer`.:
     - should propagate mounts within defined scopes
