@@ -45,9 +45,10 @@ umount --lazy /mnt
     mount --bind "/run/${key##*/}" "/proc/sys/$key"
 done
 mount --make-rshared /
-# The shell stays, and collects the processes whose parents have ended.
+# The shell stays, and collects the processes whose parents have ended. A kubelet waits until `qd join` has taken its name.
 exec unshare --cgroup bash -c '
     [ ! -e /etc/containerd/config.toml ] || containerd >/var/log/containerd.log 2>&1 &
-    [ ! -e /etc/kubernetes ] || until kubelet --config=/etc/kubernetes/kubelet.json --kubeconfig=/run/kubelet.conf \
-        --bootstrap-kubeconfig=/etc/kubernetes/bootstrap.conf; do sleep 1; done >/var/log/kubelet.log 2>&1 &
-    "$@"; exit' init "$@"
+    [ ! -e /etc/kubernetes ] || until [ -e "$0/machine.json" ] && kubelet --config=/etc/kubernetes/kubelet.json \
+        --kubeconfig=/run/kubelet.conf --bootstrap-kubeconfig=/etc/kubernetes/bootstrap.conf
+    do sleep 1; done >/var/log/kubelet.log 2>&1 &
+    "$@"; exit' "${folder%/*}/$name" "$@"
