@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree as ET
 
+from tests.upstream.machines import NODES
 from tools.bench.go_programs import KUBERNETES
 
 __all__ = ["JUNIT", "LOG", "SuiteProgress", "SuiteResult", "read_junit", "run_suite"]
@@ -58,7 +59,7 @@ async def run_suite(options: Sequence[str], kubeconfig: Path, reports: Path, say
     command = [
         KUBERNETES / "ginkgo", "-v", "--no-color", "--silence-skips", "--timeout=4h", *options,
         KUBERNETES / "e2e.test", "--", "--provider=skeleton", f"--kubeconfig={kubeconfig}", f"--report-dir={reports}",
-        "--disable-log-dump",
+        "--disable-log-dump", f"--num-nodes={len(NODES)}",
     ]  # fmt: skip
     # kubectl keeps caches and settings in the home folder.
     environment = {"PATH": os.environ["PATH"], "HOME": str(kubeconfig.parent)}
