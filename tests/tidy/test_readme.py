@@ -7,6 +7,7 @@ from decimal import Decimal
 
 from tests.manual.pages import page, rows
 from tests.tidy.sources import ROOT
+from tests.upstream.results import read_runs
 
 #: A row of the README → the results on the benchmark page. The first one has our figure, and each has a competitor's.
 RESULTS = {
@@ -43,3 +44,10 @@ def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None
         measured = figures(" ".join((results[names[0]][0], *(results[name][1] for name in names))))
         rounded = [(value.quantize(like), unit) for (value, unit), (like, _) in zip(measured, shown, strict=True)]
         assert shown == rounded, f"copy the figures for '{row}' from docs/reference/benchmarks.md into README.md"
+
+
+def test_the_results_of_the_suite_are_those_of_the_recorded_runs() -> None:
+    shown = dict(row[1:] for row in rows((ROOT / "README.md").read_text(), "Kubernetes 1.37's own tests"))
+    recorded = {f"`{run.command}`": f"{run.passed} of {run.selected - run.skipped}" for run in read_runs()}
+    assert shown, "README.md has lost its table of the suite's results"
+    assert shown.items() <= recorded.items(), "copy the results from docs/reference/conformance.md into README.md"

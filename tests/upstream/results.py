@@ -81,7 +81,10 @@ def result_tables(runs: list[RecordedRun]) -> Iterator[str]:
     yield table(("command", "commit", "passed", "meanwhile"), map(_row, runs)) if runs else "No whole run is recorded."
     if failures := [row for run in runs for row in _failures(run)]:
         yield "### Failed tests"
-        yield "`tests/upstream/results.json` has their names."
+        yield (
+            "`tests/upstream/results.json` has their names. Those that fail because of the host do not count towards "
+            f"the {_PASSED_MIN * 100:g} % that a run must pass; a sample of them fails in the same way with kubelets."
+        )
         yield table(("run", "tests", "reason"), failures)
     yield "### Tests that `TESTS=other` leaves out"
     features = f"Tests with an alpha gate, or with a label `Feature:` other than {', '.join(FEATURES)}."
