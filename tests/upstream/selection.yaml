@@ -82,3 +82,5 @@ known failures:
     - loopback local block volume should support online expansion
   Unlike kube-proxy, agents do not raise the machine's `nf_conntrack_tcp_timeout_close_wait` to an hour.:
     - should set TCP CLOSE_WAIT timeout
+  Agents do not serve kube-proxy's own ports.:
+    - should check kube-proxy urls
