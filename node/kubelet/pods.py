@@ -42,9 +42,9 @@ log = logging.getLogger("quarterdeck.pods")
 _RETRY_S: Final = 1.0
 #: The pause between two updates of all pods' volumes, and the pause between two pods of one update.
 _REFRESH_S: Final = 5.0
-#: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
-_UNMOUNT_S = 1.0
 _REFRESH_NEXT_S: Final = 0.05
+#: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
+_UNMOUNT_S: Final = 1.0
 _EVICTION_GRACE_S: Final = 1.0
 #: The time in which a working container runtime ends containers after their grace period.
 _END_S: Final = 5.0

@@ -46,7 +46,7 @@ def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None
         assert shown == rounded, f"copy the figures for '{row}' from docs/reference/benchmarks.md into README.md"
 
 
-def test_the_results_of_the_suite_are_those_of_the_recorded_runs() -> None:
+def test_the_readme_shows_the_recorded_e2e_results() -> None:
     shown = dict(row[1:] for row in rows((ROOT / "README.md").read_text(), "Kubernetes 1.37's own tests"))
     recorded = {f"`{run.command}`": f"{run.passed} of {run.selected - run.skipped}" for run in read_runs()}
     assert shown, "README.md has lost its table of the suite's results"
