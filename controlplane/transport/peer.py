@@ -34,7 +34,7 @@ from typing import Any, Protocol, cast
 
 from controlplane.base.backoff import Backoff
 from controlplane.base.clock import Clock, wait_event
-from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.errors import Code, ConfigError, StatusError, StoppedError
 from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.base.listener import Listener
@@ -794,6 +794,8 @@ class PeerCalls:
             response.payload = payload
         except StatusError as error:
             response.code, response.error = error.code, error.message
+        except StoppedError as error:
+            response.code, response.error = Code.UNAVAILABLE, str(error)
         except Exception as error:  # noqa: BLE001 - the calling replica gets the error, and this one continues
             _log.exception("peer request failed channel=%s peer=%s", request.channel, self._name(peer_id))
             response.code, response.error = Code.INTERNAL, f"{type(error).__name__}: {error}"

@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 
 import pytest
 
-from controlplane.base.errors import Code, StatusError
+from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import CallRequest, CallResponse, Frame
 from controlplane.transport.peer import PeerCalls
@@ -56,6 +56,8 @@ async def test_a_call_is_answered_and_its_errors_travel() -> None:
     async def echo(peer: str, payload: bytes) -> bytes:
         if payload == b"no":
             raise StatusError(Code.FAILED_PRECONDITION, "not now")
+        if payload == b"late":
+            raise StoppedError("the replica stopped")
         if payload == b"bug":
             raise ZeroDivisionError("of ours")
         return peer.encode() + b":" + payload
@@ -64,6 +66,7 @@ async def test_a_call_is_answered_and_its_errors_travel() -> None:
     assert await one.calls.call(2, "echo", b"hi", timeout_ms=2_000) == b"r1:hi"
     for channel, payload, code, text in (
         ("echo", b"no", Code.FAILED_PRECONDITION, "not now"),
+        ("echo", b"late", Code.UNAVAILABLE, "the replica stopped"),
         ("echo", b"bug", Code.INTERNAL, "ZeroDivisionError: of ours"),
         ("elsewhere", b"", Code.UNIMPLEMENTED, "r2 serves no channel"),
     ):
