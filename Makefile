@@ -379,7 +379,7 @@ e2e: setup-dev ## Run Kubernetes' own test suite; about an hour (root, Go); take
 ## FAILED_IN=FOLDER        only the tests that failed in an earlier run
 ## FAULTS=kills|restarts   meanwhile kill leaders, or restart all replicas in turn
 ## IMAGES=registry.k8s.io  use the real images instead of stand-ins
-## JOBS=12                 how many tests run at a time; 8 with FAULTS
+## JOBS=12                 how many tests run at a time; fewer with FAULTS
 	@$(BIN)/python -m tests.upstream $(call said,RUNTIME,--runtime $(RUNTIME)) --store $(STORE) $${QD_FOCUS:+"--focus=$$QD_FOCUS"} \
 	  $(TESTS:%=--tests %) $(FAILED_IN:%=--failed-in %) $(FAULTS:%=--faults %) $(IMAGES:%=--images %) $(JOBS:%=--jobs %)
 

@@ -69,6 +69,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--node-heartbeat-ms", help="Interval of the agents' heartbeats.")
 @click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
 @_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
+@_setting("--shutdown-grace-ms", help="Then wait this much longer for open requests, such as watches; up to 60000.")
 @_setting("--snapshot-entries", help="Log entries between two snapshots of a small state.")
 @click.option(
     "--disk-reserve-bytes",
@@ -164,6 +165,7 @@ def main(
     cluster_cidr: str,
     node_heartbeat_ms: int,
     shutdown_delay_ms: int,
+    shutdown_grace_ms: int,
     private_metrics: bool,
     snapshot_entries: int,
     disk_reserve_bytes: int,
@@ -243,6 +245,7 @@ def main(
             cluster_cidr=cluster_cidr,
             node_heartbeat_ms=node_heartbeat_ms,
             shutdown_delay_ms=shutdown_delay_ms,
+            shutdown_grace_ms=shutdown_grace_ms,
             private_metrics=private_metrics,
             snapshot_entries=snapshot_entries,
             disk_reserve_bytes=disk_reserve_bytes,

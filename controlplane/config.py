@@ -85,6 +85,7 @@ class ReplicaConfig:
         node_heartbeat_ms: interval of the agents' heartbeats.
         shutdown_delay_ms: how long a replica serves on after SIGTERM, while it leaves the endpoints of the Service
             ``kubernetes``. The only voting replica does not wait.
+        shutdown_grace_ms: how much longer such a replica waits for its open requests, such as watches.
         grpc_front: the HTTP/2 implementation of the client port: "h2" is this project's own, and "grpcio" is the
             reference.
         snapshot_entries: number of log entries between two snapshots of a small state. A higher number means longer
@@ -167,6 +168,7 @@ class ReplicaConfig:
     disk_reserve_bytes: int = 0
     store_lease_s: int = LEASE_TTL_S
     private_metrics: bool = False
+    shutdown_grace_ms: int = 0
 
     @property
     def me(self) -> MemberConfig:
@@ -244,6 +246,8 @@ class ReplicaConfig:
             raise ConfigError(f"node heartbeat {self.node_heartbeat_ms} ms: want 100 to 60000")
         if not 0 <= self.shutdown_delay_ms <= 10_000:
             raise ConfigError(f"shutdown delay {self.shutdown_delay_ms} ms: want 0 to 10000")
+        if not 0 <= self.shutdown_grace_ms <= 60_000:
+            raise ConfigError(f"shutdown grace {self.shutdown_grace_ms} ms: want 0 to 60000")
         if not 1 <= self.max_request_bytes <= 3 * MIB:
             # A log entry and a gRPC message of a replica may have 4 MiB, including the data around the request.
             raise ConfigError(f"request limit {self.max_request_bytes} bytes: want 1 to {3 * MIB} (3 MiB)")

@@ -64,7 +64,7 @@ async def end_if_stopped(folder: Path, machine: MachineSettings, state: Callable
         running.processes.stop([AGENT], timeout_s=machine.agent_stop_s)
         if not machine.leave_pods:
             pods.kill_all(folder / "node")  # including pods of an agent that has crashed
-        running.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S)
+        running.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S + machine.replica_grace_s)
     return True
 
 

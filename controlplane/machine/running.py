@@ -144,12 +144,12 @@ def processes_of(folder: Path) -> Processes:
 
 def stop_command(folder: Path, machine: MachineSettings) -> None:
     """Stop the `qd server` or `qd join` that runs a machine."""
-    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + _COMMAND_S)
+    processes_of(folder).stop([COMMAND], timeout_s=machine.agent_stop_s + machine.replica_grace_s + _COMMAND_S)
 
 
 async def is_running(folder: Path, machine: MachineSettings, clock: Clock) -> bool:
     """Whether another command runs the machine. If that command is starting or stopping, wait for the result."""
-    deadline_s = clock.monotonic() + machine.agent_stop_s + _COMMAND_S
+    deadline_s = clock.monotonic() + machine.agent_stop_s + machine.replica_grace_s + _COMMAND_S
     while clock.monotonic() < deadline_s:
         if (pid := processes_of(folder).pid(COMMAND)) == os.getpid() or (pid is None and not _is_locked(folder)):
             break
@@ -258,7 +258,7 @@ class MachineProcesses:
         self._started_s.clear()
         signum = signal.SIGPWR if machine.leave_pods else signal.SIGTERM
         self.processes.stop([AGENT], timeout_s=machine.agent_stop_s, signum=signum)
-        self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S)
+        self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S + machine.replica_grace_s)
         kill_helpers(self.folder)
         remove_pods(self.folder / "node", machine)
 
@@ -279,7 +279,7 @@ class MachineProcesses:
                 f"replica must not return under its old identity. Mount its disk, or {return_advice(replica=True)}"
             )
         self._machine = machine
-        self._stop_replica()
+        self._stop_replica(machine)
         agent_left = self.has_agent()
         check_ports(machine, agent=machine.node and not agent_left)
         route_pods(machine.cluster_cidr, machine.address, needed=machine.node)
@@ -291,15 +291,15 @@ class MachineProcesses:
 
     def restart_replica(self, machine: MachineSettings, moved: Iterable[MachineSettings]) -> None:
         """Start the replica, in place of a running one. Raises ConfigError if its certificate is invalid."""
-        self._stop_replica()
+        self._stop_replica(machine)
         self.replica_answers = False
         tls = certificate(self.folder, machine, identity.member(machine.name))
         self._start(REPLICA, replica_argv(machine, self.folder, tls, moved))
 
-    def _stop_replica(self) -> None:
+    def _stop_replica(self, machine: MachineSettings) -> None:
         left = self.processes.pid(REPLICA)
         with self._replacing():
-            self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S)
+            self.processes.stop([REPLICA], timeout_s=_REPLICA_STOP_S + machine.replica_grace_s)
         _reap(left)
 
     @contextmanager
@@ -456,7 +456,7 @@ class MachineProcesses:
         end_pods = machine is not None and machine.leave_pods and AGENT in names and is_shutting_down()
         for name, timeout_s, signum in (
             (AGENT, agent_stop_s, signal.SIGPWR if end_pods else signal.SIGTERM),
-            (REPLICA, _REPLICA_STOP_S, signal.SIGTERM),
+            (REPLICA, _REPLICA_STOP_S + (machine.replica_grace_s if machine is not None else 0), signal.SIGTERM),
         ):
             if name in names and self.processes.stop([name], timeout_s=timeout_s, signum=signum):
                 self.say(f"the {name} did not stop within {timeout_s:g} s and was killed")

@@ -167,6 +167,12 @@ class MachineSettings:
         return list(dict.fromkeys([*([self.client] if self.replica else []), *self.endpoints]))
 
     @property
+    def replica_grace_s(self) -> float:
+        """The additional time that the replica may take to stop. It reports an invalid flag itself."""
+        grace_ms = flag_value(self.replica_args, "--shutdown-grace-ms") or ""
+        return min(_STOP_S_MAX, float(grace_ms) / 1000) if grace_ms.isdecimal() else 0.0
+
+    @property
     def agent_stop_s(self) -> float:
         """The time that the agent may take to stop with its pods. Pods of each priority group have their own grace
         period."""

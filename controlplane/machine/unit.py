@@ -262,7 +262,7 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
 
 
 def _text(folder: Path, machine: MachineSettings) -> str:
-    return unit_text(_program(), folder.resolve(), agent_stop_s=machine.agent_stop_s)
+    return unit_text(_program(), folder.resolve(), agent_stop_s=machine.agent_stop_s + machine.replica_grace_s)
 
 
 def _write(folder: Path, machine: MachineSettings, path: Path) -> None:

@@ -157,7 +157,7 @@ def run(config: ReplicaConfig) -> None:
 async def _run(config: ReplicaConfig) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S)
+    on_signals({signal.SIGTERM: stop.set, signal.SIGINT: stop.set}, limit_s=STOP_S + config.shutdown_grace_ms / 1000)
     if failpoints.FILE_VARIABLE in os.environ:
         loop.add_signal_handler(signal.SIGUSR2, failpoints.arm_from_file)
     while not stop.is_set():
@@ -733,7 +733,8 @@ class App:
             if failure.done():
                 error = failure.result()
                 raise error if isinstance(error, QuarterdeckError) else QuarterdeckError(repr(error)) from error
-        if self._config.shutdown_delay_ms and sum(not one.learner for one in self.group.status().members) > 1:
+        is_delayed = self._config.shutdown_delay_ms or self._config.shutdown_grace_ms
+        if is_delayed and sum(not one.learner for one in self.group.status().members) > 1:
             self._stopping = True  # the leader now removes this replica from the endpoints of the Service
             deadline_s = self._clock.monotonic() + _SERVING_ON_S_MAX
             await self._clock.sleep(self._config.shutdown_delay_ms / 1000)
@@ -748,7 +749,10 @@ class App:
                 connection.drain()
         await self._clock.sleep(_SERVER_GRACE_S)  # for requests that were sent before the GOAWAY arrived
         if self._kubernetes is not None:
-            await self._kubernetes.drain(_DRAINED_AGE_S, limit_s=deadline_s - self._clock.monotonic())
+            grace_s = self._config.shutdown_grace_ms / 1000
+            await self._kubernetes.drain(
+                _DRAINED_AGE_S + grace_s, limit_s=deadline_s + grace_s - self._clock.monotonic()
+            )
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""

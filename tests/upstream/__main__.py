@@ -30,7 +30,7 @@ from controlplane.local import containerd
 from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.machine.api_address import uncertified
 from tests.conformance.page import PAGE, page
-from tests.upstream.faults import FAULTS, FaultRecord, under_faults
+from tests.upstream.faults import FAULTS, GRACE, FaultRecord, under_faults
 from tests.upstream.images import filled_registry
 from tests.upstream.kubelets import KUBELET
 from tests.upstream.machines import NODES, SPARED, run_isolated, running_cluster
@@ -43,6 +43,8 @@ from tools.debian import BuildError, run_step
 _ROOT: Final = Path(__file__).resolve().parents[2]
 _PACKAGES: Final = {"cc": "gcc", "docker-registry": "docker-registry", "openssl": "openssl", "skopeo": "skopeo"}
 _FAULTS_MIN: Final = 20
+#: Under faults, the tests must last long enough.
+_JOBS: Final = {None: 12, "kills": 8, "restarts": 3}
 #: The options that distinguish recorded runs, with their defaults. Each has a variable of ``make e2e``.
 _VARIABLES: Final = {"tests": "conformance", "runtime": "process", "store": "embedded", "faults": None, "images": ""}
 
@@ -62,11 +64,11 @@ def parse_arguments() -> argparse.Namespace:
     add("--store", choices=("embedded", "etcd"), help="where the cluster keeps its state (default: embedded)")
     add("--faults", choices=FAULTS, help="kill leaders, or restart all replicas in turn; leaves out the serial tests")
     add("--images", metavar="REGISTRY", help="copy the real images from there, such as registry.k8s.io")
-    add("--jobs", type=int, help="number of tests that run at a time (default: 12, and 8 with --faults)")
+    add("--jobs", type=int, help="number of tests that run at a time (default: 12, and fewer with --faults)")
     add("--inside", type=Path, help=argparse.SUPPRESS)
     parser.set_defaults(**_VARIABLES)
     arguments = parser.parse_args()
-    arguments.jobs = arguments.jobs or (8 if arguments.faults else 12)
+    arguments.jobs = arguments.jobs or _JOBS[arguments.faults]
     if arguments.faults == "kills" and arguments.store == "etcd":
         parser.error("on etcd, the replicas have no Raft leader to kill; use --faults restarts")
     if arguments.faults and arguments.runtime == KUBELET:
@@ -139,10 +141,11 @@ def run_inside(arguments: argparse.Namespace) -> int:
     reports.mkdir(parents=True)
     say(f"reports: {reports}")
     os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
-    faults = FaultRecord()
+    faults, options = FaultRecord(), [GRACE] * (arguments.faults == "restarts")
+    say("starting the machines")
     with running_cluster(
-        arguments.inside, filled_registry(arguments.images, say), reports / "logs", runtime=arguments.runtime,
-        store=arguments.store, has_spared=arguments.faults == "kills", say=say,
+        arguments.inside, filled_registry(arguments.images, say), reports / "logs", *options,
+        runtime=arguments.runtime, store=arguments.store, has_spared=arguments.faults == "kills",
     ) as cluster:  # fmt: skip
         logs = LogWatch(lambda: log_paths(cluster))
         selected = asyncio.run(run_tests(arguments, cluster, reports, faults))

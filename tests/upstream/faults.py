@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count, cycle
 from pathlib import Path
 from typing import Final
@@ -27,8 +28,10 @@ from chaos.workload.load import Load, Rates
 from controlplane.machine.running import REPLICA, processes_of
 from tests.upstream.machines import NODES
 
-__all__ = ["FAULTS", "FaultRecord", "under_faults"]
+__all__ = ["FAULTS", "GRACE", "FaultRecord", "under_faults"]
 
+#: One test keeps a bare watch for a minute, and does not resume it.
+GRACE: Final = "--replica-arg=--shutdown-grace-ms=60000"
 _PERIOD_S: Final = 30.0
 _FROZEN_S: Final = 5.0
 _RECOVERY_S: Final = 180.0
@@ -50,12 +53,15 @@ class FaultRecord:
         return f"{hits}; no lost write, and linearizable: {verdict}" if self.findings else ""
 
 
-async def _hit(trial: Trial, target: str, process: str, state: str, lasting_s: float = 0.0) -> bool:
+async def _hit(
+    trial: Trial, target: str, process: str, state: str, wait: Callable[[], Awaitable[None]] | None = None
+) -> bool:
     """Inject one fault, and wait until all replicas serve again. Return whether there was such a process."""
     cluster = trial.cluster
     active = await trial.inject("bad-process", {"target": target, "process": process, "state": state})
     try:
-        await asyncio.sleep(lasting_s)
+        if wait:
+            await wait()
     finally:
         await trial.undo(active)
     if not await cluster.replicas.until_caught_up(_RECOVERY_S, lambda: cluster.local.check_alive(NODES)):
@@ -77,19 +83,29 @@ async def _kill_leaders(trial: Trial, hits: Counter[str]) -> None:
         await asyncio.sleep(began_s + _PERIOD_S / 2 - trial.now_s())
         if number % 2:
             follower = sorted(set(NODES) - {await _leader(trial)})[trial.rand.randint(0, 1)]
-            hits["frozen followers"] += await _hit(trial, follower, "replica", "frozen", _FROZEN_S)
+            hits["frozen followers"] += await _hit(
+                trial, follower, "replica", "frozen", partial(asyncio.sleep, _FROZEN_S)
+            )
         else:
             hits["killed managers"] += await _hit(trial, "manager", "manager", "killed")
         await asyncio.sleep(began_s + _PERIOD_S - trial.now_s())
 
 
 async def _restart_in_turn(trial: Trial, hits: Counter[str]) -> None:
-    """Terminate one replica in each period. Its machine starts it again."""
+    """Terminate the next replica when the last one serves again. Its machine starts it."""
     for name in cycle(NODES):
         log = processes_of(machines_of(trial.cluster).machines.folder / name).log_path(REPLICA)
         before = set(_STOPPED.findall(log.read_text()))
-        await _hit(trial, name, "replica", "terminated", _PERIOD_S)
-        hits["graceful restarts" if set(_STOPPED.findall(log.read_text())) - before else "forced restarts"] += 1
+        await _hit(trial, name, "replica", "terminated", partial(_until_stopped, log, before))
+        hits["graceful restarts"] += 1
+
+
+async def _until_stopped(log: Path, earlier_stops: set[str]) -> None:
+    for _ in range(int(_RECOVERY_S)):
+        await asyncio.sleep(1)
+        if set(_STOPPED.findall(await asyncio.to_thread(log.read_text))) - earlier_stops:
+            return
+    raise FaultError(f"a replica has not stopped gracefully; see {log}")
 
 
 FAULTS: Final[Mapping[str, Callable[[Trial, Counter[str]], Awaitable[None]]]] = {

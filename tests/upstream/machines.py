@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -25,7 +25,7 @@ from tests.upstream.images import PAUSE, REGISTRY, serving
 from tests.upstream.kubelets import KUBELET, join_kubelet
 from tools.debian import add_files
 
-__all__ = ["NODES", "SPARED", "run_isolated", "running_cluster"]
+__all__ = ["NODES", "SPARED", "run_isolated", "running_cluster", "whole_machines"]
 
 NODES: Final = ("m1", "m2", "m3")
 #: A further machine, with a replica that does not vote, and without a node.
@@ -103,31 +103,42 @@ class _WholeMachines(Machines):
 
 @contextmanager
 def running_cluster(
-    folder: Path, images: Path, logs: Path, *, runtime: str, store: str, has_spared: bool, say: Callable[[str], None]
+    folder: Path, images: Path, logs: Path, *options: str, runtime: str, store: str, has_spared: bool
 ) -> Iterator[MachineCluster]:
-    """Set up a cluster as the manual says. Call this inside :func:`run_isolated`, which removes the machines.
+    """Set up a cluster as the manual says, with further options for its machines. See :func:`whole_machines`."""
+    cluster = MachineCluster(folder, len(NODES) + (has_spared or runtime == KUBELET), store=store)
+    with whole_machines(cluster, dict.fromkeys(cluster.names, runtime), images, logs):
+        if runtime == KUBELET:
+            _start_with_kubelets(cluster)
+        else:
+            _start_with_agents(
+                cluster, f"--node-arg=--runtime={runtime}", "--node-arg=--format-blank-devices", *options
+            )
+        yield cluster
+
+
+@contextmanager
+def whole_machines(cluster: MachineCluster, runtimes: Mapping[str, str], images: Path, logs: Path) -> Iterator[None]:
+    """Create a cluster's machines and their registry. Call this inside :func:`run_isolated`, which removes them.
 
     Args:
+        runtimes: the runtime of each machine.
         images: the data of the registry.
         logs: receives the logs of the machines at the end.
     """
-    cluster = MachineCluster(folder, len(NODES) + (has_spared or runtime == KUBELET), store=store)
-    cluster.machines = machines = _WholeMachines(cluster.machines.folder, cluster.machines.hosts, store)
+    cluster.machines = machines = _WholeMachines(
+        cluster.machines.folder, cluster.machines.hosts, cluster.machines.store
+    )
     machines.shares_mounts = True
     cluster.build(disks_in_memory=False)
     gateway = machines.hosts.address(OUTSIDE)
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")  # the gateway then answers that it has no route
-    for name in cluster.names:
+    for name, runtime in runtimes.items():
         machines.run(name, "ip", "route", "add", "default", "via", gateway)
         add_files(machines.folder / f"{name}-system/files", _settings(name, gateway, runtime), {})
     try:
         with serving(images, gateway, _REGISTRY_PORT):
-            say(f"starting {', '.join(cluster.names)}")
-            if runtime == KUBELET:
-                _start_with_kubelets(cluster)
-            else:
-                _start_with_agents(cluster, runtime)
-            yield cluster
+            yield
     finally:
         logs.mkdir()
         for pattern in ("*.out", "*.log", "*/log/*", "*-system/var/log/*.log"):
@@ -135,9 +146,8 @@ def running_cluster(
                 shutil.copyfile(log, logs / "-".join(log.relative_to(machines.folder).parts))
 
 
-def _start_with_agents(cluster: MachineCluster, runtime: str) -> None:
+def _start_with_agents(cluster: MachineCluster, *options: str) -> None:
     machines, (first, *others) = cluster.machines, NODES
-    options = (f"--node-arg=--runtime={runtime}", "--node-arg=--format-blank-devices")
     machines.found(first, *options)
     for name in others:
         machines.join(name, first, *options)

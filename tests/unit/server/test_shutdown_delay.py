@@ -71,10 +71,11 @@ async def test_a_stopping_replica_sends_clients_away_and_finishes_their_writes(t
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("delay_s", [3, 10])
-async def test_open_requests_leave_a_replica_the_time_to_stop(tmp_path: Path, delay_s: int) -> None:
+@pytest.mark.parametrize(("delay_s", "grace_s"), [(3, 0), (10, 0), (3, 60)])
+async def test_open_requests_leave_a_replica_the_time_to_stop(tmp_path: Path, delay_s: int, grace_s: int) -> None:
     """Regression: a new watch delayed the stop until the process was ended by force, without a handover."""
-    replicas = InProcessReplicas(2, tmp_path, clock=SystemClock(), agents=None, shutdown_delay_ms=delay_s * 1000)
+    times = {"shutdown_delay_ms": delay_s * 1000, "shutdown_grace_ms": grace_s * 1000}
+    replicas = InProcessReplicas(2, tmp_path, clock=SystemClock(), agents=None, **times)
     await replicas.start()
     app, stop, watches = replicas.running["r1"].app, asyncio.Event(), []
 
@@ -95,7 +96,7 @@ async def test_open_requests_leave_a_replica_the_time_to_stop(tmp_path: Path, de
             app._clock = app._kubernetes._clock = clock = SkippingClock()
             stop.set()
             await app.wait(stop)
-            assert STOP_S - clock.now_s > 4
+            assert delay_s < clock.now_s - grace_s < STOP_S - 4
     finally:
         await replicas.stop()
 
