@@ -42,10 +42,11 @@ A run with `FAULTS` leaves out the serial tests. Other clients write, read and w
 
 - `kills` kills the leader every 30 s. In between, it kills the active manager, or freezes a follower for 5 s. The suite
   repeats no broken request, so it uses a fourth replica that does not vote and is spared.
-- `restarts` sends SIGTERM to the next replica as soon as the last one serves again, and spares none. The suite uses the
-  API's movable address. Clients still notice that a replica ends its watches, `exec`, followed logs and forwarded
-  ports, by default about 10 s after the signal. Informers resume their watches, but one test keeps a bare watch for a
-  minute. So the replicas of this run have `--shutdown-grace-ms 60000`.
+- `restarts` sends SIGTERM to the next replica every 30 s, or when the last one serves again, and spares none. The suite
+  uses the API's movable address. Clients still notice that a replica ends its watches, `exec`, followed logs and
+  forwarded ports, by default about 10 s after the signal. Informers resume their watches, but one test keeps a bare
+  watch for a minute. So the replicas of this run have `--shutdown-grace-ms 60000`. Another test reads the endpoints of
+  the Service `kubernetes` twice, and fails if a replica leaves between the two reads.
 
 `make conformance` runs our own tests of some of these behaviours. They need no build, so CI runs a slice of them.
 

@@ -7,15 +7,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import compileall
-import os
 import re
 import shutil
-import signal
 import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from datetime import datetime
 from pathlib import Path
 from typing import Final
 
@@ -25,33 +21,28 @@ from chaos.judge.findings import Verdict
 from chaos.report import line
 from chaos.tracebacks import LogWatch, summary
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.errors import ConfigError
 from controlplane.local import containerd
 from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.machine.api_address import uncertified
 from tests.conformance.page import PAGE, page
+from tests.upstream.command import ROOT, new_reports, run_command, say
 from tests.upstream.faults import FAULTS, GRACE, FaultRecord, under_faults
 from tests.upstream.images import filled_registry
 from tests.upstream.kubelets import KUBELET
-from tests.upstream.machines import NODES, SPARED, run_isolated, running_cluster
+from tests.upstream.machines import NODES, SPARED, running_cluster
 from tests.upstream.results import RecordedRun, record_run
 from tests.upstream.selection import SETS, ginkgo_options, limit_of_host
 from tests.upstream.suite import JUNIT, LOG, read_junit, run_suite
 from tools.bench.go_programs import KUBERNETES, current_kubernetes
-from tools.debian import BuildError, run_step
+from tools.debian import run_step
 
-_ROOT: Final = Path(__file__).resolve().parents[2]
 _PACKAGES: Final = {"cc": "gcc", "docker-registry": "docker-registry", "openssl": "openssl", "skopeo": "skopeo"}
 _FAULTS_MIN: Final = 20
 #: Under faults, the tests must last long enough.
-_JOBS: Final = {None: 12, "kills": 8, "restarts": 3}
+_JOBS: Final = {None: 12, "kills": 8, "restarts": 5}
 #: The options that distinguish recorded runs, with their defaults. Each has a variable of ``make e2e``.
 _VARIABLES: Final = {"tests": "conformance", "runtime": "process", "store": "embedded", "faults": None, "images": ""}
-
-
-def say(text: str) -> None:
-    sys.stdout.write(f"{datetime.now().astimezone():%T} {text}\n")
-    sys.stdout.flush()
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -95,8 +86,6 @@ def prepare(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"cannot run containerd: {why}")
     current_kubernetes(("ginkgo", "kubectl", "e2e.test", "etcd", *[KUBELET] * (arguments.runtime == KUBELET)), say)
     filled_registry(arguments.images, say)
-    for package in ("controlplane", "node"):  # the machines cannot write here, so each start would compile again
-        compileall.compile_dir(_ROOT / package, quiet=1)
 
 
 def adapt_cluster(kubeconfig: Path, nodes: Sequence[str], tests: str) -> None:
@@ -135,12 +124,9 @@ def run_inside(arguments: argparse.Namespace) -> int:
     """Start the machines, run the tests, and report."""
     chosen = {name: value for name, default in _VARIABLES.items() if (value := getattr(arguments, name)) != default}
     command = " ".join(["make e2e", *(f"{name.upper()}={value}" for name, value in chosen.items())])
-    commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=_ROOT).strip()
-    is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", cwd=_ROOT)
-    reports = _ROOT / "reports" / "e2e" / f"{datetime.now().astimezone():%Y%m%dT%H%M%S}"
-    reports.mkdir(parents=True)
-    say(f"reports: {reports}")
-    os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
+    commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=ROOT).strip()
+    is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", cwd=ROOT)
+    reports = new_reports("e2e")
     faults, options = FaultRecord(), [GRACE] * (arguments.faults == "restarts")
     say("starting the machines")
     with running_cluster(
@@ -184,24 +170,8 @@ def report(run: RecordedRun, reports: Path) -> None:
     say(f"{run.passed} passed, {len(run.failed)} failed, {run.skipped} skipped themselves, {run.not_run} did not run")
     if run.failed:
         say(f"details: {reports / LOG}")
-        say(f"to repeat the failed tests: {run.command} FAILED_IN={reports.relative_to(_ROOT)}")
-
-
-def main() -> int:
-    arguments = parse_arguments()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    os.umask(0o022)  # the files of images must be readable for all users
-    try:
-        if arguments.inside:
-            return run_inside(arguments)
-        prepare(arguments)
-        return run_isolated([sys.executable, "-m", "tests.upstream", *sys.argv[1:], "--inside"])
-    except (QuarterdeckError, BuildError) as error:
-        sys.exit(f"e2e: {error}")
-    except KeyboardInterrupt:
-        return 130
+        say(f"to repeat the failed tests: {run.command} FAILED_IN={reports.relative_to(ROOT)}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_command("tests.upstream", parse_arguments(), prepare, run_inside))

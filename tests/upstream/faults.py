@@ -92,12 +92,13 @@ async def _kill_leaders(trial: Trial, hits: Counter[str]) -> None:
 
 
 async def _restart_in_turn(trial: Trial, hits: Counter[str]) -> None:
-    """Terminate the next replica when the last one serves again. Its machine starts it."""
+    """Terminate a replica in each period, unless the last one needs longer. Its machine starts it again."""
     for name in cycle(NODES):
         log = processes_of(machines_of(trial.cluster).machines.folder / name).log_path(REPLICA)
-        before = set(_STOPPED.findall(log.read_text()))
+        began_s, before = trial.now_s(), set(_STOPPED.findall(log.read_text()))
         await _hit(trial, name, "replica", "terminated", partial(_until_stopped, log, before))
         hits["graceful restarts"] += 1
+        await asyncio.sleep(began_s + _PERIOD_S - trial.now_s())
 
 
 async def _until_stopped(log: Path, earlier_stops: set[str]) -> None:

@@ -17,7 +17,7 @@ KUBELET: Final = "kubelet"
 _CA: Final = "etc/kubernetes/pki/ca.crt"
 
 
-def join_kubelet(cluster: MachineCluster, name: str, founder: str) -> None:
+def join_kubelet(cluster: MachineCluster, name: str, founder: str, **more: object) -> None:
     """Write the files with which ``boot.sh`` starts a kubelet, and start the machine with our pod network."""
     machines = cluster.machines
     network, kubeadm = map(
@@ -34,7 +34,7 @@ def join_kubelet(cluster: MachineCluster, name: str, founder: str) -> None:
         "contexts": [{"name": "e2e", "context": {"cluster": "e2e", "user": "e2e"}}],
         "current-context": "e2e",
     }
-    settings = yaml.safe_load(published["data"]["kubelet"]) | TEST_SETTINGS | {"staticPodPath": ""}
+    settings = yaml.safe_load(published["data"]["kubelet"]) | TEST_SETTINGS | {"staticPodPath": ""} | more
     files = {
         _CA: cluster.pki.admin.ca.read_text(),
         "etc/kubernetes/bootstrap.conf": json.dumps(bootstrap),
