@@ -23,17 +23,20 @@ from tests.controller_diff.histories import generate
 from tests.sim.violation import ViolationError
 
 _THEIR_PLAYS, _OUR_PLAYS, _PLAYS_WITHOUT_FAULTS = 4, 10, 20
+_KEPT_FILE = Path(__file__).with_name("expected.yaml")
 FAULT_RATES = (0.02, 0.04, 0.08, 0.16)
 
 
 @cache
-def kept_differences():
-    return yaml.safe_load(Path(__file__).with_name("expected.yaml").read_text()) or []
+def kept_differences(file=_KEPT_FILE):
+    return yaml.safe_load(file.read_text()) or []
 
 
 @dataclass(frozen=True)
 class Difference:
     """``history`` ends with the step after which the states differ. ``before`` is the last common state."""
+
+    kept_file = _KEPT_FILE
 
     history: list
     before: list
@@ -66,7 +69,7 @@ class Difference:
     def explanations(self, *, lasting=True):
         """Return the names of the kept differences that together cover the symptom, or nothing."""
         text, fields, names = str(self), set(self.symptom.split()), []
-        for kept in kept_differences():
+        for kept in kept_differences(self.kept_file):
             covered = {one for one in fields if re.fullmatch(kept.get("fields", ""), one)}
             is_allowed = covered and (lasting or not kept.get("lasting"))
             if is_allowed and all(re.search(pattern, text, re.MULTILINE) for pattern in kept["when"]):
@@ -156,7 +159,7 @@ class Judge:
                     return found
 
     async def shrink(self, found):
-        """Remove steps while the symptom stays. A play takes many seconds, so many removals are tried at once."""
+        """Remove steps while the symptom stays."""
 
         async def without(numbers):
             other = await self.compare([step for n, step in enumerate(found.history) if n not in numbers], 1, 1)
@@ -165,8 +168,13 @@ class Judge:
         states = await asyncio.get_running_loop().run_in_executor(self._pool, _our_play, found.history)
         unchanged = (n for n in range(1, len(states) - 1) if states[n] == states[n - 1])
         found = await without([n for n in unchanged if found.history[n].keys() & {"kubelets", "pod", "clear"}]) or found
-        numbers = range(1, len(found.history) - 1)
-        singles = await asyncio.gather(*(without([number]) for number in numbers))
-        needless = [number for number, one in zip(numbers, singles, strict=True) if one]
-        groups = await asyncio.gather(*(without(needless[start:]) for start in range(len(needless) - 1)))
-        return min(filter(None, [found, *singles, *groups]), key=lambda one: len(one.history))
+        return await shortest_of(found, range(1, len(found.history) - 1), without)
+
+
+async def shortest_of(found, numbers, without):
+    """Return the shortest difference that remains ``without`` some of the steps with these numbers. A play takes many
+    seconds, so many removals are tried at once."""
+    singles = await asyncio.gather(*(without([number]) for number in numbers))
+    needless = [number for number, one in zip(numbers, singles, strict=True) if one]
+    groups = await asyncio.gather(*(without(needless[start:]) for start in range(len(needless) - 1)))
+    return min(filter(None, [found, *singles, *groups]), key=lambda one: len(one.history))
