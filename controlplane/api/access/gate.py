@@ -353,6 +353,17 @@ class Access:
             note_denied("kubelet", str(caller), request.operation.verb, problem)
             raise _refused(kind.qualified, new.metadata.name, problem)
 
+    async def restrict_certificate_request(self, request: Request, kind: Kind, new: Any) -> None:
+        """Raise ApiError (Forbidden) if a kubelet's new PodCertificateRequest does not match a pod of its node."""
+        caller = request.caller
+        if (
+            caller.limited
+            and (node := node_of(caller.user))
+            and (why := await self.nodes.why_no_certificate(node, new))
+        ):
+            note_denied("kubelet", str(caller), request.operation.verb, why)
+            raise _refused(kind.qualified, new.metadata.name, why)
+
     async def check_signer(self, request: Request, kind: Kind, new: Any, old: Any, verb: str) -> None:
         """Raise ApiError (Forbidden) if a write needs the permission ``verb`` for a signer, and the caller lacks it."""
         user = request.caller.user

@@ -10,11 +10,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from controlplane.api.access.node_access import names_in, why_not_for_pod
+from controlplane.api.access.node_certificates import why_not_for_own_pod
 from controlplane.api.kind import Kind
 from controlplane.api.kinds import ServedKinds
 from controlplane.api.stored.listing import list_page
 from controlplane.api.stored.objects import ObjectStore
 from controlplane.base.identity import NODE_PREFIX, NODES
+from controlplane.kube.encoding.jsonpb import to_json
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.kube.users import Attributes, UserInfo
 from controlplane.pb.k8s.core_v1_pb2 import PersistentVolume, Pod
@@ -38,6 +40,8 @@ _ALL: Final[_Verbs] = {
     ("authentication.k8s.io", "tokenreviews"): ("create",),
     ("authorization.k8s.io", "subjectaccessreviews"): ("create",),
     ("certificates.k8s.io", "certificatesigningrequests"): ("create", *_READ),
+    ("certificates.k8s.io", "clustertrustbundles"): _READ,
+    ("certificates.k8s.io", "podcertificaterequests"): ("create",),
     ("coordination.k8s.io", "leases"): ("create",),
     ("node.k8s.io", "runtimeclasses"): _READ,
     ("storage.k8s.io", "csidrivers"): _READ,
@@ -53,6 +57,7 @@ _OWN: Final[_Verbs] = {
 #: Verbs of requests that select the node by ``spec.nodeName``.
 _SELECTED: Final[_Verbs] = {
     ("", "pods"): ("list", "watch"),
+    ("certificates.k8s.io", "podcertificaterequests"): ("list", "watch"),
     ("resource.k8s.io", "resourceslices"): ("deletecollection",),
 }
 #: Verbs on the pods of the node.
@@ -64,7 +69,9 @@ _REFERENCED: Final[_Verbs] = {
     ("", "persistentvolumeclaims/status"): _CHANGE,
     ("", "persistentvolumes"): ("get",),
     ("", "secrets"): _READ,
+    ("", "serviceaccounts"): ("get",),
     ("", "serviceaccounts/token"): ("create",),
+    ("certificates.k8s.io", "podcertificaterequests"): ("get",),
     ("storage.k8s.io", "volumeattachments"): ("get",),
 }
 
@@ -81,7 +88,7 @@ class NodeAuthorizer:
         self._store = store
         self._pods = kinds.of_resource("pods")
         self._volumes = kinds.of_resource("persistentvolumes")
-        self._attachments = kinds.of_resource("volumeattachments")
+        self._kinds = kinds
 
     async def allows(self, node: str, asked: Attributes) -> bool:
         """Return whether a node may make a request."""
@@ -106,6 +113,14 @@ class NodeAuthorizer:
         stored = await self._store.require(self._pods, request.namespace, request.for_pod)
         return why_not_for_pod(node, stored.message(), request)
 
+    async def why_no_certificate(self, node: str, request: Any) -> str:
+        """Return why a node may not create a PodCertificateRequest, or an empty string if it may."""
+
+        async def get(resource: str, namespace: str, name: str) -> Any:
+            return (await self._store.require(self._kinds.of_resource(resource), namespace, name)).message()
+
+        return await why_not_for_own_pod(node, request.metadata, to_json(request.spec), get)
+
     async def _is_own_pod(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
         stored = await self._store.get(self._pods, asked.namespace, asked.name, serializable=serializable)
         if stored is None:
@@ -115,8 +130,10 @@ class NodeAuthorizer:
 
     async def _is_referenced(self, node: str, asked: Attributes, *, serializable: bool) -> bool:
         resource, namespace, name = asked.resource, asked.namespace, asked.name
-        if resource == "volumeattachments":
-            stored = await self._store.get(self._attachments, "", name, serializable=serializable)
+        if resource in ("podcertificaterequests", "volumeattachments"):
+            stored = await self._store.get(
+                self._kinds.of_resource(resource), namespace, name, serializable=serializable
+            )
             return stored is not None and stored.message().spec.nodeName == node
         if resource == "persistentvolumes":
             volume = await self._store.get(self._volumes, "", name, serializable=serializable)

@@ -6,6 +6,7 @@ only for a pod that is bound to it, and only from a signer that the pod's volume
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from controlplane.kube.calls import ResourceCalls
@@ -14,7 +15,7 @@ from controlplane.kube.errors import NotFoundError
 from controlplane.kube.objects import MIRROR_ANNOTATION
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
-__all__ = ["is_certificate_request", "why_not_requested"]
+__all__ = ["is_certificate_request", "why_not_for_own_pod", "why_not_requested"]
 
 
 def is_certificate_request(obj: api_pb2.Object) -> bool:
@@ -23,24 +24,31 @@ def is_certificate_request(obj: api_pb2.Object) -> bool:
 
 
 async def why_not_requested(node: str, request: api_pb2.Unstructured, calls: ResourceCalls) -> str:
-    """Return why a node may not create a PodCertificateRequest, or an empty string if it may."""
-    meta, spec = request.metadata, _spec_of(request)
+    """Return why an agent may not create a PodCertificateRequest, or an empty string if it may."""
+
+    async def get(resource: str, namespace: str, name: str) -> Any:
+        found = await calls.get(api_pb2.GetRequest(resource=resource, namespace=namespace, name=name))
+        return getattr(found, str(found.WhichOneof("kind")))
+
+    return await why_not_for_own_pod(node, request.metadata, _spec_of(request), get)
+
+
+async def why_not_for_own_pod(
+    node: str, meta: Any, spec: dict[str, Any], get: Callable[[str, str, str], Awaitable[Any]]
+) -> str:
+    """Check the request of an agent or a kubelet. ``get`` reads an object by its resource, namespace and name."""
     if spec.get("nodeName") != node:
         return "the request names another node"
-
-    async def get(resource: str, namespace: str, name: object) -> api_pb2.Object:
-        return await calls.get(api_pb2.GetRequest(resource=resource, namespace=namespace, name=str(name)))
-
     try:
-        pod = (await get("pods", meta.namespace, spec.get("podName"))).pod
+        pod = await get("pods", meta.namespace, str(spec.get("podName")))
         if pod.spec.nodeName != node or MIRROR_ANNOTATION in pod.metadata.annotations:
             return "the pod is not bound to this node, or is a static pod"
         account = pod.spec.serviceAccountName or "default"
         expected = {
             "podUID": pod.metadata.uid,
             "serviceAccountName": account,
-            "serviceAccountUID": (await get("serviceaccounts", meta.namespace, account)).unstructured.metadata.uid,
-            "nodeUID": (await get("nodes", "", node)).node.metadata.uid,
+            "serviceAccountUID": (await get("serviceaccounts", meta.namespace, account)).metadata.uid,
+            "nodeUID": (await get("nodes", "", node)).metadata.uid,
         }
     except NotFoundError as error:
         return error.message

@@ -213,6 +213,8 @@ class AdmissionChain:
 
     async def _restrict_node(self, write: Write) -> None:
         self._access.restrict_node(write.request, write.kind, write.new, write.old)
+        if write.old is None and (write.kind.group, write.kind.resource) == (_CERTIFICATES, "podcertificaterequests"):
+            await self._access.restrict_certificate_request(write.request, write.kind, write.new)
 
 
 async def _name_requester(write: Write) -> None:

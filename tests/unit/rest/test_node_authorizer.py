@@ -23,6 +23,7 @@ from controlplane.transport.authorization import authorize
 from tests.unit.api.access.access_support import Gate
 from tests.unit.api.support import config_map, pod
 from tests.unit.rest.access_support import MAY_THEY, PODS, WHO, Site
+from tests.unit.rest.certificate_kinds_support import BUNDLES, REQUESTS, request
 
 CORE = "/api/v1/namespaces/default"
 NODES = "/api/v1/nodes"
@@ -87,7 +88,8 @@ async def site(tmp_path: Path) -> AsyncIterator[KubeletSite]:
 
 @pytest.mark.parametrize("who", [KUBELET, AGENT])
 async def test_a_node_reads_only_what_its_pods_refer_to(site: KubeletSite, who: str) -> None:
-    one = [f"{CORE}/{resource}/" for resource in ("pods", "secrets", "configmaps", "persistentvolumeclaims")]
+    resources = "pods", "secrets", "configmaps", "persistentvolumeclaims", "serviceaccounts"
+    one = [f"{CORE}/{resource}/" for resource in resources]
     for path in (*one, "/api/v1/persistentvolumes/", f"{CORE}/secrets?fieldSelector=metadata.name%3D"):
         codes = [(await site.ask(who, "GET", path + name))[0] for name in ("mine", "theirs", "absent")]
         assert codes == [200, 403, 403], path
@@ -104,6 +106,25 @@ async def test_a_kubelet_lists_only_with_a_selector_for_itself(site: KubeletSite
     assert await site.codes("GET", refused) == [403] * len(refused)
     selected = f"{SLICES}?fieldSelector=spec.nodeName"
     assert await site.codes("DELETE", [f"{selected}%3Da", f"{selected}%3Db", SLICES]) == [200, 403, 403]
+
+
+async def test_a_kubelet_requests_and_reads_only_the_certificates_of_its_pods(site: KubeletSite) -> None:
+    source = {"podCertificate": {"signerName": "example.com/s", "keyType": "ED25519", "credentialBundlePath": "b"}}
+    spec = {"containers": [{"name": "a", "image": "a"}], "volumes": [{"name": "v", "projected": {"sources": [source]}}]}
+    await site.put(PODS, "signed", spec={**spec, "nodeName": "a", "serviceAccountName": "mine"})
+    own, paths = {}, {"pod": f"{PODS}/signed", "serviceAccount": f"{CORE}/serviceaccounts/mine", "node": f"{NODES}/a"}
+    for owner, path in paths.items():
+        meta = (await site.ask(KUBELET, "GET", path))[1]["metadata"]
+        own |= {f"{owner}Name": meta["name"], f"{owner}UID": meta["uid"]}
+    for wrong in (*({field: "theirs"} for field in own), {"podName": "absent"}, {"signerName": "example.com/other"}):
+        assert await site.codes("POST", [REQUESTS], request(**own | wrong)) == [403], wrong
+    assert await site.codes("POST", [REQUESTS], request(**own)) == [201]
+
+    await site.put(REQUESTS, "theirs", spec=request(nodeName="b")["spec"])
+    selected = "/apis/certificates.k8s.io/v1/podcertificaterequests?fieldSelector=spec.nodeName%3D"
+    assert await site.codes("GET", [f"{selected}a", f"{REQUESTS}/r", BUNDLES]) == [200] * 3
+    assert await site.codes("GET", [f"{selected}b", f"{REQUESTS}/theirs", REQUESTS]) == [403] * 3
+    assert await site.codes("PATCH", [f"{REQUESTS}/r", f"{REQUESTS}/r/status"], {}, **MERGE) == [403] * 2
 
 
 async def test_a_kubelet_changes_only_the_status_of_its_own_pods(site: KubeletSite) -> None:
