@@ -202,7 +202,10 @@ class Agent:
             allowed_sysctls=config.allowed_sysctls,
             is_strict=config.strict_pods,
         )
-        self._lone_start = LoneStart(config.name, self._layout, self._client, self._network, self.pods, clock, rand)
+        address_of = self.runtime.address_of if isinstance(self.runtime, CriRuntime) else None
+        self._lone_start = LoneStart(
+            config.name, self._layout, self._client, self._network, self.pods, clock, rand, address_of
+        )
         self._host_ports = HostPorts(
             config.host_ip,
             clock=clock,
@@ -428,8 +431,7 @@ class Agent:
                 self._keep_certificate(),
                 self._network.run(),
                 self._stop_asked(),
-                # A container runtime gives pods new addresses, which the stored endpoints and policies would not know.
-                *([self._lone_start.run()] if self._config.start_alone and not self._images else []),
+                *([self._lone_start.run()] if self._config.start_alone else []),
             )
             await self._end_pods(session)
         except DuplicateMachineError as error:

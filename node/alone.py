@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.failure_timings import START_ALONE_S
@@ -29,6 +31,8 @@ __all__ = ["LoneStart", "may_start_alone"]
 
 log = logging.getLogger("quarterdeck.agent")
 
+_SANDBOX_POLL_S: Final = 1.0
+
 
 def may_start_alone(pod: Pod) -> bool:
     """Whether a pod is a stateless replica, which may run beside its replacement."""
@@ -38,7 +42,12 @@ def may_start_alone(pod: Pod) -> bool:
 
 
 class LoneStart:
-    """Starts the network and the stateless pods of the node ``name``, unless a replica welcomes its agent in time."""
+    """Starts the network and the stateless pods of the node ``name``, unless a replica welcomes its agent in time.
+
+    Args:
+        address_of: returns the address that a container runtime has given to the pod with this UID. The pod starts only
+            with its stored address, because no policy would isolate another one. None: the agent assigns addresses.
+    """
 
     def __init__(
         self,
@@ -49,6 +58,7 @@ class LoneStart:
         pods: NodePods,
         clock: Clock,
         rand: Rand,
+        address_of: Callable[[str], str] | None = None,
     ) -> None:
         self._name = name
         self._ranges = layout.root / "ranges.json"
@@ -57,6 +67,7 @@ class LoneStart:
         self._pods = pods
         self._clock = clock
         self._rand = rand
+        self._address_of = address_of
         self._welcomed = asyncio.Event()
 
     def welcomed(self, welcome: Welcome) -> None:
@@ -98,22 +109,31 @@ class LoneStart:
         self._set_alone(is_alone=True)
         await self._network.wait_policies()
         workers = [one for one in self._pods.workers.values() if may_start_alone(one.pod)]
-        stored = await self._stored_uids({one.pod.metadata.namespace for one in workers})
+        stored = await self._stored_addresses({one.pod.metadata.namespace for one in workers})
         workers = [one for one in workers if one.uid in stored and not self._welcomed.is_set()]
         log.warning("event=started_alone pods=%d of=%d: no majority answers", len(workers), len(self._pods.workers))
-        for worker in workers:
-            worker.confirm()
+        while workers and not self._welcomed.is_set():
+            for worker in list(workers):
+                ip = stored[worker.uid]
+                if self._address_of is None or (ip and self._address_of(worker.uid) == ip):
+                    worker.confirm()
+                elif self._address_of(worker.uid):
+                    log.warning("event=not_started_alone pod=%s reason='its address has changed'", worker.uid)
+                else:
+                    continue
+                workers.remove(worker)
+            await self._clock.sleep(_SANDBOX_POLL_S)
 
-    async def _stored_uids(self, namespaces: set[str]) -> set[str]:
-        """Return the pods that the replica knows. It may have run for longer than this node."""
-        uids: set[str] = set()
+    async def _stored_addresses(self, namespaces: set[str]) -> dict[str, str]:
+        """Return the addresses of the stored pods by UID. The replica may have run for longer than this node."""
+        addresses: dict[str, str] = {}
         for namespace in namespaces:
             pods = Informer(
                 self._client, Pod, namespace=namespace, field_selector=UNFINISHED, clock=self._clock, rand=self._rand
             )
             await pods.relist()
-            uids.update(pod.metadata.uid for pod in pods.list())
-        return uids
+            addresses.update((pod.metadata.uid, pod.status.podIP) for pod in pods.list())
+        return addresses
 
     def _set_alone(self, *, is_alone: bool) -> None:
         self._client.allow_stale_lists(is_alone)

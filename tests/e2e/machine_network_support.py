@@ -149,31 +149,57 @@ class Cluster:
         self.hosts.run(name, sys.executable, "-c", call, str(self.machines.folder / name))
 
 
-@contextmanager
-def running_containerd(cluster: Cluster, name: str) -> Iterator[list[str]]:
-    """Run a containerd without a CNI network on a host. Yield the options with which the machine uses it."""
-    if why := containerd.missing():
-        not_run(why)
-    with tempfile.TemporaryDirectory() as short:  # the path of a socket has a limited length
-        folder = Path(short)
-        runtime = containerd.Containerd(folder, network=0)
-        command = [*cluster.hosts.enter(name), *runtime.argv()]
+class MachineContainerd:
+    """A containerd without a CNI network on a test machine. With ``options``, the machine uses it."""
+
+    def __init__(self, machines: Machines, name: str, folder: Path) -> None:
+        self._machines, self._name, self._folder = machines, name, folder
+        self._runtime = containerd.Containerd(folder, network=0)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._argv = self._runtime.argv()
         (folder / "networks" / "10-pods.conflist").unlink()
         busybox = find_busybox()
         assert busybox is not None
         write_archive(folder / "image.tar", busybox)
-        load = "ctr", "-a", str(runtime.socket), "-n", "k8s.io", "images", "import", str(folder / "image.tar")
-        with (cluster.machines.folder / f"containerd-{name}.out").open("w") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log, env={**os.environ, **runtime.environment()})
+        flags = "--runtime=cri", f"--cri-socket={self._runtime.address}", f"--cni-conf-dir={folder / 'networks'}"
+        self.options = [f"--node-arg={flag}" for flag in (*flags, f"--pod-logs-dir={folder / 'logs'}")]
+
+    def start(self) -> None:
+        """Start containerd unless it runs. As after a reboot, the mounts and networks of earlier pods are gone."""
+        if self._process is not None and self._process.poll() is None:
+            return
+        machines, runtime = self._machines, self._runtime
+        unmount_below(self._folder)
+        # Unlike `ip netns exec`, nsenter leaves the control groups visible.
+        namespace = machines.hosts.enter(self._name)[-1]
+        command = ["nsenter", f"--net=/run/netns/{namespace}", *self._argv]
+        with (machines.folder / f"containerd-{self._name}.out").open("a") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | runtime.environment())
+        load = "ctr", "-a", str(runtime.socket), "-n", "k8s.io", "images", "import", str(self._folder / "image.tar")
+        wait_until(lambda: machines.ask(self._name, *load).returncode == 0, PATIENCE_S)
+
+    def remove(self) -> None:
+        """Stop the machine and containerd, and remove the pods."""
         try:
-            wait_until(lambda: cluster.machines.ask(name, *load).returncode == 0, PATIENCE_S)
-            flags = "--runtime=cri", f"--cri-socket={runtime.address}", f"--cni-conf-dir={folder / 'networks'}"
-            yield [f"--node-arg={flag}" for flag in (*flags, f"--pod-logs-dir={folder / 'logs'}")]
+            self.start()
+            if self._machines.is_running(self._name):
+                self._machines.stop(self._name)
+            self._runtime.remove_pods()
         finally:
-            try:
-                cluster.machines.stop(name)
-                runtime.remove_pods()
-            finally:
-                process.terminate()
-                process.wait()
-                unmount_below(folder)
+            if self._process is not None:
+                self._process.terminate()
+                self._process.wait()
+            unmount_below(self._folder)
+
+
+@contextmanager
+def running_containerd(machines: Machines, name: str) -> Iterator[MachineContainerd]:
+    if why := containerd.missing():
+        not_run(why)
+    with tempfile.TemporaryDirectory() as short:  # the path of a socket has a limited length
+        runtime = MachineContainerd(machines, name, Path(short))
+        try:
+            runtime.start()
+            yield runtime
+        finally:
+            runtime.remove()

@@ -140,9 +140,9 @@ def test_upgrading_the_machines_interrupts_no_connection_to_a_service(cluster: C
 def test_containers_reach_services_across_two_routers(cluster: Cluster) -> None:
     hosts = cluster.hosts
     untouched = hosts.settings("m3")
-    with running_containerd(cluster, "m1") as first, running_containerd(cluster, "m3") as second:
-        cluster.found(*first)
-        cluster.join("m3", "--node", *second)
+    with running_containerd(cluster.machines, "m1") as first, running_containerd(cluster.machines, "m3") as second:
+        cluster.found(*first.options)
+        cluster.join("m3", "--node", *second.options)
         service = cluster.serve(("m1", "m3"), IMAGE, "nc", "-ll", "-p", "8080", "-e", "sh", "-c", _GREET)
         for client, host, port in (
             ("m1", service["clusterIP"], 80),

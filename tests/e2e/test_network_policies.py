@@ -46,9 +46,9 @@ def test_only_the_selected_containers_reach_an_isolated_one(cluster: Cluster) ->
                 wanted = "0 0" if passes else "1 1"
                 wait_until(lambda: machines.ask("m1", *logs).stdout.strip() == wanted, PATIENCE_S)  # noqa: B023
 
-    with running_containerd(cluster, "m1") as first, running_containerd(cluster, "m2") as second:
-        cluster.found(*first)
-        cluster.join("m2", "--node", *second)
+    with running_containerd(cluster.machines, "m1") as first, running_containerd(cluster.machines, "m2") as second:
+        cluster.found(*first.options)
+        cluster.join("m2", "--node", *second.options)
         cluster.serve(("m2",), IMAGE, "nc", "-ll", "-p", "8080", "-e", "true")
         wait_until(lambda: cluster.get("pod", "echo-m2")["status"].get("podIP"), PATIENCE_S)
         knock = _KNOCK.format(cluster.get("pod", "echo-m2")["status"]["podIP"])

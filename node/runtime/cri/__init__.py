@@ -6,5 +6,6 @@ files.
 
 - The connection: ``client``, ``health``.
 - Mounts: ``image_volumes``, ``parts`` (``subPath``).
+- ``addresses`` lets a pod keep its address after a reboot.
 - ``leftovers`` kills processes that containerd has lost.
 """

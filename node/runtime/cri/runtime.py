@@ -51,6 +51,7 @@ from node.runtime.base import (
     SandboxConfig,
 )
 from node.runtime.cri import logs as cri_logs
+from node.runtime.cri.addresses import AddressCursor
 from node.runtime.cri.client import CriClient, CriError
 from node.runtime.cri.health import ANSWER_S, RuntimeHealth
 from node.runtime.cri.image_volumes import ImageMounts, has_image_volumes
@@ -111,6 +112,7 @@ class _Sandbox:
     id: str
     attempt: int
     config: cri.PodSandboxConfig | None = None
+    ip: str = ""
 
 
 @dataclass(slots=True)
@@ -148,6 +150,7 @@ class CriRuntime:
         self._client = CriClient(address)
         self._images = Images(self._client, clock)
         self._image_mounts = ImageMounts(address, layout)
+        self._cursor = AddressCursor(layout.root)
         self._sandboxes: dict[str, _Sandbox] = {}
         self._runs: dict[str, _Run] = {}
         #: The UIDs of pods whose sandboxes could not be removed yet.
@@ -275,8 +278,9 @@ class CriRuntime:
         # use.
         self._sandboxes[uid] = sandbox = _Sandbox("", attempt, message)
         request = cri.RunPodSandboxRequest(config=message, runtime_handler=handler)
-        making = client.call(client.runtime.RunPodSandbox, request, reason=NO_SANDBOX)
-        sandbox.id = (await self._to_its_end(uid, making)).pod_sandbox_id
+        async with self._cursor.preferring("" if config.pod.spec.hostNetwork else config.ip):
+            making = client.call(client.runtime.RunPodSandbox, request, reason=NO_SANDBOX)
+            sandbox.id = (await self._to_its_end(uid, making)).pod_sandbox_id
         status = await self._sandbox_status(sandbox.id)
         if status is None:
             raise ContainerRuntimeError(NO_SANDBOX, "the sandbox disappeared right after its creation")
@@ -314,9 +318,13 @@ class CriRuntime:
         }
         return labels | ({"io.kubernetes.container.name": container} if container else {})
 
+    def address_of(self, uid: str) -> str:
+        """Return the address of a pod's sandbox. It is empty until :meth:`run_pod_sandbox` has succeeded."""
+        return self._sandboxes[uid].ip if uid in self._sandboxes else ""
+
     def _note_address(self, config: SandboxConfig, status: cri.PodSandboxStatus) -> str:
         """Return the pod's address. Save it, so that the next agent knows it immediately."""
-        ip = status.network.ip or config.ip
+        ip = self._sandboxes[config.uid].ip = status.network.ip or config.ip
         path = self._layout.pod_facts(config.uid)
         facts = read_json(path)
         if facts is not None and facts.get("ip") != ip:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,8 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         self.pulling.set()
         self.abandoned: set[str] = set()
         self.calls: list[tuple[str, Any]] = []
+        #: The file in which the plugin host-local keeps the last address that it has assigned.
+        self.cursor: Path | None = None
         self.sandboxes: dict[str, cri.PodSandboxStatus] = {}
         self.containers: dict[str, cri.ContainerStatus] = {}
         self.configs: dict[str, cri.ContainerConfig] = {}
@@ -108,6 +111,9 @@ class FakeCri(RuntimeServiceServicer, ImageServiceServicer):
         meta = request.config.metadata
         sandbox_id = f"sandbox-{meta.uid}-{meta.attempt}"
         ip = "" if request.config.linux.security_context.namespace_options.network == cri.NODE else "10.88.0.5"
+        if ip and self.cursor is not None:
+            ip = str(ip_address(self.cursor.read_text()) + 1)
+            self.cursor.write_text(ip)
         self.sandboxes[sandbox_id] = cri.PodSandboxStatus(
             id=sandbox_id,
             metadata=meta,

@@ -154,6 +154,18 @@ async def test_a_sandbox_from_before_a_reboot_gives_its_address_back_before_the_
     assert runtime.status(info.id).exit_code == 143
 
 
+async def test_pods_get_their_addresses_back_after_a_reboot(start: Start, fake: FakeCri, layout: Layout) -> None:
+    fake.cursor = layout.root / "network/addresses/quarterdeck/last_reserved_ip.0"
+    fake.cursor.parent.mkdir(parents=True)
+    fake.cursor.write_text("10.88.0.20")
+    runtime, earlier = await start(), {"b": "10.88.0.9", "c": "10.88.0.2", "d": "10.88.0.7"}
+    assert runtime.address_of("uid-b") == ""
+    configs = [SandboxConfig(f"uid-{x}", "default", x, x, ip, make_pod(x, "serve")) for x, ip in earlier.items()]
+    await asyncio.gather(*map(runtime.run_pod_sandbox, configs))
+    assert {name: runtime.address_of(f"uid-{name}") for name in earlier} == earlier
+    assert await make_room(runtime, a_pod()) == "10.88.0.21"
+
+
 async def test_the_handler_of_a_pods_class_is_asked_for_when_its_sandbox_is_made(start: Start, fake: FakeCri) -> None:
     """The agent does not ask again while the sandbox exists: the RuntimeClass may be gone, and all replicas may be
     down."""
