@@ -194,8 +194,7 @@ class ContainerInfo:
         id: the ID of the run in the runtime.
         image: the name of the image in the pod's specification; empty: it is unknown.
         reason: for an exited run, this is Completed, Error, OOMKilled, StartError or ContainerStatusUnknown. The last
-            reason means that the run ended while no agent was running. Its exit code is unknown, so ``exit_code`` is
-            137, as in Kubernetes.
+            reason means that the exit code is lost, so ``exit_code`` is 137, as in Kubernetes.
         image_id: the ID of the image to which the name referred.
         runtime: the name of the runtime.
         log_is_cri: whether each line of the log begins with its time and stream. See ``cri.logs``.

@@ -24,6 +24,8 @@ import subprocess
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from node.runtime.keeper import oom_kills
+
 __all__ = [
     "PODS_SHARES",
     "ControlGroups",
@@ -371,11 +373,7 @@ def _move_to_leaf(parent: Path) -> bool:
 def was_out_of_memory(group: Path) -> bool:
     """Return whether the kernel has killed a process in a container's group because of its memory limit. Remove the
     group, which must be empty."""
-    killed = False
-    for name in ("memory.events", "memory.oom_control"):
-        with contextlib.suppress(OSError):
-            counts = dict(line.split() for line in (group / name).read_text().splitlines())
-            killed = killed or counts.get("oom_kill", "0") != "0"
+    killed = oom_kills(str(group)) > 0
     leave(group)
     return killed
 

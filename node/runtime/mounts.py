@@ -37,6 +37,7 @@ __all__ = [
     "beside",
     "enter",
     "helper_command",
+    "memory_file",
     "packed",
     "python_environment",
 ]
@@ -125,13 +126,13 @@ def beside(
         OSError: a variable contains a NUL character.
     """
     optional = [[seccomp]] if seccomp else []  # the helpers of earlier releases refuse a further group
-    with _told(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), *optional)) as told:
+    with memory_file(packed([str(pid), cwd], list(map(str, run_as)), _pairs(env), *optional)) as told:
         yield helper_command(str(told), "--"), told
 
 
 @contextmanager
-def _told(spec: bytes) -> Iterator[int]:
-    """Yield a descriptor from which the helper reads ``spec``. The data is only in memory, because the environment can
+def memory_file(spec: bytes) -> Iterator[int]:
+    """Yield a descriptor from which a helper reads ``spec``. The data is only in memory, because the environment can
     contain secrets."""
     with open(kernel.memfd_create("container"), "w+b") as file:
         file.write(spec)
@@ -260,17 +261,18 @@ class MountNamespaces:
         stdout: int,
         stderr: int = subprocess.STDOUT,
         terminal: bool = False,
+        parent: procs.Parent | None = None,
     ) -> tuple[int, int]:
         """Start a process. Return its PID, and a descriptor for a ``HelperLink``.
 
-        The descriptor is at its end when the program runs. See ``procs.spawn`` for ``terminal``.
+        The descriptor is at its end when the program runs. See ``procs.spawn`` for ``terminal`` and ``parent``.
 
         Raises:
             OSError: the limit of processes or descriptors is reached.
         """
         joined = start.shared.descriptors if start.shared else []
         with ExitStack() as opened:
-            told = opened.enter_context(_told(_request(start, self.kind)))
+            told = opened.enter_context(memory_file(_request(start, self.kind)))
             status, theirs = (one.detach() for one in socket.socketpair(type=socket.SOCK_SEQPACKET))
             opened.callback(os.close, theirs)
             env = {**marks, **python_environment()}
@@ -288,6 +290,7 @@ class MountNamespaces:
                     stderr=stderr,
                     terminal=terminal,
                     keep=(told, theirs, *joined),
+                    parent=parent,
                 )
             except OSError:
                 os.close(status)

@@ -6,10 +6,9 @@ Each container runs in its own session, so signals from the agent's terminal do 
 after the agent has ended. The next agent with the same state directory adopts them by their records.
 
 The runtime makes sure that no process of a container remains. A pidfd of the first process reports the end of a run.
-This needs no polling and no SIGCHLD, and it also works for adopted processes, which are not children of this agent.
-Then the runtime kills the whole process group *before* it reaps the leader, because the group's number cannot be reused
-until then. After that it kills all processes with the container's marker, which finds daemons that have left the group.
-Only then does it report the end of the run.
+The ``keeper``, which is the parent of that process, stores the exit code and kills the process group. The runtime kills
+all processes with the container's marker, which finds daemons that have left the group. Only then does it report the
+end of the run.
 
 ``run_limits`` limits memory and processor time, and weighs containers by their requests.
 """
@@ -55,6 +54,7 @@ from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
 from node.runtime.helper.linux import can_seal_trees
 from node.runtime.image_users import plan_container
+from node.runtime.keeper_link import ContainerExit, KeeperLink
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces
 from node.runtime.pod_logs import PodLogs
@@ -73,7 +73,7 @@ __all__ = ["HOST_IMAGE", "ProcessRuntime"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
-#: The exit code of a run that ended while no agent was running. Kubernetes uses the same code.
+#: The exit code of a run whose end no keeper has seen. Kubernetes uses the same code.
 UNKNOWN_EXIT_CODE = 137
 #: The exit code of a command that cannot be started.
 START_ERROR_EXIT_CODE = 128
@@ -131,7 +131,8 @@ class ProcessRuntime:
         self._runs: dict[str, ContainerRun] = {}
         self._networks = PodNetworks(layout, self._find_program)
         self._routed = RoutedNetworks(layout, lambda uid: self._find_program(uid, with_image=False), routing)
-        self._starts = HelperStarts(layout, self._record_start, self._save, self._reap_soon)
+        self._keeper = KeeperLink()
+        self._starts = HelperStarts(layout, self._record_start, self._save, self._keeper)
         self._wants_mounts = mounts
         self._tasks: set[asyncio.Task[None]] = set()
         self._limits = RunLimits(reserved, limits_pods=limits_pods)
@@ -159,11 +160,21 @@ class ProcessRuntime:
         self._routed.adopt()
         if lost:
             await sweep(frozenset(run.record.id for run in lost))
-        for run in lost:
-            self._set_ended_unseen(run, "it ended while no agent watched it")
+        await asyncio.gather(*map(self._finish_lost, lost))
         if self._images is not None:
             await self._images.start()
             self._images_watch = asyncio.get_running_loop().create_task(self._watch_images(self._images))
+
+    async def _finish_lost(self, run: ContainerRun) -> None:
+        """Record the end of a run that has no process any more, or remove the run if its program has never started."""
+        record = run.record
+        # In namespaces, a program starts only after its PID is in the record. Only a reboot can undo that write.
+        if not record.pid and record.namespaces and record.boot_id == procs.boot_id():
+            run.ended.set()
+            with contextlib.suppress(OSError):  # the disk is read-only, so the next agent removes the files
+                await self.remove_container(record.id)
+        else:
+            await self._record_end(run, await self._keeper.read_exit(self._exit_file(record)))
 
     def _find_program(self, uid: str, *, with_image: bool = True) -> ProcessIdentity | None:
         """Return the first process of a running container of a pod, by default of one with an image. None if there is
@@ -204,6 +215,8 @@ class ProcessRuntime:
                 os.close(run.pidfd)
                 run.pidfd = -1
         await asyncio.gather(*self._tasks, *([self._namespaces] if self._namespaces is not None else []))
+        self._keeper.close(self._reap_soon)
+        await asyncio.gather(*self._tasks)
         await self._networks.close()
         self._routed.close()
         self._limits.close()
@@ -416,7 +429,7 @@ class ProcessRuntime:
             if run.record.namespaces:
                 why = await self._starts.start(run, config, given, network, self._runs.values())
             else:
-                self._record_start(run, config, _spawn(run, config, given), config.open_files_max)
+                self._record_start(run, config, _spawn(run, config, given, self._keeper), config.open_files_max)
                 why = ""
         except OSError as error:
             why = f"cannot run {config.argv[0]!r}: {error.strerror or error}"
@@ -451,6 +464,7 @@ class ProcessRuntime:
         self._limits.start(run, config)
         self._watch(run)
         try:
+            self._keeper.keep(pid, self._exit_file(run.record), run.record.memory_group)
             self._save(run)
         except OSError as error:
             # Without its record, a later agent would not find the container, so it must not run.
@@ -492,6 +506,7 @@ class ProcessRuntime:
             raise ContainerRuntimeError("RemoveContainerError", f"container {run.record.name} still runs")
         del self._runs[container_id]
         self._layout.record(run.record.pod_uid, container_id).unlink(missing_ok=True)
+        self._exit_file(run.record).unlink(missing_ok=True)
         for path in (*logs.generations(Path(run.record.log_path)), self._last_words(run.record)):
             path.unlink(missing_ok=True)
         await self._change_log_copies(lambda: self._pod_logs.remove_copy(run.record.info))
@@ -595,6 +610,9 @@ class ProcessRuntime:
     def _last_words(self, record: ContainerRecord) -> Path:
         return self._layout.last_words(record.pod_uid, record.name, record.attempt)
 
+    def _exit_file(self, record: ContainerRecord) -> Path:
+        return self._layout.record(record.pod_uid, record.id).with_suffix(".exit")
+
     def _save(self, run: ContainerRun) -> None:
         write_json(self._layout.record(run.record.pod_uid, run.record.id), run.record.to_json())
 
@@ -633,27 +651,29 @@ class ProcessRuntime:
     async def _finish(self, run: ContainerRun, pidfd: int = -1) -> None:
         """Clean up after the first process of a run, and record its end. Close ``pidfd``."""
         record = run.record
-        outcome = None
-        if run.ours:
-            procs.kill_group(record.pgid, signal.SIGKILL)
-            outcome = procs.reap(record.pid)
-        elif record.image_id and pidfd >= 0:
-            outcome = await asyncio.to_thread(procs.outcome_of_adopted, pidfd)
-        if pidfd >= 0:
-            os.close(pidfd)
         await sweep(frozenset((record.id,)))
+        end = await self._keeper.read_exit(self._exit_file(record))
+        if pidfd >= 0:
+            if end is None and (outcome := await asyncio.to_thread(procs.outcome_of_adopted, pidfd)):
+                end = ContainerExit(*outcome)
+            os.close(pidfd)
         for helper in {run.record.helper_pid, run.record.writer_pid} - {0}:
             await self._helper_ended(helper, ours=run.ours)
-        if outcome is None:
-            self._set_ended_unseen(run, "it was started by an earlier agent, so its exit code is not known")
+        await self._record_end(run, end)
+
+    async def _record_end(self, run: ContainerRun, end: ContainerExit | None) -> None:
+        if end is None:
+            why = "its exit code is lost: the machine restarted, or the container had no qd-keeper process"
+            self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "ContainerStatusUnknown", why)
             return
-        exit_code, signum = outcome
+        record, exit_code, signum = run.record, end.code, end.signal
+        run.out_of_memory |= end.oom_kills > 0
         lines = record.falls_back_to_logs and exit_code != 0
         message = await why_ended(self._last_words(record), Path(record.log_path), lines=lines)
         if signum and not message:
             name = next((one.name for one in signal.Signals if one == signum), f"signal {signum}")
             message = f"killed by {name}"
-        self._set_ended(run, exit_code, signum, "Completed" if exit_code == 0 else "Error", message)
+        self._set_ended(run, exit_code, signum, "Completed" if exit_code == 0 else "Error", message, end.at_ms)
 
     async def _helper_ended(self, pid: int, *, ours: bool) -> None:
         """Wait until a container's helper has ended. Then the whole output of the container is in the log.
@@ -676,11 +696,10 @@ class ProcessRuntime:
             os.close(descriptor)
         procs.reap(pid)
 
-    def _set_ended_unseen(self, run: ContainerRun, why: str) -> None:
-        self._set_ended(run, UNKNOWN_EXIT_CODE, 0, "ContainerStatusUnknown", why)
-
-    def _set_ended(self, run: ContainerRun, exit_code: int, signum: int, reason: str, message: str) -> None:
-        group = run.record.memory_group
+    def _set_ended(
+        self, run: ContainerRun, exit_code: int, signum: int, reason: str, message: str, at_ms: int = 0
+    ) -> None:
+        group, now_ms = run.record.memory_group, self._clock.wall_ms()
         if (group and control_groups.was_out_of_memory(Path(group))) or run.out_of_memory:
             reason = "OOMKilled"
             message = "its node ran out of memory; give it a memory request and a limit"
@@ -690,7 +709,7 @@ class ProcessRuntime:
             control_groups.leave(Path(run.record.cpu_group))
         run.record = dataclasses.replace(
             run.record,
-            finished_at_ms=self._clock.wall_ms(),
+            finished_at_ms=min(max(at_ms or now_ms, run.record.started_at_ms), now_ms),
             exit_code=exit_code,
             signal=signum,
             reason=reason,
@@ -699,7 +718,7 @@ class ProcessRuntime:
         try:
             self._save(run)
         except OSError as error:
-            # This agent keeps the result in memory. A later agent would report the exit code as unknown.
+            # This agent keeps the result in memory. A later agent reads the exit file again.
             log.error("record not written pod=%s container=%s error=%s", run.record.pod_uid, run.record.name, error)
         run.ended.set()
 
@@ -717,7 +736,7 @@ async def _no_namespaces() -> None:
     """Return None, because the configuration disables mount namespaces."""
 
 
-def _spawn(run: ContainerRun, config: ContainerConfig, given: int) -> int:
+def _spawn(run: ContainerRun, config: ContainerConfig, given: int, keeper: KeeperLink) -> int:
     record = run.record
     env = {**config.env, procs.MARKER: record.id}
     with container_streams(run, config, given) as (stdin, stdout, stderr):
@@ -730,4 +749,5 @@ def _spawn(run: ContainerRun, config: ContainerConfig, given: int) -> int:
             stdin=stdin,
             run_as=config.run_as,
             terminal=config.tty,
+            parent=keeper.spawn,
         )

@@ -24,6 +24,7 @@ from node.runtime import kernel
 __all__ = [
     "COMMAND_MARKER",
     "MARKER",
+    "Parent",
     "ProcessIdentity",
     "boot_id",
     "environment_of",
@@ -57,6 +58,10 @@ _EXEC_CHECK_MS = 1
 #: How long a search waits for the end of a killed process, and for how many of them. Each needs a descriptor.
 _END_WAIT_MS = 5_000
 _AWAITED_MAX = 64
+
+#: Starts a child of another process, and returns its PID. The arguments are the command, the environment, the working
+#: directory, the descriptors by their numbers in the child, and whether the child gets its own session.
+Parent = Callable[[Sequence[str], Mapping[str, str], str, Mapping[int, int], bool], int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +125,7 @@ def spawn(
     like: int = 0,
     within: Sequence[str] = (),
     keep: Sequence[int] = (),
+    parent: Parent | None = None,
 ) -> int:
     """Start a process in its own session and process group. Return its PID. The caller must reap it.
 
@@ -137,6 +143,7 @@ def spawn(
         within: a program that runs the command in another mount namespace, and in a directory there. Then ``cwd`` has
             no effect.
         keep: descriptors that the process inherits.
+        parent: starts and reaps the process instead of the caller. All three streams must then be descriptors.
     Raises:
         OSError: the process could not be started. ``filename`` is the missing file.
     """
@@ -154,6 +161,8 @@ def spawn(
         argv = [*_limits_of(like), *argv]
     if terminal:
         argv = [tool("setsid", "gives it a terminal"), "--ctty", "--", *argv]
+    if parent is not None:
+        return parent(argv, env, str(cwd), {0: stdin, 1: stdout, 2: stderr} | {one: one for one in keep}, not terminal)
     process = subprocess.Popen(
         list(argv),
         stdin=stdin,
@@ -256,7 +265,7 @@ def reap(pid: int) -> tuple[int, int] | None:
 
 
 def outcome_of_adopted(pidfd: int) -> tuple[int, int] | None:
-    """Return the same as :func:`reap` for an ended process that an earlier agent has started. None if the kernel does
+    """Return the same as :func:`reap` for an ended process that is no child of this agent. None if the kernel does
     not tell. Call this in a thread."""
     if (status := kernel.pidfd_exit_status(pidfd)) is None:
         return None

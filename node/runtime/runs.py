@@ -26,7 +26,7 @@ class ContainerRun:
         self.root = root
         #: None if the run was loaded from disk, because such a run is not started any more.
         self.config = config
-        #: Whether this agent has started the run. Then it reaps the process, and receives the exit code.
+        #: Whether this agent has started the run. Then the helpers for its input and output are children of this agent.
         self.ours = False
         self.starting: asyncio.Task[None] | None = None
         self.ended = asyncio.Event()
@@ -46,14 +46,15 @@ class ContainerRun:
     def send_signal(self, signum: int, *, first_only: bool = False) -> bool:
         """Send a signal to the process group of this run, or only to its first process. Return False if that has ended.
 
-        The leader is not reaped before the pidfd is readable. Until then, no other group can have the same number.
+        No other group can have the same number until the leader is reaped, which the signal 0 checks.
         """
         if self.ended.is_set() or self.pidfd < 0 or not self.record.pgid:
             return False
-        if not first_only and procs.kill_group(self.record.pgid, signum):
-            return True
-        try:  # with a terminal, the group is created shortly after the start
-            kernel.pidfd_send_signal(self.pidfd, signum)
+        try:
+            kernel.pidfd_send_signal(self.pidfd, 0)
+            # With a terminal, the group is created shortly after the start.
+            if first_only or not procs.kill_group(self.record.pgid, signum):
+                kernel.pidfd_send_signal(self.pidfd, signum)
         except ProcessLookupError:
             return False
         return True

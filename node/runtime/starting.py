@@ -11,6 +11,7 @@ from node.runtime import host_files, procs
 from node.runtime.base import ContainerConfig
 from node.runtime.helper import spec
 from node.runtime.helper_link import HelperLink
+from node.runtime.keeper_link import KeeperLink
 from node.runtime.mounts import MountNamespaces, ProcessStart
 from node.runtime.pod_namespaces import PodNamespaces, SharedNamespaces
 from node.runtime.runs import ContainerRun
@@ -25,7 +26,7 @@ class HelperStarts:
     Args:
         record_start: limits, watches and records the first process of a run, before the process goes on.
         save: writes the record of a run.
-        reap: reaps a helper once it has exited.
+        keeper: the parent of helpers and containers.
     """
 
     def __init__(
@@ -33,12 +34,12 @@ class HelperStarts:
         layout: Layout,
         record_start: Callable[[ContainerRun, ContainerConfig, int], None],
         save: Callable[[ContainerRun], None],
-        reap: Callable[[int], None],
+        keeper: KeeperLink,
     ) -> None:
         self._layout = layout
         self._record_start = record_start
         self._save = save
-        self._reap = reap
+        self._keeper = keeper
         self._pods: dict[str, PodNamespaces] = {}
         #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
         self._why_no_pids: asyncio.Future[str] | None = None
@@ -79,7 +80,7 @@ class HelperStarts:
                 async for word, text, descriptors in link.messages():
                     if word == spec.STARTED:
                         if int(text) != helper:
-                            self._reap(helper)
+                            self._keeper.reap(helper)
                         self._record_start(run, config, int(text))
                         link.permit()
                     elif word == spec.TERMINAL:
@@ -141,7 +142,9 @@ class HelperStarts:
         shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
         is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
         run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
-        spawn = MountNamespaces(record.namespaces).spawn
+        spawn, parent = MountNamespaces(record.namespaces).spawn, self._keeper.spawn
         with container_streams(run, config, given) as (stdin, stdout, stderr):
             terminal = config.tty and run.root is None
-            return spawn(start, marks=marks, stdin=stdin, stdout=stdout, stderr=stderr, terminal=terminal)
+            return spawn(
+                start, marks=marks, stdin=stdin, stdout=stdout, stderr=stderr, terminal=terminal, parent=parent
+            )

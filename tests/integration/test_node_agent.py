@@ -191,7 +191,7 @@ async def test_the_next_agent_adopts_running_pods(tmp_path: Path, replica: FakeR
         os.kill(pid, signal.SIGKILL)
         await eventually(lambda: replica.statuses["uid-a"].status.containerStatuses[0].restartCount == 1)
         last = replica.statuses["uid-a"].status.containerStatuses[0].lastState.terminated
-        assert (last.reason, last.exitCode) == ("ContainerStatusUnknown", 137)
+        assert (last.reason, last.exitCode) == ("Error", 137)
 
 
 async def test_an_agent_that_is_told_twice_to_leave_its_pods_leaves_them(tmp_path: Path, replica: FakeReplica) -> None:

@@ -6,7 +6,7 @@
     python -IS mount_helper.py --socket FAMILY     send a TCP socket of the network namespace at stdin through stdout
 
 A process cannot move itself to another PID namespace. So the helper forks the container's first process as a child of
-the agent, and exits. For a command, the helper stays as the command's parent.
+the keeper, and exits. For a command, the helper stays as the command's parent.
 """
 
 from __future__ import annotations

@@ -245,7 +245,8 @@ async def test_an_agent_joins_no_network_of_a_program_that_ended_before_it_start
     await host.runtime.close()
     for pid in (helper, info.pid):
         os.kill(pid, signal.SIGKILL)
-        await asyncio.to_thread(os.waitpid, pid, 0)
+    await asyncio.to_thread(os.waitpid, helper, 0)
+    await eventually(lambda: procs.identity_of(info.pid) is None)
     host.runtime = host.an_agent()
     await host.runtime.start()
     assert "event=pod-network-ended" not in caplog.text

@@ -203,10 +203,7 @@ async def test_the_next_runtime_adopts_what_runs_and_sees_its_end(
     assert (result.exit_code, result.output) == (0, "127.130.1.2\n")
     await later.stop_container(info.id, 60)
     ended = later.status(info.id)
-    # The process is still a child of this test, but another runtime did not start it, so that runtime cannot know the
-    # exit code.
-    assert (ended.exit_code, ended.reason) == (137, "ContainerStatusUnknown")
-    assert procs.reap(info.pid) == (143, 15)
+    assert (ended.exit_code, ended.reason) == (143, "Error")
     await later.close()
     process_runtime._runs.clear()
 
@@ -222,11 +219,11 @@ async def test_a_terminal_outlives_the_agent_and_nothing_of_it_is_left(
     os.write(typed, b"echo $((6*7))\n")
     os.close(typed)
     await said(info, "42\n")
-    keeper = later._run(info.id).record.helper_pid
-    assert alive(keeper)
+    helper = later._run(info.id).record.helper_pid
+    assert alive(helper)
     await later.stop_container(info.id, 0)
-    assert procs.reap(info.pid) == (137, 9)
-    assert not alive(keeper)
+    assert later.status(info.id).signal == signal.SIGKILL
+    assert not alive(helper)
     await later.close()
     process_runtime._runs.clear()
 
@@ -260,7 +257,7 @@ async def test_a_process_whose_pid_went_to_somebody_else_is_not_adopted(
     path.write_text(json.dumps({**record, "pid": os.getpid(), "pgid": os.getpid(), "finished_at_ms": 0}))
     later = ProcessRuntime(layout, clock=SystemClock(), rand=SystemRand())
     await later.start()
-    assert later.status(info.id).reason == "ContainerStatusUnknown"
+    assert later.status(info.id).state is ContainerState.EXITED
     await later.close()
 
 

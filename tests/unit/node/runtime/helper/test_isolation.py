@@ -219,7 +219,7 @@ async def test_a_container_of_an_earlier_release_gets_its_stop_signal_as_a_group
     host.runtime = host.an_agent()
     await host.runtime.start()
     await host.runtime.stop_container(info.id, 600)
-    assert procs.reap(info.pid) == (7, 0)
+    assert host.runtime.status(info.id).exit_code == 7
 
 
 async def test_an_image_that_needs_user_namespaces_is_refused_with_the_remedy(

@@ -1,0 +1,142 @@
+"""Starts containers as children of the ``keeper``, and reads how they have ended.
+
+Each run has an exit file beside its record. The file gets its size at the start, so that the end needs no room on the
+disk. The keeper holds a lock on it until it has written the outcome. So a blank file without a lock means that the
+outcome is lost, by a reboot or with a killed keeper, and no agent needs the PID of an earlier keeper.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import fcntl
+import logging
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from node.runtime import kernel, procs
+from node.runtime.keeper import EXIT_BYTES
+from node.runtime.mounts import memory_file, python_environment
+
+__all__ = ["ContainerExit", "KeeperLink"]
+
+log = logging.getLogger("quarterdeck.runtime")
+
+#: Read now, because another release may be installed over the file while this agent runs.
+_SOURCE: Final = Path(__file__).with_name("keeper.py").read_bytes()
+#: How often, and at which interval, the lock of an exit file is tried. Only a frozen keeper takes that long.
+_LOCK_TRIES_MAX, _LOCK_RETRY_S = 3_000, 0.01
+
+
+class ContainerExit(NamedTuple):
+    """How and when the first process of a run has ended. ``at_ms`` is 0 if the time is unknown."""
+
+    code: int
+    signal: int
+    oom_kills: int = 0
+    at_ms: int = 0
+
+
+class KeeperLink:
+    """The keeper of this agent. It starts with the first container, and again if it was killed."""
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        self._pid = 0
+        #: A copy in memory of each exit file, so that this agent learns the outcome even if the disk fails.
+        self._copies: dict[Path, int] = {}
+
+    def spawn(
+        self, argv: Sequence[str], env: Mapping[str, str], cwd: str, descriptors: Mapping[int, int], setsid: bool
+    ) -> int:
+        """Implement ``procs.Parent``. Pass the resulting PID to :meth:`keep` or :meth:`reap`. Raises OSError."""
+        variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
+        request = marshal.dumps((list(descriptors), list(map(os.fsencode, argv)), variables, os.fsencode(cwd), setsid))
+        answer = int(self._send(b"spawn", request, descriptors.values()).recv(16) or -errno.EPIPE)
+        if answer < 0:
+            raise OSError(-answer, os.strerror(-answer))
+        return answer
+
+    def keep(self, pid: int, path: Path, memory_group: str) -> None:
+        """Let the keeper write the end of a container's first process to a new exit file. Raises OSError."""
+        files = []
+        with contextlib.ExitStack() as opened:
+            try:
+                files.append(self._copies.setdefault(path, kernel.memfd_create("exit")))
+                files.append(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600))
+                opened.callback(os.close, files[-1])
+                fcntl.flock(files[-1], fcntl.LOCK_EX)
+                os.write(files[-1], b" " * EXIT_BYTES)
+            finally:  # the process must be reaped in any case
+                self._send(b"keep", marshal.dumps((pid, memory_group)), files)
+
+    def reap(self, pid: int) -> None:
+        """Let the keeper reap a helper once it has exited. Raises OSError."""
+        self._send(b"keep", marshal.dumps((pid, "")), ())
+
+    async def read_exit(self, path: Path) -> ContainerExit | None:
+        """Return the outcome of a run whose first process has ended. None if no keeper has seen that."""
+        files = [self._copies.pop(path)] if path in self._copies else []
+        try:
+            with contextlib.suppress(OSError):  # an earlier release has started the run, or the disk has failed
+                files.append(os.open(path, os.O_RDONLY))
+                await _wait_for_lock(files[-1])
+            for file in files:
+                with contextlib.suppress(OSError, ValueError):  # the file is blank or damaged
+                    code, signum, kills = map(int, os.pread(file, EXIT_BYTES, 0).split())
+                    return ContainerExit(code, signum, kills, os.fstat(file).st_mtime_ns // 1_000_000)
+            return None
+        finally:
+            for file in files:
+                os.close(file)
+
+    def close(self, reap: Callable[[int], None]) -> None:
+        """Let the keeper exit after its last container. If it has none left, ``reap`` gets its PID."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+            if not self._copies:
+                reap(self._pid)
+        while self._copies:
+            os.close(self._copies.popitem()[1])
+
+    def _send(self, word: bytes, request: bytes, descriptors: Iterable[int]) -> socket.socket:
+        with memory_file(request) as file:
+            try:
+                link = self._socket or self._start()
+                socket.send_fds(link, [word], [file, *descriptors])
+            except ConnectionError:
+                log.warning("event=keeper_lost pid=%d: exit codes of running containers may be unknown", self._pid)
+                link.close()
+                procs.reap(self._pid)
+                self._socket = None
+                socket.send_fds(link := self._start(), [word], [file, *descriptors])
+        os.kill(self._pid, signal.SIGCONT)  # a stopped keeper would block the agent
+        return link
+
+    def _start(self) -> socket.socket:
+        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with ours, theirs, memory_file(_SOURCE) as source:
+            argv, env = [sys.executable, "-IS", "-", "qd-keeper", str(theirs.fileno())], python_environment()
+            self._pid = procs.spawn(
+                argv, env=env, cwd="/", stdin=source, stdout=subprocess.DEVNULL, keep=[theirs.fileno()]
+            )
+            self._socket = ours.dup()
+        return self._socket
+
+
+async def _wait_for_lock(file: int) -> None:
+    for _ in range(_LOCK_TRIES_MAX):
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            return
+        except BlockingIOError:
+            await asyncio.sleep(_LOCK_RETRY_S)
