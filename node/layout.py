@@ -13,8 +13,10 @@
         NAME/                           working directory of container NAME; with an image, the files that it writes
         .agent/pod.pb                   the pod as last assigned (k8s.io.api.core.v1.Pod)
         .agent/pod.json                 its address, and the time of its acceptance
+        .agent/stops.json               why the node stops it or some of its containers
         .agent/network.json             the helper of its network, if it has its own and runs as processes
         .agent/containers/ID.json       one run of a container: pid, pgid, start time, how it ended
+        .agent/containers/ID.exit       its exit code, which the keeper writes even while no agent runs
         .agent/log-copies               a link to its directory in /var/log/pods, with the default runtime
         .logs/NAME/ATTEMPT.log[.N]      output of a run; N counts rotations, 1 is the newest. With a container
                                         runtime, .logs may be a link to the pod's directory in /var/log/pods
@@ -163,6 +165,9 @@ class Layout:
 
     def pod_manifest(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "pod.pb"
+
+    def pod_stops(self, uid: str) -> Path:
+        return self.pod(uid) / ".agent" / "stops.json"
 
     def pod_facts(self, uid: str) -> Path:
         return self.pod(uid) / ".agent" / "pod.json"

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Final
 
 from controlplane.base.clock import run_until_first
-from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerStatus
+from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerStatus, PodStatus
 from node import metrics
 from node.kubelet.container_end import end_container
 from node.kubelet.pod_scope import PodScope
@@ -27,7 +27,7 @@ from node.kubelet.pod_status import ContainerView
 from node.kubelet.supervision import supervise
 from node.rules.reconcile import grace_s_of
 from node.rules.resize import ContainerSize
-from node.rules.restart import RESTART_ALL, RestartBackoff, action_after, policy_of
+from node.rules.restart import BACKOFF_RESET_S, RESTART_ALL, RestartBackoff, action_after, policy_of
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState
 from node.runtime.log_times import times_file
 
@@ -44,6 +44,7 @@ _RESIZE_RETRY_S: Final = 5.0
 _NEW_IMAGE_DELAY_S: Final = 1.0
 #: The reason of a run that a restart of all containers has made obsolete.
 _RESET: Final = "RestartingAllContainers"
+_BACK_OFF: Final = "CrashLoopBackOff"
 
 
 class ContainerWorker:
@@ -55,6 +56,8 @@ class ContainerWorker:
         self._scope = scope
         self._redefined = asyncio.Event()
         self._is_replaced = False
+        #: The IDs of runs whose start an earlier agent did not complete.
+        self._unstarted: set[str] = set()
         #: Closing this lets the pod's next container start.
         self._turn = ExitStack()
 
@@ -63,24 +66,30 @@ class ContainerWorker:
         self.container = container
         self._redefined.set()
 
-    def adopt(self, infos: Sequence[ContainerInfo]) -> bool:
-        """Adopt the container's runs from the runtime. Return whether the newest run is running and was reported
-        before."""
-        runs = sorted(infos, key=lambda info: info.attempt)
+    def adopt(self, infos: Sequence[ContainerInfo], stop_causes: Mapping[str, str] | None = None) -> bool:
+        """Adopt the container's runs from the runtime, with the :attr:`stop_causes` of an earlier agent. Return whether
+        the newest run is running and was reported before."""
+        self._unstarted = {info.id for info in infos if _is_unstarted(info)}
+        runs = sorted((info for info in infos if info.id not in self._unstarted), key=lambda info: info.attempt)
+        if not runs:
+            return False
         view = self.view
         view.current = runs[-1]
         view.last = runs[-2] if len(runs) > 1 else None
         view.restart_count = runs[-1].attempt
         # A container that was ready stays ready until its probes have new results. Otherwise a restart of the agent
         # would interrupt its traffic.
-        status = self._scope.pod.status
-        statuses = (*status.initContainerStatuses, *status.containerStatuses)
-        run = runs[-1]
-        before = next((s for s in statuses if s.containerID.endswith(f"://{run.id}")), ContainerStatus())
+        status, run = self._scope.pod.status, runs[-1]
+        before, cause = _status_of(run, status), (stop_causes or {}).get(run.id)
         view.size = self._allocated
+        view.is_unhealthy, self._is_replaced = cause == "unhealthy", cause == "replaced"
         if run.state is not ContainerState.RUNNING:
             if before.state.HasField("waiting") and before.lastState.terminated.reason == _RESET:
                 self.reset()
+            elif before.state.waiting.reason == _BACK_OFF:
+                view.waiting_reason, view.waiting_message = _BACK_OFF, before.state.waiting.message
+            elif self._is_replaced or self._restarts_for_probe:
+                view.waiting_reason = "ContainerCreating"
             return False
         if not before.name:
             # Agents up to 0.7.0 saved no results. They would have ended a run whose startup probe fails for so long.
@@ -91,6 +100,20 @@ class ContainerWorker:
             view.size = ContainerSize(before.resources, status.resources)  # a resize may have been interrupted
         view.ready, view.started = before.ready, before.started
         return True
+
+    def recall(self, stored: PodStatus) -> None:
+        """Take the results of probes that this agent does not have yet from the pod's status in the API."""
+        view = self.view
+        if view.current is not None and view.running:
+            before = _status_of(view.current, stored)
+            view.started |= before.started
+            view.ready |= before.ready and not view.knows_readiness
+
+    @property
+    def stop_causes(self) -> dict[str, str]:
+        """Why this worker stops or has stopped the newest run, by its ID. Its exit code does not show that."""
+        cause = "replaced" if self._is_replaced else "unhealthy" if self.view.is_unhealthy else ""
+        return {self.view.current.id: cause} if cause and self.view.current else {}
 
     def reset(self) -> None:
         """Let an ended container run again, whatever its restart policy, because all containers restart."""
@@ -111,7 +134,7 @@ class ContainerWorker:
         """Run the container as an init container. Return False if the initialisation cannot continue."""
         if not self.has_valid_run:
             self.view.last = self.view.current  # asks for a new run
-        backoff = RestartBackoff()
+        backoff = self._resumed_backoff()
         while True:
             ended = await self._one_run()
             action = action_after(self._scope.pod, self.container, ended.exit_code)
@@ -130,9 +153,8 @@ class ContainerWorker:
 
         Each attempt of the first start holds ``order`` until it has failed, or until the postStart hook has ended.
         """
-        backoff = RestartBackoff()
+        backoff = self._resumed_backoff()
         while True:
-            self._is_replaced = False
             with self._turn:
                 ended = await self._one_run(order, may_be_replaced=True)
             order = None
@@ -177,6 +199,7 @@ class ContainerWorker:
             self._redefined.clear()
             if may_be_replaced and (why := self._why_restart(run)):
                 self._is_replaced = True
+                scope.changed()
                 scope.event("Normal", "Killing", f"Container {self.container.name} {why}")
                 await end_container(scope, self.container, run, grace_s_of(scope.pod))
                 return
@@ -214,17 +237,25 @@ class ContainerWorker:
         scope.changed()
         return True
 
+    def _resumed_backoff(self) -> RestartBackoff:
+        """Return the back-off that the pause between two adopted runs shows. A reboot resets it."""
+        backoff, last, run = RestartBackoff(), self.view.last, self.view.current
+        if last and run and last is not run and not last.is_before_reboot and _lasted_s(last) < BACKOFF_RESET_S:
+            paused_ms = max(0, (run.created_at_ms or run.started_at_ms) - last.finished_at_ms)
+            backoff.resume(run.attempt, paused_ms / 1000, (last.image, self.view.size))
+        return backoff
+
     async def _back_off(self, backoff: RestartBackoff, ended: ContainerInfo) -> None:
         scope, view, name = self._scope, self.view, self.container.name
-        began_ms = ended.started_at_ms or ended.created_at_ms
-        pause_s = backoff.after_run((ended.finished_at_ms - began_ms) / 1000, (ended.image, view.size))
+        pause_s = backoff.after_run(_lasted_s(ended), (ended.image, view.size))
         if pause_s > 0:
-            view.waiting_reason = "CrashLoopBackOff"
+            view.waiting_reason = _BACK_OFF
             view.waiting_message = f"back-off {pause_s:g}s restarting failed container={name}"
             message = f"Back-off restarting failed container {name} in pod {scope.pod.metadata.name}"
             scope.event("Warning", "BackOff", message)
             scope.changed()
-            await run_until_first(scope.deps.clock.sleep(pause_s), self._until_outdated(ended))
+            left_s = pause_s - max(0, scope.deps.clock.wall_ms() - ended.finished_at_ms) // 1000
+            await run_until_first(scope.deps.clock.sleep(max(0, left_s)), self._until_outdated(ended))
             view.waiting_reason = view.waiting_message = ""
         view.last, view.current = ended, ended
 
@@ -234,11 +265,6 @@ class ContainerWorker:
         new = view.current is None or view.current is view.last
         if new:
             await self._start(order)
-        elif view.current is not None and view.current.state is ContainerState.CREATED:
-            # An agent ended after it had created this container, but before it started the container.
-            await scope.call("stop_container", scope.deps.runtime.stop_container(view.current.id, 0))
-            view.current = scope.deps.runtime.status(view.current.id)
-            return view.current
         current = view.current
         assert current is not None
         if current.state is not ContainerState.RUNNING:
@@ -272,11 +298,13 @@ class ContainerWorker:
             deps.runtime.check_image(container.image)
             await scope.make_sandbox()
             config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)
-            created = await scope.call("create_container", deps.runtime.create_container(scope.uid, config))
-            info = await scope.call("start_container", deps.runtime.start_container(created))
+            if (info := self._started_late()) is None:
+                created = await scope.call("create_container", deps.runtime.create_container(scope.uid, config))
+                info = await scope.call("start_container", deps.runtime.start_container(created))
+            self._unstarted.clear()
             view.current, view.restart_count = info, attempt
             view.size, view.resize_error = ContainerSize.of(pod, container), ""
-            view.ready = view.started = view.is_unhealthy = False
+            view.ready = view.started = view.is_unhealthy = self._is_replaced = False
 
         async def create_in_turn() -> None:
             with ExitStack() as turn:
@@ -296,6 +324,11 @@ class ContainerWorker:
         await self._drop_old_runs()
         metrics.POD_WORKER_SECONDS.labels("create").observe(deps.clock.monotonic() - started_s)
 
+    def _started_late(self) -> ContainerInfo | None:
+        """Return the run that the runtime has started after the end of the agent that asked for it."""
+        runs = self._scope.deps.runtime.list_containers() if self._unstarted else ()
+        return next((one for one in runs if one.id in self._unstarted and one.started_at_ms), None)
+
     async def _drop_old_runs(self) -> None:
         scope, name = self._scope, self.container.name
         runtime = scope.deps.runtime
@@ -308,3 +341,18 @@ class ContainerWorker:
                     times_file(info.log_path).unlink(missing_ok=True)
             except (ContainerRuntimeError, OSError) as error:
                 log.warning("old run not removed pod=%s container=%s why=%s", scope.uid, name, error)
+
+
+def _is_unstarted(run: ContainerInfo) -> bool:
+    """Return whether the end of an agent has interrupted the start of a run. containerd then cancels the start. Such a
+    run does not count, and the runtime replaces it by the next run with its number."""
+    return run.state is ContainerState.CREATED or (run.reason == "StartError" and "context canceled" in run.message)
+
+
+def _lasted_s(run: ContainerInfo) -> float:
+    return (run.finished_at_ms - (run.started_at_ms or run.created_at_ms)) / 1000
+
+
+def _status_of(run: ContainerInfo, status: PodStatus) -> ContainerStatus:
+    statuses = (*status.initContainerStatuses, *status.containerStatuses)
+    return next((one for one in statuses if one.containerID.endswith(f"://{run.id}")), ContainerStatus())

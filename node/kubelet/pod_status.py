@@ -57,6 +57,7 @@ class ContainerView:
         waiting_reason, waiting_message: the reason why a container that should run does not run.
         size: the actual size of the newest run.
         resize_error: the reason why the running container cannot get its allocated size.
+        knows_readiness: whether the readiness probe has had an outcome under this agent.
     """
 
     current: ContainerInfo | None = None
@@ -69,6 +70,7 @@ class ContainerView:
     waiting_message: str = ""
     size: ContainerSize | None = None
     resize_error: str = ""
+    knows_readiness: bool = False
 
     @property
     def running(self) -> bool:

@@ -23,13 +23,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from typing import Any
 
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import run_until_first
 from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
+from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node import metrics
 from node.dns.pod_names import hostname_of, why_hostname_invalid
 from node.kubelet.container_end import end_container
@@ -47,6 +49,7 @@ from node.kubelet.supervision import watching_the_end
 from node.rules.reconcile import LocalPod, grace_s_of
 from node.rules.resize import Shortage, has_same_size, with_size_of
 from node.rules.restart import RestartBackoff, ephemeral_containers, is_sidecar
+from node.rules.static_pods import is_static
 from node.runtime.base import NO_SANDBOX, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
 
 __all__ = ["PodWorker"]
@@ -117,19 +120,34 @@ class PodWorker:
         node. ``node.alone`` also confirms the pods for which that does no harm."""
         self._scope.confirmed.set()
 
-    def begin(self) -> None:
-        """Start to work. Adopt the containers that the runtime already has."""
+    def begin(self, stops: Mapping[str, Any] | None = None) -> None:
+        """Start to work. Adopt the containers that the runtime already has, and the :attr:`stops` of an earlier
+        agent."""
+        stops = stops or {}
         self._add_ephemeral()
-        self._adopt({*self._init, *self._main, *self._ephemeral})
+        self._adopt({*self._init, *self._main, *self._ephemeral}, stops.get("runs"))
         status = self.pod.status
         if status.phase == "Failed" and status.reason:
             # An earlier agent of this node has ended the pod for good.
             self.stop(0, failed_reason=status.reason, failed_message=status.message)
+        elif "pod" in stops:
+            grace_s, reason, message, disrupted = stops["pod"]
+            self.stop(grace_s, failed_reason=reason, failed_message=message, disrupted=disrupted, is_urgent=True)
         if not any(owner.controller and owner.kind in _REPLICATED for owner in self.pod.metadata.ownerReferences):
             # Pod templates with a deadline are refused today. Earlier releases accepted them, and ignored the deadline.
             # If this agent applied the deadline, each replacement would be ended, too.
             self._watch_deadline()
         self._task = asyncio.get_running_loop().create_task(self._run())
+
+    def recall(self, stored: PodStatus) -> None:
+        """Complete an adoption with the pod's status in the API, because agents up to 0.7.0 saved no results of probes.
+        Conditions keep their times, on which ``minReadySeconds`` depends."""
+        for worker in self._workers():
+            worker.recall(stored)
+        times = {(one.type, one.status): one.lastTransitionTime for one in stored.conditions}
+        for one in self.status().conditions:  # the next status takes its times from this one
+            one.lastTransitionTime.MergeFrom(times.get((one.type, one.status), Time()))
+        self._changed()
 
     def update(self, pod: Pod) -> None:
         """Handle a change of the pod's object. The images of containers, labels, the deletion time and conditions can
@@ -231,6 +249,15 @@ class PodWorker:
         return LocalPod(self.assigned, self._stop.is_set(), self._grace_s, self._stopped.is_set())
 
     @property
+    def stops(self) -> dict[str, Any]:
+        """Why the node stops the pod or some of its runs, as JSON. Without this, the next agent would take a program
+        that exits with 0 on its stop signal for a finished one. That cannot happen under the policy Always."""
+        if self._failed[0] and self.pod.spec.restartPolicy in ("Never", "OnFailure") and not is_static(self.pod):
+            return {"pod": [self._grace_s, *self._failed, self._disrupted]}
+        runs = {run: cause for worker in self._workers() for run, cause in worker.stop_causes.items()}
+        return {"runs": runs} if runs else {}
+
+    @property
     def phase(self) -> str:
         return self._status.phase if self._status is not None else ""
 
@@ -301,14 +328,14 @@ class PodWorker:
 
     # -- running --------------------------------------------------------------------------------------------------
 
-    def _adopt(self, names: Collection[str]) -> None:
+    def _adopt(self, names: Collection[str], stop_causes: Mapping[str, str] | None = None) -> None:
         runs: dict[str, list[ContainerInfo]] = {}
         for info in self._deps.runtime.list_containers():
             if info.pod_uid == self.uid and info.name in names:
                 runs.setdefault(info.name, []).append(info)
         for name, infos in runs.items():
             worker = self._worker(name)
-            if worker is not None and worker.adopt(infos) and name not in self._ephemeral:
+            if worker is not None and worker.adopt(infos, stop_causes) and name not in self._ephemeral:
                 self._reported_running = True
 
     def _watch_deadline(self) -> None:
@@ -439,6 +466,8 @@ class PodWorker:
     async def _initialise(self, beside: TaskGroup) -> bool:
         """Run the init containers one after the other, with the sidecars beside them. Return False if one has failed
         for good."""
+        if self.phase in ("Succeeded", "Failed"):  # adopted after its end, so its sidecars must not start again
+            return False
         past = any(worker.has_valid_run for worker in self._main.values())  # adopted after its initialisation
         for worker in self._init.values():
             if worker in self._sidecars:

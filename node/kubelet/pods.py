@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -96,6 +96,7 @@ class NodePods:
         self.desired = DesiredPods()
         self.workers: dict[str, PodWorker] = {}
         self._saved: dict[str, PodStatus] = {}
+        self._saved_stops: dict[str, dict[str, Any]] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
         self._shutting_down = False
@@ -119,6 +120,7 @@ class NodePods:
                 continue
             ip = str(facts.get("ip", ""))
             self._ips.hold(uid, ip)
+            self._saved_stops[uid] = read_json(self._layout.pod_stops(uid)) or {}
             self._begin(pod, ip, int(facts.get("accepted_at_ms", 0)))
         if self.workers:
             log.info("pods of the previous agent continue pods=%d", len(self.workers))
@@ -129,8 +131,12 @@ class NodePods:
 
     def assigned(self, assignments: Assignments) -> None:
         """Apply the assignments of a replica."""
+        adopted = [] if self.desired.complete else list(self.workers.values())
         self.desired.apply(assignments.upserts, assignments.removed_uids, full=assignments.full)
         self.reconcile()
+        for worker in adopted:
+            if stored := self.desired.pods.get(worker.uid) or self.desired.mirror(worker.pod):
+                worker.recall(stored.status)
         self._tell_mirrors()
 
     def set_static(self, static: StaticPods) -> None:
@@ -161,7 +167,8 @@ class NodePods:
             return
         if self.desired.complete:
             for uid in self.desired.pods.keys() & self.workers.keys():
-                if not pod_is_finished(self.desired.pods[uid]):
+                pod = self.desired.pods[uid]
+                if not pod_is_finished(pod) and not pod.metadata.HasField("deletionTimestamp"):
                     self.workers[uid].confirm()
         for uid in self.desired.static.keys() & self.workers.keys():
             self.workers[uid].confirm()
@@ -377,7 +384,7 @@ class NodePods:
     def _begin(self, pod: Pod, ip: str, accepted_at_ms: int) -> None:
         worker = PodWorker(pod, ip=ip, accepted_at_ms=accepted_at_ms, deps=self._deps, on_change=self._on_change)
         self.workers[pod.metadata.uid] = worker
-        worker.begin()
+        worker.begin(self._saved_stops.get(worker.uid))
         self._on_change(pod.metadata.uid)
 
     def _update(self, pod: Pod) -> None:
@@ -400,6 +407,14 @@ class NodePods:
         except OSError as error:
             log.warning("manifest of the pod not written pod=%s why=%s", worker.uid, error)
 
+    def _keep_stops(self, worker: PodWorker) -> None:
+        if (stops := worker.stops) != self._saved_stops.get(worker.uid, {}):
+            self._saved_stops[worker.uid] = stops
+            try:
+                write_json(self._layout.pod_stops(worker.uid), stops)
+            except OSError as error:
+                log.warning("event=stops_not_saved pod=%s why=%s", worker.uid, error)
+
     def _save(self, pod: Pod) -> None:
         write_atomic(self._layout.pod_manifest(pod.metadata.uid), pod.SerializeToString())
 
@@ -407,6 +422,7 @@ class NodePods:
         worker = self.workers.get(uid)
         if worker is None:
             return
+        self._keep_stops(worker)
         meta = worker.pod.metadata
         observed = worker.observed
         status = worker.status()
@@ -452,6 +468,7 @@ class NodePods:
         """Remove a pod whose worker has ended, and which is no longer assigned."""
         metrics.forget_pod(self.workers.pop(uid).pod)
         self._saved.pop(uid, None)
+        self._saved_stops.pop(uid, None)
         self._drop(uid)
         task = asyncio.get_running_loop().create_task(self._remove_all(uid))
         self._forgetting[uid] = task

@@ -14,6 +14,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
 from controlplane.base.cancellation import TaskGroup
+from controlplane.base.clock import run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node import metrics
 from node.kubelet.container_end import end_container
@@ -90,12 +91,14 @@ class _RunProbes:
 
     async def run(self, after_hook: Callable[[], None], *, new: bool) -> None:
         scope, container, view = self._scope, self._container, self._view
-        if new and container.lifecycle.HasField("postStart") and not await _post_start(scope, container, self._target):
+        has_hook = new and container.lifecycle.HasField("postStart")
+        # An adopted container is unhealthy if an earlier agent has begun to stop it.
+        if view.is_unhealthy or (has_hook and not await _post_start(scope, container, self._target)):
             await end_container(scope, container, self._current, _grace_s(scope, Probe()))
             return
         after_hook()
         if container.HasField("startupProbe") and not view.started:
-            await self._probe(ProbeKind.STARTUP, container.startupProbe)
+            await run_until_first(self._probe(ProbeKind.STARTUP, container.startupProbe), self._until_recalled())
             if not view.started:
                 await self._kill(ProbeKind.STARTUP, container.startupProbe)
                 return
@@ -108,6 +111,12 @@ class _RunProbes:
             if container.HasField("livenessProbe"):
                 await self._probe(ProbeKind.LIVENESS, container.livenessProbe)
                 await self._kill(ProbeKind.LIVENESS, container.livenessProbe)
+
+    async def _until_recalled(self) -> None:
+        """Return if the API says that the startup probe has passed under an earlier agent."""
+        await self._scope.confirmed.wait()
+        if not self._view.started:
+            await asyncio.Event().wait()
 
     async def follow_readiness(self) -> None:
         if self._view.started and self._container.HasField("readinessProbe"):
@@ -129,9 +138,9 @@ class _RunProbes:
 
     def _on_outcome(self, kind: ProbeKind, outcome: ProbeOutcome) -> None:
         if kind is ProbeKind.READINESS:
-            self._view.ready = outcome is ProbeOutcome.SUCCESS
+            self._view.ready, self._view.knows_readiness = outcome is ProbeOutcome.SUCCESS, True
         elif kind is ProbeKind.STARTUP:
-            self._view.started = outcome is ProbeOutcome.SUCCESS
+            self._view.started |= outcome is ProbeOutcome.SUCCESS
         self._scope.changed()
 
     def _on_result(self, kind: ProbeKind, result: ProbeResult) -> None:
@@ -149,6 +158,7 @@ class _RunProbes:
     async def _kill(self, kind: ProbeKind, probe: Probe) -> None:
         scope, container = self._scope, self._container
         self._view.is_unhealthy = True
+        scope.changed()
         then = "" if policy_of(scope.pod, container) == "Never" else ", will be restarted"
         scope.event("Normal", "Killing", f"Container {container.name} failed {kind.value.lower()} probe{then}")
         await end_container(scope, container, self._current, _grace_s(scope, probe))

@@ -161,6 +161,8 @@ class AgentSession:
         self._backoff = Backoff(rand, base_s=0.1, cap_s=RETRY_CAP_S)
         self._patience = Patience()
         self.outbox = StatusOutbox()
+        #: Statuses wait for the first assignments, from which adopted pods may learn that they are ready.
+        self._has_assignments = False
         self._to_send = asyncio.Event()
         self._changed = asyncio.Event()
         #: The Goodbye message to send, and the time until which replicas that refuse connections may return.
@@ -339,6 +341,9 @@ class _OpenSession:
                     session._begin(session.replica, message.welcome)
                 case "assignments":
                     session._handler.assigned(message.assignments)
+                    if not session._has_assignments:
+                        session._has_assignments = True
+                        session._to_send.set()
                     for pod in message.assignments.upserts:
                         if session.outbox.restore(pod):
                             session._to_send.set()
@@ -394,7 +399,7 @@ class _OpenSession:
             if session._goodbye is None:
                 await self._clock.sleep(COALESCE_S)
             session._to_send.clear()
-            batch = session.outbox.next_batch()
+            batch = session.outbox.next_batch() if session._has_assignments or session._goodbye else None
             if batch is not None:
                 self._batch_sent_s = self._clock.monotonic()
                 await self._write(AgentMessage(statuses=batch))

@@ -72,6 +72,11 @@ class RestartBackoff:
         self._quick_ends = 0
         self._definition: object = None
 
+    def resume(self, restarts: int, paused_s: float, definition: object) -> None:
+        """Continue after an earlier agent, whose last restart came ``paused_s`` seconds after the end of a run."""
+        self._quick_ends = min(restarts, 1 + round(min(paused_s, BACKOFF_MAX_S) / BACKOFF_BASE_S).bit_length())
+        self._definition = definition
+
     def after_run(self, lasted_s: float, definition: object = None) -> float:
         """Return the pause in seconds after a run that lasted ``lasted_s`` seconds. A run with another
         ``definition`` than the previous one, such as a new image, begins with the shortest pause."""

@@ -14,6 +14,7 @@ import pytest
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     AgentMessage,
+    Assignments,
     Goodbye,
     Hello,
     PodStatusReport,
@@ -147,5 +148,21 @@ async def test_a_node_that_becomes_unable_to_run_pods_says_so_before_its_next_he
     agent.not_ready = lambda: "container runtime is down"
     await clock.run_for(0.6)
     assert [message.heartbeat.not_ready for message in stream.told] == ["", "container runtime is down"]
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_statuses_wait_for_the_first_assignments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: an upgraded agent reported ready pods as unready before it had read their stored status."""
+    clock, stream, inbox = VirtualClock(), Stream(), asyncio.Queue[ReplicaMessage]()
+    monkeypatch.setattr(stream, "read", inbox.get)
+    agent = SimpleNamespace(pressures=list, not_ready=str, network_problem=str, assigned=lambda _: None)
+    session = AgentSession(["r1:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
+    session.report(PodStatusReport(uid="a"))
+    running = asyncio.create_task(_OpenSession(session, cast(Any, stream), 1.0).run())
+    for batches in (0, 1):
+        await clock.run_for(0.2)
+        assert sum(one.HasField("statuses") for one in stream.told) == batches
+        inbox.put_nowait(ReplicaMessage(assignments=Assignments(full=True)))
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
