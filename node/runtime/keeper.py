@@ -14,7 +14,6 @@ import _signal  # type: ignore[import-not-found]  # the modules ``signal`` and `
 import _socket
 import errno
 import fcntl
-import marshal
 import os
 import select
 import sys
@@ -58,20 +57,22 @@ def _serve(agent: _socket.socket, kept: _Kept) -> bool:
             return False
         first, *descriptors = memoryview(rights[0][2]).cast("i")
         with open(first, "rb") as file:
-            request = marshal.loads(file.read())  # noqa: S302 - only the agent has the socket
+            texts = iter(file.read().split(b"\0"))  # see ``mounts.packed``
+        request = [[next(texts) for _ in range(int(count))] for count in texts]
         if word == b"keep":
-            kept[request[0]] = descriptors, request[1]
+            pid, group = request[0]
+            kept[int(pid)] = descriptors, os.fsdecode(group)
         else:
-            agent.send(b"%d" % _spawn(descriptors, *request))
+            agent.send(b"%d" % _spawn(descriptors, request))
     except ConnectionError:
         return False
     return True
 
 
-def _spawn(
-    descriptors: list[int], numbers: list[int], argv: list[bytes], env: dict[bytes, bytes], cwd: bytes, setsid: bool
-) -> int:
-    """Start a program with the descriptors at these numbers, and close them. Return its PID, or a negative errno."""
+def _spawn(descriptors: list[int], request: list[list[bytes]]) -> int:
+    """Start a program with these descriptors, and close them. Return its PID, or a negative errno."""
+    (cwd, setsid), targets, argv, names, values = request
+    numbers, env = list(map(int, targets)), dict(zip(names, values, strict=True))
     try:
         descriptors += os.pipe()
         *given, errors, report = descriptors

@@ -12,7 +12,6 @@ import contextlib
 import errno
 import fcntl
 import logging
-import marshal
 import os
 import signal
 import socket
@@ -24,7 +23,7 @@ from typing import Final, NamedTuple
 
 from node.runtime import kernel, procs
 from node.runtime.keeper import EXIT_BYTES
-from node.runtime.mounts import memory_file, python_environment
+from node.runtime.mounts import memory_file, packed, python_environment
 
 __all__ = ["ContainerExit", "KeeperLink"]
 
@@ -58,8 +57,7 @@ class KeeperLink:
         self, argv: Sequence[str], env: Mapping[str, str], cwd: str, descriptors: Mapping[int, int], setsid: bool
     ) -> int:
         """Implement ``procs.Parent``. Pass the resulting PID to :meth:`keep` or :meth:`reap`. Raises OSError."""
-        variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
-        request = marshal.dumps((list(descriptors), list(map(os.fsencode, argv)), variables, os.fsencode(cwd), setsid))
+        request = packed([cwd, "setsid" if setsid else ""], [*map(str, descriptors)], argv, [*env], [*env.values()])
         answer = int(self._send(b"spawn", request, descriptors.values()).recv(16) or -errno.EPIPE)
         if answer < 0:
             raise OSError(-answer, os.strerror(-answer))
@@ -76,11 +74,11 @@ class KeeperLink:
                 fcntl.flock(files[-1], fcntl.LOCK_EX)
                 os.write(files[-1], b" " * EXIT_BYTES)
             finally:  # the process must be reaped in any case
-                self._send(b"keep", marshal.dumps((pid, memory_group)), files)
+                self._send(b"keep", packed([str(pid), memory_group]), files)
 
     def reap(self, pid: int) -> None:
         """Let the keeper reap a helper once it has exited. Raises OSError."""
-        self._send(b"keep", marshal.dumps((pid, "")), ())
+        self._send(b"keep", packed([str(pid), ""]), ())
 
     async def read_exit(self, path: Path) -> ContainerExit | None:
         """Return the outcome of a run whose first process has ended. None if no keeper has seen that."""
