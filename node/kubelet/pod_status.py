@@ -374,15 +374,17 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
 
 
 def _report_access(status: ContainerStatus, container: Container, run: ContainerInfo) -> None:
-    """Add the user of a run, and the outcome of each mount that requests ``recursiveReadOnly``."""
+    """Add the user and the mounts of a run."""
     if run.user and max(run.user) <= _ID_MAX:
         user = status.user.linux
         user.uid, user.gid, *groups = run.user
         user.supplementalGroups.extend(groups)
     for mount in container.volumeMounts:
-        if mount.recursiveReadOnly in ("Enabled", "IfPossible"):
-            mode = "Enabled" if run.has_recursive_mounts else "Disabled"
-            status.volumeMounts.add(name=mount.name, mountPath=mount.mountPath, readOnly=True, recursiveReadOnly=mode)
+        shown = status.volumeMounts.add(name=mount.name, mountPath=mount.mountPath)
+        is_asked = mount.recursiveReadOnly in ("Enabled", "IfPossible")
+        if mount.readOnly or is_asked:
+            shown.readOnly = True
+            shown.recursiveReadOnly = "Enabled" if is_asked and run.has_recursive_mounts else "Disabled"
 
 
 def _terminated(target: ContainerStateTerminated, info: ContainerInfo) -> None:
