@@ -109,15 +109,17 @@ class ContainerConfigs:
         has_image = self._images or container.image != HOST_IMAGE
         facts = self._facts(pod, ip, {**api, **links}, has_image=has_image)
         run_as = () if has_image else user_of(pod, container, os.geteuid(), os.getegid())
-        env = build_env(pod, container, facts, config_maps, secrets, await self._volumes.env_files(pod, container))
-        if container.tty:
-            env = {"TERM": "xterm", **env}
         try:
             await self._volumes.make(pod, facts)
+            env = build_env(pod, container, facts, config_maps, secrets, await self._volumes.env_files(pod, container))
             mounts = await self._volumes.mounts(pod, container, env)
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []
         except OSError as error:
             raise CreateError("CreateContainerError", f"volumes: {error}") from error
+        if container.tty:
+            env = {"TERM": "xterm", **env}
+        if has_image and container.securityContext.readOnlyRootFilesystem:
+            files = [replace(one, read_only=one.path != "/etc/hosts") for one in files]
         if not self._images and any(one.is_device and one.read_only for one in mounts):
             # A read-only mount does not prevent writes to a device.
             raise VolumeError("a readOnly claim in volumeDevices needs an agent with --runtime cri")
@@ -220,7 +222,7 @@ class ContainerConfigs:
             allocatable=self._allocatable(),
             api=api,
             is_strict=self._is_strict,
-            hostname=hostname_of(pod),
+            hostname=hostname_of(pod) or os.uname().nodename,
         )
 
 

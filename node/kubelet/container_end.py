@@ -17,14 +17,14 @@ from node.kubelet.pod_scope import PodScope
 from node.kubelet.probes import ProbeTarget
 from node.runtime.base import ContainerInfo
 
-__all__ = ["end_container"]
+__all__ = ["end_container", "end_run"]
 
 log = logging.getLogger("quarterdeck.pods")
 
 #: The exit code of a program that was ended by SIGKILL.
 _KILLED: Final = 137
-#: The minimum time between SIGTERM and SIGKILL after a preStop hook, or after the wait for other containers.
-_AFTER_HOOK_S_MIN: Final = 2.0
+#: The minimum time between SIGTERM and SIGKILL, unless the whole pod must end sooner.
+_SIGNAL_S_MIN: Final = 2.0
 
 
 async def end_container(
@@ -40,12 +40,12 @@ async def end_container(
         # If the container ends during the hook, do not wait for the end of the hook.
         await run_until_first(_pre_stop(scope, container, info, grace_s), _ended(scope, info))
         hook_s = clock.monotonic() - began_s
-        remaining_s = max(_AFTER_HOOK_S_MIN, grace_s - hook_s)
+        remaining_s = max(_SIGNAL_S_MIN, grace_s - hook_s)
         hook = f"; before that, its preStop hook took {hook_s:.1f} s"
     if unrouted is not None and not unrouted.is_set():
         waits_since_s = clock.monotonic()
         await run_until_first(unrouted.wait(), _ended(scope, info))
-        remaining_s = max(min(remaining_s, _AFTER_HOOK_S_MIN), remaining_s - (clock.monotonic() - waits_since_s))
+        remaining_s = max(min(remaining_s, _SIGNAL_S_MIN), remaining_s - (clock.monotonic() - waits_since_s))
     asked_s = clock.monotonic()
     await scope.call("stop_container", runtime.stop_container(info.id, remaining_s))
     if 0 < remaining_s <= clock.monotonic() - asked_s and _was_killed(scope, info):
@@ -53,6 +53,12 @@ async def end_container(
         meta = scope.pod.metadata
         text = "event=container_killed pod=%s/%s container=%s grace_s=%g reason=%r"
         log.warning(text, meta.namespace, meta.name, info.name, grace_s, why)
+
+
+async def end_run(scope: PodScope, container: Container, info: ContainerInfo, grace_s: float) -> None:
+    """Stop a container whose pod lives on. Without a grace period it gets no hook, but it still gets its signal."""
+    hooked = container if grace_s else Container(name=container.name)
+    await end_container(scope, hooked, info, max(grace_s, _SIGNAL_S_MIN))
 
 
 def _was_killed(scope: PodScope, info: ContainerInfo) -> bool:

@@ -21,7 +21,7 @@ from typing import Final
 from controlplane.base.clock import run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container, ContainerStatus, PodStatus
 from node import metrics
-from node.kubelet.container_end import end_container
+from node.kubelet.container_end import end_run
 from node.kubelet.pod_scope import PodScope
 from node.kubelet.pod_status import ContainerView
 from node.kubelet.supervision import supervise
@@ -201,7 +201,7 @@ class ContainerWorker:
                 self._is_replaced = True
                 scope.changed()
                 scope.event("Normal", "Killing", f"Container {self.container.name} {why}")
-                await end_container(scope, self.container, run, grace_s_of(scope.pod))
+                await end_run(scope, self.container, run, grace_s_of(scope.pod))
                 return
             if view.size == self._allocated:
                 view.resize_error = ""

@@ -38,6 +38,8 @@ __all__ = [
 
 RESIZE_PENDING: Final = "PodResizePending"
 RESTARTING: Final = "AllContainersRestarting"
+_SCHEDULED: Final = "PodScheduled"
+_FINAL_REASONS: Final = {"Succeeded": "PodCompleted", "Failed": "PodFailed"}
 _RESIZE_IN_PROGRESS: Final = "PodResizeInProgress"
 #: The API refuses a status with a higher group ID, which an image may have.
 _ID_MAX: Final = 2**31 - 1
@@ -146,7 +148,8 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
         status.podIPs.add(ip=view.ip)
     if view.failed_reason and status.phase == "Failed":
         status.reason, status.message = view.failed_reason, view.failed_message
-        if all(one.current is None for one in (*view.init.values(), *view.main.values())):
+        has_run = any(one.current is not None for one in (*view.init.values(), *view.main.values()))
+        if not has_run and view.failed_reason != "DeadlineExceeded":
             # Otherwise kubectl would show that a container is waiting, and not why the pod was rejected.
             status.ClearField("initContainerStatuses")
             status.ClearField("containerStatuses")
@@ -164,6 +167,8 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     if view.disrupted and not any(c.type == "DisruptionTarget" and c.status == "True" for c in pod.status.conditions):
         ours.add("DisruptionTarget")
     status.conditions.extend(c for c in pod.status.conditions if c.type not in ours)
+    if not any(c.type == _SCHEDULED for c in status.conditions):  # the pod has named its node itself
+        status.conditions.add(type=_SCHEDULED, status="True", lastTransitionTime=status.startTime)
     if "DisruptionTarget" in ours:
         before = old.get("DisruptionTarget", PodCondition())
         status.conditions.add(
@@ -174,7 +179,7 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             lastTransitionTime=before.lastTransitionTime if before.status == "True" else time_of(now_ms),
         )
     for condition in status.conditions if pod.metadata.generation else ():
-        if condition.type in ours or condition.type == "PodScheduled":
+        if condition.type in ours - {RESTARTING} or condition.type == _SCHEDULED:
             condition.observedGeneration = pod.metadata.generation
     return status
 
@@ -202,8 +207,8 @@ def _report_resize(pod: Pod, view: PodState, status: PodStatus, old: Mapping[str
     behind = [views[c.name] for c in containers if _outdated_size(pod, c, views[c.name]) is not None]
     if pod.spec.resources.requests or pod.spec.resources.limits:
         status.resources.CopyFrom(next((one.size.of_pod for one in behind if one.size), pod.spec.resources))
-        for name, amount in of_pod(pod.spec, "requests", overhead=False).items():
-            status.allocatedResources[name].string = written(name, amount)
+    for name, amount in of_pod(pod.spec, "requests", overhead=False).items():
+        status.allocatedResources[name].string = written(name, amount)
     conditions = {}
     if view.resize_pending is not None and status.phase not in ("Succeeded", "Failed"):
         conditions[RESIZE_PENDING] = view.resize_pending
@@ -277,13 +282,16 @@ def _condition(
     if type_ == "PodReadyToStartContainers":
         has_run = any(one.current is not None for one in (*view.init.values(), *view.main.values()))
         true = (view.has_sandbox or has_run) and not view.stopped and status.phase not in ("Succeeded", "Failed")
+        reason = "" if true else "PodSandboxNotReady"
     elif type_ == RESTARTING:
         true = view.restarting
-        reason = "RestartAllContainersStarted" if true else ""
+        reason = "RestartAllContainersStarted" if true else _FINAL_REASONS.get(status.phase, "")
     elif type_ == "Initialized":
         true = _initialized(pod, view)
         if not true:
             reason, message = "ContainersNotInitialized", _named("incomplete", _incomplete(pod, view))
+        elif status.phase == "Succeeded":
+            reason = _FINAL_REASONS[status.phase]
     else:
         true = not unready and status.phase == "Running" and not view.stopping
         gates = {g.conditionType for g in pod.spec.readinessGates}
@@ -291,10 +299,8 @@ def _condition(
         if type_ == "Ready" and true and gates - passed:
             true, reason = False, "ReadinessGatesNotReady"
             message = f"readiness gates not passed: {', '.join(sorted(gates - passed))}"
-        elif not true and status.phase == "Succeeded":
-            reason = "PodCompleted"
-        elif not true and status.phase == "Failed":
-            reason = "PodFailed"
+        elif status.phase in _FINAL_REASONS:
+            reason = _FINAL_REASONS[status.phase]
         elif not true and view.stopping and not unready:
             reason, message = "PodTerminating", "the pod is being stopped"
         elif not true:
@@ -333,7 +339,6 @@ def _ephemeral_container(pod: Pod, container: Container, view: ContainerView) ->
     status = _container(pod, container, view)
     status.ready = False
     status.ClearField("started")
-    status.ClearField("resources")
     return status
 
 
@@ -345,7 +350,7 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
         restartCount=view.restart_count,
         ready=view.running and view.started and view.ready,
         started=view.running and view.started,
-        allocatedResources=container.resources.requests,
+        allocatedResources=container.resources.requests if view.current else None,
     )
     if view.current is not None:
         outdated = _outdated_size(pod, container, view)

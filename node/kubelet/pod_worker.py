@@ -34,7 +34,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node import metrics
 from node.dns.pod_names import hostname_of, why_hostname_invalid
-from node.kubelet.container_end import end_container
+from node.kubelet.container_end import end_container, end_run
 from node.kubelet.container_worker import ContainerWorker
 from node.kubelet.pod_scope import PodScope, WorkerDeps
 from node.kubelet.pod_status import (
@@ -352,7 +352,7 @@ class PodWorker:
             return
         message = "Pod was active on the node longer than the specified deadline"
         self._scope.event("Normal", "DeadlineExceeded", message)
-        self.stop(grace_s_of(self.pod), failed_reason="DeadlineExceeded", failed_message=message)
+        self.stop(self._own_grace_s, failed_reason="DeadlineExceeded", failed_message=message)
 
     async def _run(self) -> None:
         life = asyncio.get_running_loop().create_task(self._run_until_ended())
@@ -409,7 +409,7 @@ class PodWorker:
             while self._beside:
                 self._beside.pop().cancel()
         if not self._restarting.is_set():
-            await self._end_in_order([one for one in self._alive() if one.name in self._init], grace_s_of(self.pod))
+            await self._end_in_order([one for one in self._alive() if one.name in self._init], self._own_grace_s)
             for worker in self._sidecars:
                 self._show_ended(worker)
 
@@ -425,9 +425,12 @@ class PodWorker:
         await order.acquire()
 
     async def _reset_containers(self) -> None:
-        """Kill all containers except ephemeral ones, without hooks. The sandbox and the volumes stay."""
+        """Stop all containers except ephemeral ones, without a grace period. The sandbox and the volumes stay."""
         self._beside.clear()
-        await self._end_in_order([one for one in self._alive() if one.name not in self._ephemeral], 0)
+        async with TaskGroup() as group:
+            for run in (one for one in self._alive() if one.name not in self._ephemeral):
+                self._scope.event("Normal", "Killing", f"Stopping container {run.name}")
+                group.create_task(end_run(self._scope, Container(name=run.name), run, 0))
         self._adopt({*self._init, *self._main})  # a cancelled worker may have missed its newest run
         for worker in self._workers():
             worker.reset()
@@ -500,6 +503,11 @@ class PodWorker:
 
     # -- stopping -------------------------------------------------------------------------------------------------
 
+    @property
+    def _own_grace_s(self) -> float:
+        """The grace period of a pod that ends without being deleted. As with a kubelet, it is never 0."""
+        return max(1.0, grace_s_of(self.pod))
+
     def _alive(self) -> list[ContainerInfo]:
         return [
             info
@@ -540,7 +548,7 @@ class PodWorker:
     async def _end_ephemeral(self) -> None:
         """End the ephemeral containers, because the pod has ended."""
         await self._start_no_more_ephemeral()
-        await self._end_in_order([one for one in self._alive() if one.name in self._ephemeral], grace_s_of(self.pod))
+        await self._end_in_order([one for one in self._alive() if one.name in self._ephemeral], self._own_grace_s)
         for worker in self._ephemeral.values():
             self._show_ended(worker)
             self._changed()

@@ -17,7 +17,7 @@ from controlplane.base.cancellation import TaskGroup
 from controlplane.base.clock import run_until_first
 from controlplane.pb.k8s.core_v1_pb2 import Container, Probe
 from node import metrics
-from node.kubelet.container_end import end_container
+from node.kubelet.container_end import end_run
 from node.kubelet.hooks import run_hook
 from node.kubelet.pod_scope import PodScope
 from node.kubelet.pod_status import ContainerView
@@ -32,8 +32,6 @@ log = logging.getLogger("quarterdeck.pods")
 
 #: The time limit of a postStart hook. Kubernetes has none, so this one is longer than any reasonable hook.
 _POST_START_S_MAX: Final = 86_400.0
-#: Even if the pod has no grace period, an unhealthy container gets its stop signal and this much time.
-_GRACE_S_MIN: Final = 2.0
 
 
 async def supervise(
@@ -94,7 +92,7 @@ class _RunProbes:
         has_hook = new and container.lifecycle.HasField("postStart")
         # An adopted container is unhealthy if an earlier agent has begun to stop it.
         if view.is_unhealthy or (has_hook and not await _post_start(scope, container, self._target)):
-            await end_container(scope, container, self._current, _grace_s(scope, Probe()))
+            await end_run(scope, container, self._current, _grace_s(scope, Probe()))
             return
         after_hook()
         if container.HasField("startupProbe") and not view.started:
@@ -161,7 +159,7 @@ class _RunProbes:
         scope.changed()
         then = "" if policy_of(scope.pod, container) == "Never" else ", will be restarted"
         scope.event("Normal", "Killing", f"Container {container.name} failed {kind.value.lower()} probe{then}")
-        await end_container(scope, container, self._current, _grace_s(scope, probe))
+        await end_run(scope, container, self._current, _grace_s(scope, probe))
 
 
 async def _post_start(scope: PodScope, container: Container, target: ProbeTarget) -> bool:
@@ -183,4 +181,4 @@ def _grace_s(scope: PodScope, probe: Probe) -> float:
     """Return the grace period of a probe, or else that of the pod."""
     if probe.HasField("terminationGracePeriodSeconds"):
         return min(float(probe.terminationGracePeriodSeconds), GRACE_S_MAX)
-    return max(grace_s_of(scope.pod), _GRACE_S_MIN)
+    return grace_s_of(scope.pod)

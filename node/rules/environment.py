@@ -73,7 +73,7 @@ class LocalPodInfo:
     path: str
     #: The allocatable resources of the node. They are the limits of containers without a limit.
     allocatable: Mapping[str, str] = field(default_factory=dict)
-    #: The host name in the pod; empty: the pod has the host's network and name.
+    #: The host name in the pod; empty: the pod's own name.
     hostname: str = ""
     #: Variables that name the addresses of the API and of other Services.
     api: Mapping[str, str] = field(default_factory=dict)

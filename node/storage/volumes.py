@@ -687,7 +687,7 @@ def _make_sub_path(layout: Layout, pod: Pod, volume: Volume, inside: str) -> Non
         try:
             make_directory(top, part.relative_to(top), mode | 0o777 if is_for_all else mode)
         except OSError as error:
-            raise VolumeError(
+            raise ContainerConfigError(
                 f"cannot create the subPath {part} of volume {volume.name!r}: {error.strerror}"
             ) from error
 

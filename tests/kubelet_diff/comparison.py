@@ -21,7 +21,7 @@ from tests.upstream.kubelets import KUBELET
 
 _POLL_S, _QUIET_S, _PATIENCE_S, _STEP_S_MAX = 1.0, 3.0, 30.0, 300.0
 #: The nodes agree before any of them has reacted, too. So these steps last until one must have done so.
-_REACTION_S = {"start": 6, "probe": 9, "hang": 16, "source": 14, "label": 5, "fill": 30}
+_REACTION_S = {"start": 6, "end": 6, "image": 8, "probe": 9, "hang": 16, "source": 14, "label": 5, "fill": 30}
 
 
 class NodeDifference(Difference):
@@ -141,7 +141,8 @@ async def play(stage, history, runtimes, answers=()):
                     one.conclude(steps, reference(states), states[runtime], outcome)
                 outcome.answers.append(reference(states))
         for runtime, one in players.items():
-            outcome.violations += [f"{runtime}, pod {one.name}: {text}" for text in one.containers.violations]
+            if runtime != KUBELET:  # it calls a new run ready for a moment, before the startup probe has passed
+                outcome.violations += [f"{runtime}, pod {one.name}: {text}" for text in one.containers.violations]
     return outcome
 
 

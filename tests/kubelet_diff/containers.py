@@ -12,6 +12,7 @@ import signal
 from collections import Counter, defaultdict
 
 from tests.kubelet_diff.pods import LONG_GRACE_S, SHORT_GRACE_S, parts_of, role_of, spec_of
+from tests.kubelet_diff.states import seen_facts
 
 _POST_START_S = 2.0
 
@@ -25,7 +26,7 @@ class Run:
     """One run of a container."""
 
     def __init__(self, writer, hello):
-        self.writer, self.sees, self.born = writer, hello["sees"], hello["born"]
+        self.writer, self.sees, self.born = writer, seen_facts(hello["sees"]), hello["born"]
         self.events = []
         self.exit_code = None
         self.is_alive = True
@@ -63,6 +64,12 @@ class Containers:
         self.violations = []
         #: Whether a step has told the node to stop the pod, and whether one may lead to that.
         self.is_stopping = self.may_stop = False
+        #: A pod that must end at once gives its hooks a second. Whether they begin in that time is not compared.
+        self.is_hurried = False
+
+    def expect_stop(self, *, is_forced):
+        self.is_stopping = self.may_stop = True
+        self.is_hurried = is_forced or self._grace_s == 0
 
     def running(self, name):
         return next((one for one in self.runs.get(name, ()) if one.is_alive), None)
@@ -83,7 +90,7 @@ class Containers:
             async for line in reader:
                 match json.loads(line):
                     case {"sees": facts}:
-                        run.sees = facts
+                        run.sees = seen_facts(facts)
                     case {"got": outcome}:
                         run.requests[outcome] += 1
                     case {"signal": number}:
@@ -116,7 +123,8 @@ class Containers:
         else:
             _send(writer, "exit")
             return
-        run.note(hook)
+        if hook != "preStop" or not self.is_hurried:
+            run.note(hook)
         if acts == "lasts" and hook == "preStop" and self._may_last():
             run.held[:] = [writer]
             return

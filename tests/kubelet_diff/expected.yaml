@@ -6,3 +6,76 @@
 - name: additional variables
   fields: Variable.(POD_(NAME|NAMESPACE|UID|IP)|NODE_NAME|QD_VOLUMES|QD_CONTAINER_ID)
   when: ['^<.*\n\+']
+
+- name: additional variables
+  fields: Process.args
+  when: ['^- (.*)\$\(HOSTNAME\)\n\+ \1']
+
+- name: name server
+  fields: Resolver.nameserver
+  when: ['^- .*=10.43.0.10(.*)\n\+ .*=(127[.\d]+|\$NODE_IP)\1$']
+
+- name: Secrets on disk
+  fields: Mount./(v/(secret|projected|downwardAPI)(-part)?|var/run/secrets/.*)
+  when: ['^- .*=ro in memory\n\+ .*=ro$']
+
+- name: read-only directories
+  fields: Mode./(v/(configMap|secret|projected|downwardAPI)|var/run/secrets/).*
+  when: ['^- .*=4([01]777 (.*)\n\+ .*=40755 \2|[23]777 (.*)\n\+ .*=42755 \3)$']
+
+- name: subPath in a claim
+  fields: Mode./v/(persistentVolumeClaim|ephemeral).*
+  when: ['subPath: a/b', '^- .*=(4.)7.5 (.*)\n\+ .*=(\1)777 \2$']
+
+- name: subPath in a claim
+  fields: (Mode|File)./v/(persistentVolumeClaim|ephemeral)(-part|.*/a/b)/written
+  when: ['subPath: a/b', '^<.*\n\+']
+
+- name: more status fields
+  fields: Status.(user|(state|lastState).signal)
+  when: ['^<.*\n\+']
+
+- name: pod-level resources
+  fields: Pod.resources
+  when: ['^- .*\Z']
+
+- name: pod-level resources
+  fields: Status.resources
+  when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*?(requests.*)\n\+ .*\2']
+
+- name: address before volumes
+  fields: Pod.podIPs?|Endpoint.*|Condition.PodReadyToStartContainers
+  when: ['^<.* phase=(Pending|Failed)\n< Status', '^<.*\n\+|^- .*status:False\n\+ .*status:True']
+
+- name: status during termination
+  fields: Status.(state|ready|started)|Condition.(ContainersReady|Ready)|Endpoint.conditions
+  when:
+  - '^> \{stop'
+  - '^< Runs (\S+) events=.*ended\n(.*\n)*< Status \1 state=running'
+  - '^\+ .*(=terminated|=false|status:False|serving:false)'
+
+- name: status of a finished pod
+  fields: Generation.*|Pod.(observedGeneration|allocatedResources)|Status.(image|resources|allocatedResources)
+  when: ['^<.* phase=(Succeeded|Failed)', '^- .*\n\+', '^> \{(image|resize|debug|stop)']
+
+- name: end of a pending pod
+  fields: Condition.(ContainersReady|Ready)
+  when: ['^<.* phase=Failed', '^- .*ContainersNotReady.*\n\+ .*PodFailed']
+
+- name: end of a pending pod
+  fields: Status.state
+  when: ['^<.* phase=Failed', '^- .*waiting.*\n\+ .*ContainerStatusUnknown']
+
+- name: last state
+  fields: Status.lastState
+  when: ['^- Status (init|sidecar).*=\n\+ .*=terminated|^- .*RestartingAllContainers\n\+ .*RestartingAllContainers']
+
+- name: replacement that waits
+  fields: Pod.phase
+  lasting: true
+  when: ['^> \{image: main.*\n<', '^- .*=(Succeeded|Failed)\n\+ .*=Running']
+
+- name: eviction for storage
+  fields: Runs.events
+  lasting: true
+  when: ['^> \{fill.*\n<', '^- (.*?)(preStop )?SIG\w+ ended\n\+ \1ended$']

@@ -197,7 +197,7 @@ class Player:
         await self._send("PATCH", self._path + subresource, {"spec": {group: [{"name": name, **fields}]}})
 
     async def _stop(self, how):
-        self.containers.is_stopping = self.containers.may_stop = True
+        self.containers.expect_stop(is_forced=how == "force")
         if how == "deadline":
             await self._send("PATCH", self._path, {"spec": {"activeDeadlineSeconds": 1}})
         elif how == "evict":

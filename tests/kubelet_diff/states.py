@@ -6,10 +6,11 @@ import json
 import re
 
 #: The kinds of the facts that a witness sees.
-SEEN = ("Process", "Variable", "Mount", "Link", "Mode", "File")
+SEEN = ("Process", "Variable", "Mount", "Link", "Mode", "File", "Resolver")
 _STATUSES = ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
 #: Only the presence of these fields is compared.
 _OPAQUE = re.compile(r"(Time|At|ID)$")
+_NOT_IN_WORDS = ("type", "signal", "observedGeneration")
 _RANDOM = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+|-----BEGIN[^$]*")
 
 
@@ -21,6 +22,7 @@ def _flat(prefix, fields):
     for name, value in fields.items():
         if name in ("state", "lastState"):
             yield prefix + name, " ".join(f"{state} {_words(details)}" for state, details in value.items())
+            yield from ((f"{prefix}{name}.signal", str(one["signal"])) for one in value.values() if "signal" in one)
         elif _OPAQUE.search(name):
             yield prefix + name, "set" if value else ""
         elif name == "message":  # the wording of a node is not compared, but that of a container is
@@ -31,14 +33,16 @@ def _flat(prefix, fields):
 
 def _words(fields):
     """A failed pull alternates between two reasons."""
-    words = (f"{name}:{value}" for name, value in sorted(_flat("", fields)) if value and name != "type")
+    words = (f"{name}:{value}" for name, value in sorted(_flat("", fields)) if value and name not in _NOT_IN_WORDS)
     return " ".join(words).replace(":set", "").replace("ImagePullBackOff", "ErrImagePull")
 
 
 def pod_facts(pod, slices):
     status = pod.get("status", {})
     facts = dict(_flat("Pod pod ", status))
-    facts |= {f"Condition pod {one['type']}": _words(one) for one in status.get("conditions", ())}
+    for one in status.get("conditions", ()):
+        facts[f"Condition pod {one['type']}"] = _words(one)
+        facts[f"Generation pod {one['type']}"] = str(one.get("observedGeneration"))
     for name, one in container_statuses(pod).items():
         facts |= _flat(f"Status {name} ", one)
     for one in slices:
@@ -46,6 +50,14 @@ def pod_facts(pod, slices):
             facts["Endpoint pod conditions"] = _words(endpoint["conditions"])
             facts["Endpoint pod address"] = f"{endpoint['addresses']} {[port['port'] for port in one['ports'] or ()]}"
     return facts
+
+
+def seen_facts(sees):
+    """Split ``resolv.conf`` by its keywords, because the order of its lines and options has no meaning."""
+    for keyword, *words in map(str.split, sees.pop("File /etc/resolv.conf", "").splitlines()):
+        earlier = sees.get(f"Resolver {keyword}", "").split()
+        sees[f"Resolver {keyword}"] = " ".join(earlier + (sorted(words) if keyword == "options" else words))
+    return sees
 
 
 def without_names(facts, aliases):
