@@ -26,7 +26,6 @@ DIFFERENCES: Final = (
     Difference("priority", _PLAIN_USERS, {"limits/priority": "19"}),  # they have no control groups
     Difference("limits", _ALL, {"limits/CPU limit": r"(-1|max|\d+)?", "limits/memory limit": r"(max|\d+)?"}),
     Difference("`eth0`", _ALL, {"plain/hardware address": "0"}),
-    Difference("exit code", _ALL, {"adoption/exit code": "137"}),
     Difference(
         "without root",
         _PLAIN_USERS,
