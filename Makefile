@@ -363,6 +363,10 @@ controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes'
 	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500)
 	@$(BIN)/python -m tests.controller_diff $(or $(HISTORIES),0-500) --faults
 
+kubelet-diff: setup-dev ## Compare our agent with a real kubelet (root, Go); takes HISTORIES
+## FAULTS=restarts|upgrade meanwhile kill and stop the agents, or upgrade them
+	@$(BIN)/python -m tests.kubelet_diff $(or $(HISTORIES),0-200) $(FAULTS:%=--faults %)
+
 ageing: setup-dev ## Age a replica by a year in virtual time, and report what keeps growing
 	@$(BIN)/python -m tests.ageing
 

@@ -359,8 +359,8 @@ class PodNames:
             resolver = resolver_of(pod, host, agent) or host
         yield "resolv.conf", resolver.text()
         yield "hosts", self._hosts(pod, ip)
-        if (hostname := hostname_of(pod)) and not self._own_network:
-            yield "hostname", f"{hostname}\n"
+        if not self._own_network:
+            yield "hostname", f"{hostname_of(pod) or platform.node()}\n"
 
 
 def _not_on_loopback(resolver: Resolver) -> tuple[str, ...]:

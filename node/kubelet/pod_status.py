@@ -359,7 +359,7 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
         status.containerID = _id(view.current)
         status.imageID = view.current.image_id
         status.image = view.current.image or container.image
-        _report_access(status, container, view.current)
+    _report_access(status, container, view.current)
     if view.waiting_reason or view.current is None or view.current.state is ContainerState.CREATED:
         status.state.waiting.reason = view.waiting_reason or usual_waiting_reason(pod)
         if view.waiting_message:
@@ -378,9 +378,9 @@ def _container(pod: Pod, container: Container, view: ContainerView) -> Container
     return status
 
 
-def _report_access(status: ContainerStatus, container: Container, run: ContainerInfo) -> None:
-    """Add the user and the mounts of a run."""
-    if run.user and max(run.user) <= _ID_MAX:
+def _report_access(status: ContainerStatus, container: Container, run: ContainerInfo | None) -> None:
+    """Add the mounts of a container, and the user of its run."""
+    if run and run.user and max(run.user) <= _ID_MAX:
         user = status.user.linux
         user.uid, user.gid, *groups = run.user
         user.supplementalGroups.extend(groups)
@@ -389,7 +389,7 @@ def _report_access(status: ContainerStatus, container: Container, run: Container
         is_asked = mount.recursiveReadOnly in ("Enabled", "IfPossible")
         if mount.readOnly or is_asked:
             shown.readOnly = True
-            shown.recursiveReadOnly = "Enabled" if is_asked and run.has_recursive_mounts else "Disabled"
+            shown.recursiveReadOnly = "Enabled" if is_asked and run and run.has_recursive_mounts else "Disabled"
 
 
 def _terminated(target: ContainerStateTerminated, info: ContainerInfo) -> None:

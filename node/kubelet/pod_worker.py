@@ -505,8 +505,8 @@ class PodWorker:
 
     @property
     def _own_grace_s(self) -> float:
-        """The grace period of a pod that ends without being deleted. As with a kubelet, it is never 0."""
-        return max(1.0, grace_s_of(self.pod))
+        """The grace period of a pod that ends without being deleted. As with a kubelet, the signal gets its time."""
+        return max(2.0, grace_s_of(self.pod))
 
     def _alive(self) -> list[ContainerInfo]:
         return [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from controlplane.kube.encoding.presence import is_inlined
 from controlplane.pb.k8s import apps_v1_pb2 as apps
 from controlplane.pb.k8s import batch_v1_pb2 as batch
 from controlplane.pb.k8s import core_v1_pb2 as core
@@ -164,15 +165,18 @@ def unvaried_fields(histories):
     for step in (step for history in histories for step in history):
         specs.get(step.get("create") or step.get("patch"), []).append(step.get("spec") or {})
     specs["Pod"] += [one["template"]["spec"] for some in specs.values() for one in some if "template" in one]
-    return {kind: sorted(_unset(SCHEMAS[kind].DESCRIPTOR, some)) for kind, some in specs.items()}
+    return {kind: sorted(unset_fields(SCHEMAS[kind].DESCRIPTOR, some)) for kind, some in specs.items()}
 
 
-def _unset(schema, values):
+def unset_fields(schema, values):
     for field in schema.fields:
+        if is_inlined(field):
+            yield from unset_fields(field.message_type, values)
+            continue
         found = [one[field.name] for one in values if one.get(field.name) is not None]
         found = [item for one in found for item in (one if isinstance(one, list) else [one])]
         is_covered = field.name in ("template", "jobTemplate", "volumeClaimTemplates", "containers", "volumes")
         if not found:
             yield field.name
         elif isinstance(found[0], dict) and not is_covered and not field.message_type.GetOptions().map_entry:
-            yield from (f"{field.name}.{name}" for name in _unset(field.message_type, found))
+            yield from (f"{field.name}.{name}" for name in unset_fields(field.message_type, found))

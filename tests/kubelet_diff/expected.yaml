@@ -35,17 +35,33 @@
   fields: Status.(user|(state|lastState).signal)
   when: ['^<.*\n\+']
 
+- name: more status fields
+  fields: Status.volumeMounts
+  when: ['^< process', 'IfPossible', '^- (.*)Disabled.*\n\+ \1Enabled']
+
 - name: pod-level resources
   fields: Pod.resources
-  when: ['^- .*\Z']
+  when: ['^- .*\Z|^- .*(limits: \{cpu: 1,).*( memory: 200Mi).*\n\+ .*\1\2']
 
 - name: pod-level resources
   fields: Status.resources
-  when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*?(requests.*)\n\+ .*\2']
+  when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*\n\+ (?!.*\1\b)']
 
-- name: address before volumes
+- name: pod without its volumes
   fields: Pod.podIPs?|Endpoint.*|Condition.PodReadyToStartContainers
   when: ['^<.* phase=(Pending|Failed)\n< Status', '^<.*\n\+|^- .*status:False\n\+ .*status:True']
+
+- name: pod without its volumes
+  fields: &edited Generation.*|Pod.(observedGeneration|allocatedResources)|Status.(image|resources|allocatedResources)
+  when: ['^<.* phase=Pending\n< Status', '^- .*\n\+', '^> \{(image|resize|debug)']
+
+- name: pod without its volumes
+  fields: Status.*
+  when: ['^<.* phase=Pending\n< Status', '^<.*\n\+ Status debug-1']
+
+- name: status during termination
+  fields: Condition.(ContainersReady|Ready|AllContainersRestarting)
+  when: ['^> \{stop: deadline', '^<.* phase=(Running|Pending)', '^- .*PodFailed.*\n\+ .*status:False']
 
 - name: status during termination
   fields: Status.(state|ready|started)|Condition.(ContainersReady|Ready)|Endpoint.conditions
@@ -55,12 +71,16 @@
   - '^\+ .*(=terminated|=false|status:False|serving:false)'
 
 - name: status of a finished pod
-  fields: Generation.*|Pod.(observedGeneration|allocatedResources)|Status.(image|resources|allocatedResources)
+  fields: *edited
   when: ['^<.* phase=(Succeeded|Failed)', '^- .*\n\+', '^> \{(image|resize|debug|stop)']
 
+- name: status of a finished pod
+  fields: Status.*
+  when: ['^<.* phase=(Succeeded|Failed)', '^<.*\n\+ Status debug-1']
+
 - name: end of a pending pod
-  fields: Condition.(ContainersReady|Ready)
-  when: ['^<.* phase=Failed', '^- .*ContainersNotReady.*\n\+ .*PodFailed']
+  fields: Condition.(ContainersReady|Ready|AllContainersRestarting)
+  when: ['^<.* phase=Failed', '^- .*status:False\n\+ .*PodFailed']
 
 - name: end of a pending pod
   fields: Status.state
@@ -68,7 +88,7 @@
 
 - name: last state
   fields: Status.lastState
-  when: ['^- Status (init|sidecar).*=\n\+ .*=terminated|^- .*RestartingAllContainers\n\+ .*RestartingAllContainers']
+  when: ['^- .*=\n\+ .*=terminated|^- .*RestartingAllContainers\n\+ .*RestartingAllContainers']
 
 - name: replacement that waits
   fields: Pod.phase

@@ -86,7 +86,7 @@ async def test_a_rule_restarts_all_containers_in_order(machine, source, count):
     assert [name for name, _ in machine.starts()] == order[:count] + order
     for one in [*last.initContainerStatuses, *last.containerStatuses][:count]:
         assert (one.restartCount, one.lastState.terminated.reason) == (1, "RestartingAllContainers")
-    assert all(grace_s == 0 for _, grace_s in machine.runtime.stopped)
+    assert all(grace_s == 2 for _, grace_s in machine.runtime.stopped)
     assert {one.phase for one in machine.statuses} == {"Pending", "Running"}
     assert machine.is_ready
 

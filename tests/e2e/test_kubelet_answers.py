@@ -1,0 +1,24 @@
+"""Both runtimes give the answers that a real kubelet gave, for the histories on which they once differed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.kubelet_diff.recorded import FOLDER
+
+
+@pytest.mark.hosts
+@pytest.mark.timeout(900)
+@pytest.mark.needs("containerd", "containerd")
+@pytest.mark.needs("docker-registry", "docker-registry")
+@pytest.mark.needs("go", "golang")
+@pytest.mark.needs("skopeo", "skopeo")
+def test_agents_agree_with_the_recorded_answers_of_a_kubelet():
+    files = sorted(FOLDER.glob("*.json"))
+    command = [sys.executable, "-m", "tests.kubelet_diff", *files]
+    done = subprocess.run(command, cwd=FOLDER.parents[2], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert f" {len(files)} histories: " in done.stdout
