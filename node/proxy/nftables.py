@@ -119,10 +119,11 @@ class NftablesProxy(ServiceProxy):
         if is_remade := self._made_for != pods or (text and not await self._nft(text)):
             # If the table cannot be created now, the next call creates it.
             self._made_for = None
-            if not await self._nft(nft_rules.full_table(self.table, self._there, pods)):
+            table = nft_rules.full_table(self.table, self._there, pods)
+            # One transaction: a pod's connection to itself would hang if it began before the hairpin rule.
+            if not (await self._nft(table + nft_rules.hairpin_rule(self.table)) or await self._nft(table)):
                 return False
             self._made_for = pods
-            await self._nft(nft_rules.hairpin_rule(self.table))
             log.info("event=table-made table=%s frontends=%d", self.table, len(self._there))
             changes = [(frontend, None, port) for frontend, port in self._there.items()]
         if changes or is_remade:

@@ -218,6 +218,23 @@ async def test_containers_whose_addresses_are_the_runtimes_own_reach_themselves_
             pass
 
 
+@pytest.mark.parametrize("has_fib", [True, False])
+async def test_a_new_table_has_its_hairpin_rule_at_once_if_the_kernel_supports_it(has_fib: bool, monkeypatch) -> None:
+    """Regression: while a new agent replaced the table, a pod could not connect to itself through its Service."""
+    applied: list[str] = []
+
+    async def nft(text: str) -> bool:
+        if is_accepted := has_fib or " fib " not in text:
+            applied.append(text)
+        return is_accepted
+
+    place = ProxyLocation(ip="127.0.0.1", node="node")
+    proxy = NftablesProxy(FakeApi(), clock=SystemClock(), rand=SeededRand(1), report=lambda *_: None, place=place)
+    monkeypatch.setattr(proxy, "_nft", nft)
+    assert await proxy.sync(set())
+    assert [" fib " in text for text in applied] == [has_fib]
+
+
 async def test_what_is_on_loopback_is_relayed_to_containers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression: the kernel does not route containers to loopback, so no pod of a local cluster reached the API
     server."""
