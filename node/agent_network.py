@@ -92,6 +92,7 @@ class AgentNetwork:
             synced=proxy.wait_synced,
             upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
             handover=config.state_dir / "dns.sock",
+            survives_kill=self._machines is not None,  # nothing restarts the agents of a local cluster
         )
         if self._machines is not None:
             proxy.on_sync(self._follow_zone)

@@ -120,6 +120,7 @@ class KubeletNetwork:
             synced=self._proxy.wait_synced,
             upstreams=lambda: [(address, PORT) for address in host_resolver().nameservers],
             handover=settings.state_dir / "dns.sock",
+            survives_kill=True,
         )
         self._policies = PolicyEnforcer(
             client,

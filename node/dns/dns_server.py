@@ -11,7 +11,7 @@ no DNS server, and pods use the host's resolvers.
 The server shares the agent's event loop, and answers at most one query in each iteration. So a flood of queries does
 not delay heartbeats. One client can fill only a part of the queue, and so can queries that wait for other resolvers.
 
-During an upgrade, the UDP socket stays open, and the next agent answers the queries that have arrived meanwhile.
+During a restart, the UDP socket stays open, and the next agent answers the queries that have arrived meanwhile.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Final
 from controlplane.base.low_ports import on_host
 from node.dns import dns_message as dns
 from node.dns.cluster_names import DOMAIN, TTL_S, ClusterNames, ResolvedName, is_reverse_lookup, zone
-from node.dns.socket_handover import leave_socket, take_socket
+from node.dns.socket_handover import SocketHolder, leave_socket, take_socket
 
 __all__ = ["PORT", "DnsServer", "Upstream", "address_for"]
 
@@ -54,6 +54,8 @@ _CONNECTIONS_MAX: Final = 64
 _IDLE_S: Final = 10.0
 #: The longest time that a query waits for the list of Services after a start.
 _SYNC_S: Final = 4.0
+#: For this long after a restart, queries wait without that limit, because the agent first adopts its pods.
+_RESTART_S: Final = 15.0
 #: The time for the last answers before the next agent takes over.
 _LAST_ANSWERS_S: Final = 0.2
 #: Time limit for each of the host's resolvers. Programs wait for 5 s by default.
@@ -79,6 +81,7 @@ class DnsServer:
         synced: returns when the Services are known.
         upstreams: returns the host's current resolvers.
         handover: the path at which agents pass the UDP socket on; None: they do not.
+        survives_kill: also pass the socket on if this process is killed.
     """
 
     def __init__(
@@ -90,8 +93,12 @@ class DnsServer:
         synced: Callable[[], Awaitable[None]],
         upstreams: Callable[[], Sequence[Upstream]],
         handover: Path | None = None,
+        survives_kill: bool = False,
     ) -> None:
         self._handover = handover
+        self._survives_kill = survives_kill
+        self._holder: SocketHolder | None = None
+        self._restart_until_s = 0.0
         self._names = names
         self._synced = synced
         self._upstreams = upstreams
@@ -138,6 +145,13 @@ class DnsServer:
             )  # fmt: skip
             return
         self._udp, self._refused = udp, ""
+        if self._survives_kill and self._handover is not None:
+            try:
+                self._holder = SocketHolder(udp, self._handover)
+            except OSError as error:
+                log.warning("event=dns_socket_not_held why=%s", error)
+        if taken is not None:
+            self._restart_until_s = asyncio.get_running_loop().time() + _RESTART_S
         asyncio.get_running_loop().add_reader(udp, self._read, udp)
         log.info("event=dns address=%s:%d", *self._place)
         if self._is_moved:
@@ -158,6 +172,9 @@ class DnsServer:
 
     async def stop(self, *, hand_over: bool = False) -> None:
         """Stop answering. If ``hand_over`` is true, another agent follows at once, and gets the UDP socket."""
+        if self._holder is not None:
+            self._holder.cancel()
+            self._holder = None
         if self._udp is not None:
             asyncio.get_running_loop().remove_reader(self._udp)
             if hand_over and self._handover is not None:
@@ -267,7 +284,7 @@ class DnsServer:
     async def _wait_for_services(self) -> None:
         """Return when the Services are known. Raises TimeoutError."""
         if not self._knows_services:
-            async with asyncio.timeout(_SYNC_S):
+            async with asyncio.timeout(max(_SYNC_S, self._restart_until_s - asyncio.get_running_loop().time())):
                 await self._synced()
             self._knows_services = True
             await self._wait_for_turn()  # all queries that have waited wake up at once

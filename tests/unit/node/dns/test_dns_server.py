@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import cast
@@ -135,6 +136,39 @@ async def test_the_next_agent_answers_a_query_that_arrived_between_the_two(
         assert await asked == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
     finally:
         await new.stop()
+
+
+_KILLED_AGENT = """
+import asyncio, pathlib, signal, sys
+from node.dns.dns_server import DnsServer
+_, ip, port, path = sys.argv
+server = DnsServer(None, ip, int(port), synced=None, upstreams=list, handover=pathlib.Path(path), survives_kill=True)
+asyncio.run(server.start())
+signal.raise_signal(signal.SIGKILL)
+"""
+
+
+@pytest.mark.slow
+async def test_a_query_after_a_kill_waits_until_the_next_agent_knows_the_services(tmp_path, monkeypatch) -> None:
+    """Regression: the query was refused, or got SERVFAIL while the next agent adopted its pods."""
+    monkeypatch.setattr(socket_handover, "_TAKE_S", 120.0)
+    monkeypatch.setattr(dns_server, "_SYNC_S", 0.0)
+    node, path = Node(), tmp_path / "s"
+    old = await asyncio.create_subprocess_exec(sys.executable, "-c", _KILLED_AGENT, *map(str, node.place), path)
+    await old.wait()
+    asked = asyncio.create_task(node.ask(WEB))
+    await asyncio.sleep(0)  # the query is sent
+    new = DnsServer(
+        ClusterNames(node.known), *node.place, synced=lambda: asyncio.sleep(0.01), upstreams=list, handover=path,
+        survives_kill=True,
+    )  # fmt: skip
+    await new.start()
+    try:
+        assert await asked == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
+    finally:
+        await new.stop()
+    with pytest.raises(ConnectionRefusedError):  # a final stop leaves no holder
+        await node.ask(WEB)
 
 
 async def test_an_agent_starts_after_the_holder_of_the_socket_has_ended(tmp_path: Path) -> None:
