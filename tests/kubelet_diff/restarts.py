@@ -28,6 +28,7 @@ _SERVER = [
 ]
 _SUCCESS = "<nil>"
 _REQUEST_EVERY_S = 0.25
+_SIGNALS = {"kills": signal.SIGKILL, "stops": MAKE_ROOM}
 
 
 async def _until(condition):
@@ -61,9 +62,12 @@ class Restarts:
         await asyncio.sleep(self._chance.uniform(15, 35))
 
     async def kill_and_stop(self):
-        for what, number in itertools.cycle([("kills", signal.SIGKILL), ("stops", MAKE_ROOM)]):
+        await self._signal_agents(itertools.cycle(_SIGNALS))
+
+    async def _signal_agents(self, faults):
+        for what in faults:
             await self._pause()
-            await self._replace_agents(lambda agent, number=number: agent.send_signal(number))
+            await self._replace_agents(lambda agent, number=_SIGNALS[what]: agent.send_signal(number))
             self.counts[what] += len(AGENTS)
 
     async def switch_to(self, release):
@@ -75,7 +79,6 @@ class Restarts:
         await self._pause()
         await self.switch_to("")
         self.counts["upgrades"] += len(AGENTS)
-        await self._pause()
 
     @asynccontextmanager
     async def under_requests(self):
@@ -88,16 +91,27 @@ class Restarts:
             for server in servers:
                 await server.do({"probe": "main-1", "purpose": "startup", "passes": False})
             clients = [one.containers.running("main-1") for one in servers]
-            requesting = asyncio.create_task(self._request(clients, servers))
+            sent = Counter()
+            requesting = asyncio.create_task(self._request(clients, servers, sent))
             stack.callback(requesting.cancel)
             yield
+            if not self.counts["upgrades"]:  # short histories may end before the first faults
+                await self._signal_agents([one for one in _SIGNALS if not self.counts[one]])
+            await self._pause()  # the last agents take over
+            if not requesting.cancel():
+                requesting.result()
+            with suppress(TimeoutError):
+                await _until(lambda: all(one.requests.total() == sent[one] for one in clients))
             for runtime, server, client in zip(AGENTS, servers, clients, strict=True):
                 self.counts["requests"] += client.requests.total()
                 failed = [f"{count} times: {text}" for text, count in client.requests.items() if text != _SUCCESS]
+                if missing := sent[client] - client.requests.total():
+                    failed.append(f"{missing} requests have no result")
                 self.violations += [f"{runtime}: {text}" for text in server.containers.violations + failed]
 
-    async def _request(self, clients, servers):
+    async def _request(self, clients, servers, sent):
         while True:
             for client, server in itertools.product(clients, servers):
                 client.send("get", 0, f"http://{server.name}.default.svc.cluster.local.")
+                sent[client] += 1
             await asyncio.sleep(_REQUEST_EVERY_S)
