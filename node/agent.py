@@ -381,6 +381,7 @@ class Agent:
         """
         try:
             self._lock()
+            self._record_boot_id(self._boot_id)
             check_not_duplicate(self._layout.root)
             await self._network.prepare()
             await self._server.start(self._config.listen)
@@ -461,6 +462,7 @@ class Agent:
                 await self._network.call_stand_in()
         else:
             log.info("agent is stopping its pods pods=%d", len(self.pods.workers))
+            self._record_boot_id("")
             drained = await self.pods.shut_down(self._config.shutdown_grace_s, self._config.shutdown_periods)
         if self.session.connected:
             await self.session.wait_stored(_STORE_MAX_S)
@@ -535,6 +537,13 @@ class Agent:
             raise ConfigError(f"--state-dir {self._layout.root}: another agent is running on it") from error
         except OSError as error:
             raise ConfigError(f"--state-dir {self._layout.root}: {error.strerror or error}") from error
+
+    def _record_boot_id(self, boot_id: str) -> None:
+        """Let the machine's command announce a restart in this agent's name. Empty: no pods will be left to keep."""
+        try:
+            os.ftruncate(self._lock_fd, os.pwrite(self._lock_fd, boot_id.encode(), 0))
+        except OSError as error:  # the agent must also run on a full disk
+            log.warning("event=boot_id_not_recorded reason=%s", error)
 
     def _session_check(self) -> str | None:
         if self.session.connected:

@@ -8,7 +8,7 @@ what it needs to start (``newcomer``). ``life`` combines these parts, and ``upke
 - The first start: ``founding``, ``restored``, ``saved_keys``, ``requirements``, ``cluster_settings``, ``names``,
   ``etcd_access``.
 - A running machine: ``cluster``, ``discovery``, ``routes``, ``backups``, ``contexts``, ``api_address``,
-  ``address_watch``, ``movable``.
+  ``address_watch``, ``agent_restart``, ``movable``.
 - Certificates and tokens: ``own_certificates``, ``rotation``, ``succession``, ``revoking``, ``kubeadm``; the join
   server's side: ``issuer``, ``requests``.
 - systemd: ``unit``, ``leftovers``.

@@ -12,6 +12,7 @@ Once the new replica serves, it replaces the agent, and the new agent adopts the
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import os
@@ -19,14 +20,14 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, Self
 
 import aiohttp
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.clock import Clock, SystemClock, wait_event
 from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.listener import bind_http
@@ -38,6 +39,7 @@ from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import catches
 from controlplane.local.programs import environment
 from controlplane.local.spec import api_names
+from controlplane.machine.agent_restart import announce_restart
 from controlplane.machine.backups import backup_flags
 from controlplane.machine.cleanup import kill_helpers, remove_pods
 from controlplane.machine.removed import MachineRemovedError, delete_keys, is_removed, return_advice
@@ -384,6 +386,7 @@ class MachineProcesses:
             MachineRemovedError: the cluster has removed this machine.
         """
         while True:
+            agent = self._pids.get(AGENT)
             for name, argv in self._commands.items():
                 self._keep_log_short(name)
                 if not _child_runs(self._pids.get(name)) and self.processes.pid(name) is None:
@@ -397,7 +400,21 @@ class MachineProcesses:
                         self._start(name, argv)
                     except ConfigError as error:  # the disk is full, or there are too many processes
                         self.say(str(error))
-            await self._clock.sleep(_LOOK_S)
+            if self._pids.get(AGENT) != agent:
+                await announce_restart(self.folder, self._clock)
+            await self._pause()
+
+    async def _pause(self) -> None:
+        """Wait for the next look, or for the end of the agent: its node is Suspect half a second later."""
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+        with ExitStack() as stack:
+            if _child_runs(self._pids.get(AGENT)):
+                with suppress(OSError, AttributeError):  # without pidfd_open, the next look notices the end
+                    descriptor = os.pidfd_open(self._pids[AGENT])
+                    stack.callback(os.close, descriptor)
+                    loop.add_reader(descriptor, ended.set)
+                    stack.callback(loop.remove_reader, descriptor)
+            await wait_event(ended, self._clock, _LOOK_S)
 
     def _check_lived(self, name: str) -> None:
         check_not_duplicate(self.folder / "node")

@@ -177,7 +177,13 @@ class Sessions(node_pb2_grpc.NodesServicer):
             StatusError: the session was refused or ended, with the reason. On UNAVAILABLE, the agent connects to
                 another replica.
         """
-        hello = await self._hello(requests)
+        first = await self._first_message(requests)
+        if first.HasField("restart"):
+            check_node_session(caller, first.restart.node_name)
+            self._note_departure(first.restart.node_name, first.restart.boot_id, drained=False)
+            self._reporter.at_once()
+            return
+        hello = first.hello
         check_node_session(caller, hello.node_name)
         await self._refuse_duplicate(hello)
         if self._closing:
@@ -230,9 +236,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
 
         await session.run(welcome, requests, send)
 
-    async def _hello(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> node_pb2.Hello:
+    async def _first_message(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> node_pb2.AgentMessage:
         async for message in requests:
-            if message.WhichOneof("message") != "hello":
+            if message.WhichOneof("message") not in ("hello", "restart"):
                 raise StatusError(Code.INVALID_ARGUMENT, "the first message of a node session must be hello")
             if message.hello.protocol_version > PROTOCOL_VERSION:
                 raise StatusError(
@@ -240,7 +246,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
                     f"the agent speaks session protocol {message.hello.protocol_version}, this replica at most "
                     f"{PROTOCOL_VERSION}: upgrade the replicas before the agents",
                 )
-            return message.hello
+            return message
         raise StatusError(Code.CANCELLED, "the agent closed the stream without a hello")
 
     @property
@@ -285,11 +291,12 @@ class Sessions(node_pb2_grpc.NodesServicer):
         if session.sent_away:
             self._released[session.node_name] = (now_s + self._config.release_ms / 1000, session)
         elif session.goodbye is not None:
-            departure = sessions_pb2.Departure(
-                node_name=session.node_name, boot_id=session.boot_id, drained=session.goodbye.drained
-            )
-            self._departures[session.node_name] = (now_s + self._config.departure_ms / 1000, departure)
+            self._note_departure(session.node_name, session.boot_id, drained=session.goodbye.drained)
         self._reporter.at_once()
+
+    def _note_departure(self, node: str, boot_id: str, *, drained: bool) -> None:
+        departure = sessions_pb2.Departure(node_name=node, boot_id=boot_id, drained=drained)
+        self._departures[node] = (self._clock.monotonic() + self._config.departure_ms / 1000, departure)
 
     def _pod_changed(self, old: Pod | None, new: Pod | None) -> None:
         pod = new if new is not None else old

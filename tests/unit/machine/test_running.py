@@ -18,7 +18,7 @@ import pytest
 
 from controlplane.__main__ import main as replica
 from controlplane.base import identity
-from controlplane.base.clock import SystemClock
+from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.pki import read_certificate
 from controlplane.cli.common import CommandError
@@ -215,6 +215,26 @@ async def test_a_replica_that_ends_again_and_again_does_not_take_the_pods_with_i
         assert clock.now_s >= 1060 + 20, "not more often than every ten seconds"
         assert running.processes.pid(AGENT) == pid
         watching.cancel()
+
+
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="this Python has no pidfd_open")
+async def test_a_killed_agent_is_restarted_and_announced_before_the_next_look(tmp_path: Path, monkeypatch) -> None:
+    sent, clock = asyncio.Queue(), ManualClock()
+    monkeypatch.setattr("controlplane.machine.agent_restart._send", lambda message, *_: sent.put(message.restart))
+    Pki.create(tmp_path / "pki")
+    certificate(tmp_path, FOUNDER, identity.node("m1"))
+    FOUNDER.save(tmp_path)
+    (tmp_path / "node").mkdir()
+    (tmp_path / "node" / "lock").write_text("b1")
+    with MachineProcesses(tmp_path, say=print, clock=clock) as running:
+        running._start(AGENT, SLEEP)
+        clock.advance(60)
+        watching = asyncio.create_task(running.watch())
+        await asyncio.sleep(0)
+        running.processes.signal(AGENT, signal.SIGKILL)
+        restart = await asyncio.wait_for(sent.get(), 60)
+        watching.cancel()
+        assert (restart.node_name, restart.boot_id, running.has_agent()) == ("m1", "b1", True)
 
 
 async def test_a_full_disk_does_not_end_the_pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

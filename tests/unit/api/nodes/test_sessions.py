@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controlplane.api.nodes.pod_status import PodStatusWriter
-from controlplane.base.errors import Code
+from controlplane.base import identity
+from controlplane.base.errors import Code, StatusError
 from controlplane.client.interface import NotFoundError
 from controlplane.kube.objects import STOPPED_ANNOTATION
 from controlplane.pb.etcd import rpc_pb2 as etcd
@@ -393,6 +394,31 @@ async def test_a_goodbye_is_told_to_the_leader(trio: Rig) -> None:
     assert contact.departed
     assert contact.drained
     assert agent.task.done()
+
+
+@pytest.mark.parametrize(("boot_id", "is_excused"), [("b1", True), ("earlier", False)])
+async def test_an_announced_restart_excuses_only_the_last_agent(trio: Rig, boot_id: str, is_excused: bool) -> None:
+    """Regression: a node lost its endpoints and pods 2 s after a kill of its agent."""
+    agent = trio.agent("n1", replica=2)
+    await agent.hello()
+    await trio.pass_time(0.6, 0.1, agent)
+    await agent.hang_up()
+    await trio.pass_time(0.2)
+    broken_since_s = trio.table.contact("n1").broken_since_s
+    await trio.agent("n1", replica=1).send(node_pb2.AgentMessage(restart={"node_name": "n1", "boot_id": boot_id}))
+    await trio.pass_time(0.1, 0.02)
+    contact = trio.table.contact("n1")
+    assert (contact.departed, contact.drained, contact.broken_since_s) == (is_excused, False, broken_since_s)
+    assert STOPPED_ANNOTATION not in (await trio.client.get(Node, "n1")).metadata.annotations, "volumes may fail over"
+
+
+async def test_a_node_cannot_announce_the_restart_of_another_node(rig: Rig) -> None:
+    async def requests():
+        yield node_pb2.AgentMessage(restart={"node_name": "n1", "boot_id": "b1"})
+
+    with pytest.raises(StatusError) as caught:
+        await rig.replicas[0].sessions.serve(requests(), None, identity.node("n2"))
+    assert caught.value.code is Code.PERMISSION_DENIED
 
 
 async def test_a_node_counts_as_stopped_from_a_goodbye_until_the_next_hello(trio: Rig) -> None:
