@@ -167,7 +167,14 @@ async def test_a_query_after_a_kill_waits_until_the_next_agent_knows_the_service
         assert await asked == (dns.NO_ERROR, [bytes([127, 96, 0, 1])])
     finally:
         await new.stop()
-    with pytest.raises(ConnectionRefusedError):  # a final stop leaves no holder
+
+
+async def test_a_final_stop_ends_the_holder_and_frees_the_port(tmp_path: Path) -> None:
+    node = Node()
+    server = DnsServer(None, *node.place, synced=None, upstreams=list, handover=tmp_path / "s", survives_kill=True)
+    await server.start()
+    await server.stop()
+    with pytest.raises(ConnectionRefusedError):
         await node.ask(WEB)
 
 
