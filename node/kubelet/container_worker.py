@@ -25,11 +25,13 @@ from node.kubelet.container_end import end_run
 from node.kubelet.pod_scope import PodScope
 from node.kubelet.pod_status import ContainerView
 from node.kubelet.supervision import supervise
+from node.rules.environment import ContainerConfigError
 from node.rules.reconcile import grace_s_of
 from node.rules.resize import ContainerSize
 from node.rules.restart import BACKOFF_RESET_S, RESTART_ALL, RestartBackoff, action_after, policy_of
 from node.runtime.base import ContainerInfo, ContainerRuntimeError, ContainerState
 from node.runtime.log_times import times_file
+from node.storage.volumes import VolumeError
 
 __all__ = ["ContainerWorker"]
 
@@ -151,7 +153,8 @@ class ContainerWorker:
     async def keep_running(self, order: asyncio.Lock | None = None) -> None:
         """Run the container, and restart it according to its rules and policy. Return when it may not be restarted.
 
-        Each attempt of the first start holds ``order`` until it has failed, or until the postStart hook has ended.
+        Each attempt of the first start holds ``order`` until it has failed, or until the postStart hook has ended. The
+        wait for a volume also holds it, because all containers need the pod's volumes.
         """
         backoff = self._resumed_backoff()
         while True:
@@ -295,6 +298,7 @@ class ContainerWorker:
 
         async def create() -> None:
             pod, container = scope.pod, self.container
+            self._check_target()
             deps.runtime.check_image(container.image)
             await scope.make_sandbox()
             config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)
@@ -307,13 +311,18 @@ class ContainerWorker:
             view.ready = view.started = view.is_unhealthy = self._is_replaced = False
 
         async def create_in_turn() -> None:
-            with ExitStack() as turn:
-                if order is not None:
-                    await order.acquire()
-                    turn.callback(order.release)
+            nonlocal keeps_turn
+            if order is not None and not keeps_turn:
+                await order.acquire()
+                self._turn.callback(order.release)
+            try:
                 await create()
-                self._turn.push(turn.pop_all())
+            except Exception as error:
+                if not (keeps_turn := isinstance(error, VolumeError)):
+                    self._turn.close()
+                raise
 
+        keeps_turn = False
         await scope.until_done(create_in_turn, [view], lambda: self.container.image)
         current = view.current
         assert current is not None
@@ -323,6 +332,15 @@ class ContainerWorker:
             scope.event("Normal", "Started", f"Started container {self.container.name}")
         await self._drop_old_runs()
         metrics.POD_WORKER_SECONDS.labels("create").observe(deps.clock.monotonic() - started_s)
+
+    def _check_target(self) -> None:
+        """Raise ContainerConfigError if this is an ephemeral container whose target has never run."""
+        scope = self._scope
+        for one in scope.pod.spec.ephemeralContainers:
+            if one.ephemeralContainerCommon.name == self.container.name and (target := one.targetContainerName):
+                runs = scope.deps.runtime.list_containers()
+                if not any((run.pod_uid, run.name) == (scope.uid, target) for run in runs):
+                    raise ContainerConfigError(f"the target container {target} has not started yet")
 
     def _started_late(self) -> ContainerInfo | None:
         """Return the run that the runtime has started after the end of the agent that asked for it."""

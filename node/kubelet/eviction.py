@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import psutil
 
@@ -106,6 +106,8 @@ class Evictions:
             ]
         self._look = look or observe
         self._pods = pods
+        #: Only a runtime that keeps the files of containers outside the pod's directory has this method.
+        self._layer_bytes: Any = getattr(runtime, "layer_bytes", None)
         self._layout = layout
         self._usage = usage
         self._clock = clock
@@ -220,7 +222,15 @@ class Evictions:
 
     async def _walk(self, worker: PodWorker) -> tuple[dict[str, int], int]:
         """Return the bytes that each container of a pod has written, and all bytes of the pod on the disk."""
-        return await asyncio.to_thread(_written, self._layout, worker)
+        used, total = await asyncio.to_thread(_written, self._layout, worker)
+        for name in filter(worker.is_running, used) if self._layer_bytes and self._pods.is_strict else ():
+            try:
+                size = await self._layer_bytes(worker.container_id(name))
+            except ContainerRuntimeError as error:
+                log.warning("event=layer-not-measured pod=%s container=%s why=%s", worker.uid, name, error)
+            else:
+                used[name], total = used[name] + size, total + size
+        return used, total
 
     async def _evict(
         self, worker: PodWorker, message: str, signal: str, *, disrupted: bool = False, grace_s: float = 0.0

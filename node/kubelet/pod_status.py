@@ -138,8 +138,9 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
             if c.name in view.ephemeral
         ],
     )
+    old = {c.type: c for c in (previous or pod.status).conditions}
     if view.stopped:
-        _end_waiting(pod, view, status)
+        _end_waiting(pod, status, is_initialized=_initialized(pod, view, old.get("Initialized")))
     if pod_is_finished(pod):  # the phase is final, whoever has set it
         status.phase = pod.status.phase
     status.hostIPs.add(ip=view.host_ip)
@@ -157,7 +158,6 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
         status.observedGeneration = pod.metadata.generation
     if pod.status.HasField("qosClass"):
         status.qosClass = pod.status.qosClass
-    old = {c.type: c for c in (previous or pod.status).conditions}
     actions = [rule.action for c in (*pod.spec.initContainers, *pod.spec.containers) for rule in c.restartPolicyRules]
     for type_ in (*AGENT_CONDITIONS, RESTARTING) if RESTART_ALL in actions else AGENT_CONDITIONS:
         status.conditions.append(_condition(type_, pod, view, status, old.get(type_), now_ms))
@@ -184,11 +184,11 @@ def build_status(pod: Pod, view: PodState, previous: PodStatus | None, now_ms: i
     return status
 
 
-def _end_waiting(pod: Pod, view: PodState, status: PodStatus) -> None:
+def _end_waiting(pod: Pod, status: PodStatus, *, is_initialized: bool) -> None:
     """Report the containers of a stopped pod as terminated if they were due to start. Containers behind an unfinished
     init container stay waiting."""
     stored = {one.name: one.state for one in (*pod.status.initContainerStatuses, *pod.status.containerStatuses)}
-    for one in status.containerStatuses if _initialized(pod, view) else status.initContainerStatuses[:1]:
+    for one in status.containerStatuses if is_initialized else status.initContainerStatuses[:1]:
         if not one.state.HasField("waiting"):
             continue
         if one.name in stored and stored[one.name].HasField("terminated"):  # the node has lost the run's record
@@ -256,8 +256,8 @@ def _phase(pod: Pod, view: PodState) -> str:
     return "Running"
 
 
-def _initialized(pod: Pod, view: PodState) -> bool:
-    if any(v.current is not None for v in view.main.values()):
+def _initialized(pod: Pod, view: PodState, old: PodCondition | None) -> bool:
+    if (old is not None and old.status == "True") or any(v.current is not None for v in view.main.values()):
         return True
     return not _incomplete(pod, view)
 
@@ -287,7 +287,7 @@ def _condition(
         true = view.restarting
         reason = "RestartAllContainersStarted" if true else _FINAL_REASONS.get(status.phase, "")
     elif type_ == "Initialized":
-        true = _initialized(pod, view)
+        true = _initialized(pod, view, old)
         if not true:
             reason, message = "ContainersNotInitialized", _named("incomplete", _incomplete(pod, view))
         elif status.phase == "Succeeded":

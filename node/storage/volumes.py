@@ -236,7 +236,7 @@ class PodVolumes:
             gid = gid if is_writable else None
         else:
             place = await in_own_thread(lambda: _place_of(self._layout, found))
-        if gid is not None and not found.is_host_path:
+        if gid is not None and not found.is_host_path and not read_only:
             always = pod.spec.securityContext.fsGroupChangePolicy == "Always"
             await asyncio.to_thread(give_to_group, place, gid, always=always)
         _put_link(link, place)

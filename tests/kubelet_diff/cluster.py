@@ -85,7 +85,7 @@ def running_cluster(folder, logs, runtimes, release):
     with whole_machines(cluster, machine_runtimes, witness_registry(), logs):
         machines = cluster.machines
         install(machines, release)
-        machines.found(_REPLICA, "--no-node")
+        machines.found(_REPLICA, "--no-node", *["--no-strict-pods"] * bool(release))  # 0.7.0 would refuse to join
         for runtime in AGENTS:
             machines.type(NODES[runtime], *machines.join_commands(_REPLICA)[1], f"--node-arg=--runtime={runtime}")
         if KUBELET in runtimes:

@@ -99,7 +99,12 @@ def _reaction_s(steps):
     return _REACTION_S.get(verb, 0) + may_need_grace * (SHORT_GRACE_S + 2)
 
 
-async def _settle(players, least_s, agree, patience_s):
+def _quiet_s(states):
+    """On a busy host, a start may be under way although nothing shows it."""
+    return _QUIET_S * (3 if any(one.get("Pod pod phase") == "Pending" for one in states.values()) else 1)
+
+
+async def _settle(players, least_s, agree):
     """Return the state of each player."""
     begun_s = changed_s = time.monotonic()
     states, agrees = None, None
@@ -109,9 +114,9 @@ async def _settle(players, least_s, agree, patience_s):
         now_s, latest = time.monotonic(), {runtime: one.state() for runtime, one in players.items()}
         if latest != states:
             states, changed_s, agrees = latest, now_s, None
-        elif now_s - changed_s >= _QUIET_S and agrees is None:
+        elif now_s - changed_s >= _quiet_s(states) and agrees is None:
             agrees = agree(states)
-        if agrees or now_s - changed_s > patience_s or now_s - begun_s > _STEP_S_MAX:
+        if agrees or now_s - changed_s > _PATIENCE_S or now_s - begun_s > _STEP_S_MAX:
             return states
         if round((now_s - changed_s) / _POLL_S) % 4 == 1:
             for one in players.values():
@@ -136,7 +141,7 @@ async def play(stage, history, runtimes, answers=()):
             await asyncio.gather(*(one.do(step) for one in players.values()))
             if number >= start:
                 steps = history[: number + 1]
-                states = await _settle(players, _reaction_s(steps), agree, _PATIENCE_S)
+                states = await _settle(players, _reaction_s(steps), agree)
                 for runtime, one in comparisons.items():
                     one.conclude(steps, reference(states), states[runtime], outcome)
                 outcome.answers.append(reference(states))

@@ -140,6 +140,8 @@ class Containers:
         self._check_cause(name, run, "got a stop signal")
         if (acts == "lasts" and self._may_last()) or (run.is_hung and self._grace_s == SHORT_GRACE_S):
             run.held[:] = [run.writer]
+        elif name == "main-1" and self.running("debug-1"):  # its end would race with the signal of a guest
+            asyncio.get_running_loop().call_later(0.8, run.exit, int(acts == "fails"))
         else:
             run.exit(int(acts == "fails"))
 

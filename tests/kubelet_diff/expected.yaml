@@ -47,6 +47,10 @@
   fields: Status.resources
   when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*\n\+ (?!.*\1\b)']
 
+- name: pod-level resources
+  fields: File./v/.*/amount
+  when: ['^> \{pod: \{resources', 'resource: limits', '^- .*\n\+ .*=(1|1000|200|209715200)$']
+
 - name: pod without its volumes
   fields: Pod.podIPs?|Endpoint.*|Condition.PodReadyToStartContainers
   when: ['^<.* phase=(Pending|Failed)\n< Status', '^<.*\n\+|^- .*status:False\n\+ .*status:True']
@@ -70,6 +74,14 @@
   - '^< Runs (\S+) events=.*ended\n(.*\n)*< Status \1 state=running'
   - '^\+ .*(=terminated|=false|status:False|serving:false)'
 
+- name: status during termination
+  fields: Status.(ready|started)
+  when: ['^> \{stop: deadline', 'Probe', '^<.* phase=(Running|Pending)', '^- .*=true\n\+ .*=false']
+
+- name: status during termination
+  fields: Status.state
+  when: ['^> \{stop', '^<.* phase=(Running|Pending)', '^- .*=(waiting reason:(PodInit|ContainerCreat)|term).*\n\+ .*=waiting']
+
 - name: status of a finished pod
   fields: *edited
   when: ['^<.* phase=(Succeeded|Failed)', '^- .*\n\+', '^> \{(image|resize|debug|stop)']
@@ -90,12 +102,27 @@
   fields: Status.lastState
   when: ['^- .*=\n\+ .*=terminated|^- .*RestartingAllContainers\n\+ .*RestartingAllContainers']
 
+- name: last state
+  fields: Status.(state|lastState)
+  when: ['^> \{stop', '^- Status (\S+) .*\n\+ .*=(terminated|$)', '^< Runs (\S+) .*ended\n(.*\n)*< Status \1 .*StatusUnknown\n(.*\n)*- Status \1 ']
+
 - name: replacement that waits
-  fields: Pod.phase
+  fields: Status.state
   lasting: true
-  when: ['^> \{image: main.*\n<', '^- .*=(Succeeded|Failed)\n\+ .*=Running']
+  when: ['^> \{(image|resize|probe|hang): main.*\n<', '^- .*=terminated.*\n\+ .*=waiting reason:(ErrImagePull|CreateContainer)']
 
 - name: eviction for storage
-  fields: Runs.events
+  fields: Pod.phase|Status.state
   lasting: true
-  when: ['^> \{fill.*\n<', '^- (.*?)(preStop )?SIG\w+ ended\n\+ \1ended$']
+  when: ['^> \{fill.*\n<', '^- .*=(Succeeded\n\+ .*=Failed|terminated.*\n\+ .*=terminated.*exitCode:137)']
+
+- name: forced deletion
+  fields: Runs.events
+  when: ['^> \{stop: force', '^- .*runs\n\+ .*ended$']
+
+- name: subPath of a hostPath
+  fields: Status.state
+  lasting: true
+  when:
+  - '^> .*hostpath/(new\}.*subPath|(key|new), type: File.*subPath: \.)'
+  - '^- .*CreateContainerConfigError\n\+ .*=(running|terminated)'

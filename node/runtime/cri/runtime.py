@@ -463,7 +463,15 @@ class CriRuntime:
         asked = {one.ephemeralContainerCommon.name: one.targetContainerName for one in pod.spec.ephemeralContainers}
         runs = [run.info for run in self._runs.values() if run.info.pod_uid == pod.metadata.uid]
         running = (one.id for one in runs if one.name == asked.get(name) and one.state is ContainerState.RUNNING)
-        return next(running, "")
+        if not (found := next(running, "")) and asked.get(name):
+            raise CreateError("CreateContainerError", f"the target container {asked[name]} is not running")
+        return found
+
+    async def layer_bytes(self, container_id: str) -> int:
+        """Return the size of a container's writable layer, as the runtime last measured it."""
+        request = cri.ContainerStatsRequest(container_id=container_id)
+        answer = await self._client.call(self._client.runtime.ContainerStats, request)
+        return int(answer.stats.writable_layer.used_bytes.value)
 
     async def start_container(self, container_id: str) -> ContainerInfo:
         info = self._run(container_id).info

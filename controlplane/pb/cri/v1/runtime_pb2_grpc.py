@@ -104,6 +104,11 @@ class RuntimeServiceStub:
                 request_serializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusRequest.SerializeToString,
                 response_deserializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusResponse.FromString,
                 _registered_method=True)
+        self.ContainerStats = channel.unary_unary(
+                '/runtime.v1.RuntimeService/ContainerStats',
+                request_serializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsRequest.SerializeToString,
+                response_deserializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsResponse.FromString,
+                _registered_method=True)
         self.UpdateContainerResources = channel.unary_unary(
                 '/runtime.v1.RuntimeService/UpdateContainerResources',
                 request_serializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.UpdateContainerResourcesRequest.SerializeToString,
@@ -218,6 +223,12 @@ class RuntimeServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ContainerStats(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def UpdateContainerResources(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -320,6 +331,11 @@ def add_RuntimeServiceServicer_to_server(servicer, server):
                     servicer.ContainerStatus,
                     request_deserializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusRequest.FromString,
                     response_serializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusResponse.SerializeToString,
+            ),
+            'ContainerStats': grpc.unary_unary_rpc_method_handler(
+                    servicer.ContainerStats,
+                    request_deserializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsRequest.FromString,
+                    response_serializer=controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsResponse.SerializeToString,
             ),
             'UpdateContainerResources': grpc.unary_unary_rpc_method_handler(
                     servicer.UpdateContainerResources,
@@ -725,6 +741,33 @@ class RuntimeService:
             '/runtime.v1.RuntimeService/ContainerStatus',
             controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusRequest.SerializeToString,
             controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ContainerStats(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/runtime.v1.RuntimeService/ContainerStats',
+            controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsRequest.SerializeToString,
+            controlplane_dot_pb_dot_cri_dot_v1_dot_runtime__pb2.ContainerStatsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -47,6 +47,7 @@ class RuntimeServiceStub:
     RemoveContainer: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.RemoveContainerRequest, _runtime_pb2.RemoveContainerResponse]
     ListContainers: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.ListContainersRequest, _runtime_pb2.ListContainersResponse]
     ContainerStatus: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.ContainerStatusRequest, _runtime_pb2.ContainerStatusResponse]
+    ContainerStats: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.ContainerStatsRequest, _runtime_pb2.ContainerStatsResponse]
     UpdateContainerResources: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.UpdateContainerResourcesRequest, _runtime_pb2.UpdateContainerResourcesResponse]
     ReopenContainerLog: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.ReopenContainerLogRequest, _runtime_pb2.ReopenContainerLogResponse]
     ExecSync: _grpc.UnaryUnaryMultiCallable[_runtime_pb2.ExecSyncRequest, _runtime_pb2.ExecSyncResponse]
@@ -70,6 +71,7 @@ class RuntimeServiceAsyncStub(RuntimeServiceStub):
     RemoveContainer: _aio.UnaryUnaryMultiCallable[_runtime_pb2.RemoveContainerRequest, _runtime_pb2.RemoveContainerResponse]  # type: ignore[assignment]
     ListContainers: _aio.UnaryUnaryMultiCallable[_runtime_pb2.ListContainersRequest, _runtime_pb2.ListContainersResponse]  # type: ignore[assignment]
     ContainerStatus: _aio.UnaryUnaryMultiCallable[_runtime_pb2.ContainerStatusRequest, _runtime_pb2.ContainerStatusResponse]  # type: ignore[assignment]
+    ContainerStats: _aio.UnaryUnaryMultiCallable[_runtime_pb2.ContainerStatsRequest, _runtime_pb2.ContainerStatsResponse]  # type: ignore[assignment]
     UpdateContainerResources: _aio.UnaryUnaryMultiCallable[_runtime_pb2.UpdateContainerResourcesRequest, _runtime_pb2.UpdateContainerResourcesResponse]  # type: ignore[assignment]
     ReopenContainerLog: _aio.UnaryUnaryMultiCallable[_runtime_pb2.ReopenContainerLogRequest, _runtime_pb2.ReopenContainerLogResponse]  # type: ignore[assignment]
     ExecSync: _aio.UnaryUnaryMultiCallable[_runtime_pb2.ExecSyncRequest, _runtime_pb2.ExecSyncResponse]  # type: ignore[assignment]
@@ -174,6 +176,13 @@ class RuntimeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _runtime_pb2.ContainerStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_runtime_pb2.ContainerStatusResponse, _abc.Awaitable[_runtime_pb2.ContainerStatusResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ContainerStats(
+        self,
+        request: _runtime_pb2.ContainerStatsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_runtime_pb2.ContainerStatsResponse, _abc.Awaitable[_runtime_pb2.ContainerStatsResponse]]: ...
 
     @_abc_1.abstractmethod
     def UpdateContainerResources(
