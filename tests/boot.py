@@ -166,11 +166,12 @@ def play(computer: Computer) -> None:
 
     def pods() -> list[str]:
         """The processes of the pods."""
-        return [line for line in computer.run("ps", "-eo", "pid=,args=") if "-ISc" in line]
+        return [line for line in computer.run("ps", "-eo", "pid=,args=") if "-ISc import asyncio" in line]
 
     def ours() -> list[str]:
         """The processes of the machine, except those of pods."""
-        return [line for line in computer.run("ps", "-eo", "args=") if "controlplane" in line or " node " in line]
+        marks = "controlplane", " node ", "qd-keeper", "-ISc import socket"  # the last one holds the DNS socket
+        return [line for line in computer.run("ps", "-eo", "args=") if any(mark in line for mark in marks)]
 
     def kill(name: str) -> None:
         record = "\n".join(computer.run("cat", f"/var/lib/quarterdeck/run/{name}.json"))
@@ -190,6 +191,7 @@ def play(computer: Computer) -> None:
     wait_until(six_are_ready, _PATIENCE_S)
     tell("installed; pods are ready")
     before = pods()
+    assert len(before) >= 6, before
     for name in ("replica", "replica", "agent", "command"):
         kill(name)
         time.sleep(3)  # the second replica must end soon after its start
