@@ -555,6 +555,14 @@ def test_stopping_waits_as_long_as_pods_may_take(words: tuple[str, ...], pods_s:
 
 
 @pytest.mark.parametrize(
+    ("words", "grace_s"),
+    [("", 0), ("--shutdown-grace-ms=60000", 60), ("--shutdown-grace-ms 1500", 1.5), ("--shutdown-grace-ms=-1", 0)],
+)
+def test_the_grace_period_of_the_replica_comes_from_its_flag(words: str, grace_s: float) -> None:
+    assert replace(FOUNDER, replica_args=tuple(words.split())).replica_grace_s == grace_s
+
+
+@pytest.mark.parametrize(
     ("replicas", "said"),
     [(1, "loss of none"), (2, "loss of none, as with 1. With one more"), (3, "loss of 1"), (4, "as with 3")],
 )

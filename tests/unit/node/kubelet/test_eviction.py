@@ -25,6 +25,7 @@ class SmallNode:
     def __init__(self, layout: Layout) -> None:
         self.machine = Machine(layout)
         self.used_mib: dict[str, int] = {}
+        self.layers_mib: dict[str, int] = {}
         self.evictions = Evictions(
             self.machine.pods,
             layout,
@@ -37,6 +38,7 @@ class SmallNode:
             transition_s=60,
             pod_grace_s_max=20,
             look=self._look,
+            runtime=self,  # type: ignore[arg-type]
         )
         self._running = asyncio.create_task(self.evictions.run())
 
@@ -62,6 +64,9 @@ class SmallNode:
             for name, mib in self.used_mib.items()
         ]
         return SimpleNamespace(containers=said)
+
+    async def layer_bytes(self, container_id: str) -> int:
+        return self.layers_mib.get(container_id, 0) * MIB
 
     def ended(self) -> dict[str, str]:
         """Messages of the evicted pods, by name."""
@@ -183,3 +188,15 @@ async def test_only_a_strict_node_evicts_for_the_limit_of_a_sidecar(node: SmallN
     node.machine.pods.is_strict = True
     await node.until(lambda: "a" in node.ended())
     assert node.ended()["a"].startswith("Container sidecar exceeded")
+
+
+async def test_only_a_strict_node_counts_the_writable_layer_of_containerd(node: SmallNode) -> None:
+    node.layers_mib["layered-0"] = 2
+    await node.run("1Mi", layered=1, witness=1)
+    (directory := node.machine.layout.container_dir("uid-witness", "witness")).mkdir(parents=True, exist_ok=True)
+    (directory / "file").write_bytes(b"x" * 2 * MIB)
+    await node.until(lambda: "witness" in node.ended())
+    assert "layered" not in node.ended()
+    node.machine.pods.is_strict = True
+    await node.until(lambda: "layered" in node.ended())
+    assert node.ended()["layered"].startswith("Container layered exceeded")

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain, repeat
+from unittest.mock import AsyncMock
 
 import pytest
 
 from controlplane.kube.objects import pod_is_ready
-from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
 from node.kubelet.probes import ProbeResult
 from node.rules.pressure import over_storage_limit, requested
 from node.rules.resize import protected_bytes
 from tests.unit.node.kubelet.pods_support import Machine
-from tests.unit.node.support import AlwaysHealthy, make_pod
+from tests.unit.node.support import AlwaysHealthy, NoSources, make_pod
 
 ALL = "RestartAllContainers"
 PROBE = {"handler": {"tcpSocket": {}}, "periodSeconds": 1, "failureThreshold": 2}
@@ -238,3 +240,38 @@ async def test_a_user_for_which_the_api_would_refuse_the_status_is_left_out(mach
     monkeypatch.setattr(machine.runtime, "start_container", start_as_user)
     await machine.assigned(make_pod("a"))
     assert machine.statuses[-1].containerStatuses[0].HasField("user") == is_reported
+
+
+async def test_containers_start_in_order_after_a_wait_for_a_volume(machine, monkeypatch):
+    """The volume appears right after the first container's attempt, so the second container would find it first."""
+    monkeypatch.setattr(NoSources, "config_map", AsyncMock(side_effect=chain([None], repeat(ConfigMap()))))
+    pod = make_pod("a")
+    pod.spec.volumes.add(name="late").volumeSource.configMap.localObjectReference.name = "late"
+    add(pod.spec.containers, "second")
+    await machine.assigned(pod)
+    assert machine.starts() == []
+    await machine.clock.run_for(10)
+    assert machine.starts() == [("main", 0), ("second", 0)]
+
+
+@pytest.mark.parametrize(("grace_s", "hooks"), [(0, []), (1, [["drain"]])])
+async def test_an_unhealthy_container_always_gets_a_signal_but_its_hook_needs_a_grace_period(
+    machine, fail_probes, grace_s, hooks
+):
+    pod = make_pod("a", restart_policy="Never", grace_s=grace_s)
+    add(pod.spec.containers, "app", livenessProbe=PROBE).lifecycle.preStop.exec.command.append("drain")
+    fail_probes()
+    await machine.assigned(pod)
+    await machine.clock.run_for(5)
+    assert (machine.runtime.stopped, machine.runtime.commands) == ([("app-0", 2)], hooks)
+
+
+async def test_a_pod_stays_initialized_if_its_sidecar_crashes_before_the_main_container_starts(machine):
+    pod = make_pod("a", image="missing")
+    add(pod.spec.initContainers, "sidecar", restartPolicy="Always")
+    await machine.assigned(pod)
+    machine.statuses.clear()
+    machine.runtime.exit_of = lambda *_: 1
+    machine.runtime.end("sidecar-0", 1)
+    await machine.clock.run_for(5)
+    assert {c.status for one in machine.statuses for c in one.conditions if c.type == "Initialized"} == {"True"}
