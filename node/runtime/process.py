@@ -168,8 +168,9 @@ class ProcessRuntime:
     async def _finish_lost(self, run: ContainerRun) -> None:
         """Record the end of a run that has no process any more, or remove the run if its program has never started."""
         record = run.record
-        # In namespaces, a program starts only after its PID is in the record. Only a reboot can undo that write.
-        if not record.pid and record.namespaces and record.boot_id == procs.boot_id():
+        if record.boot_id != procs.boot_id():  # the shutdown's SIGTERM may have made an unfinished Job exit with 0
+            await self._record_end(run, None)
+        elif not record.pid and record.namespaces:  # there, a program starts only after its PID is in the record
             run.ended.set()
             with contextlib.suppress(OSError):  # the disk is read-only, so the next agent removes the files
                 await self.remove_container(record.id)

@@ -83,6 +83,14 @@ async def test_a_lost_exit_file_never_counts_as_success(new_agent, layout, damag
     assert (await new_agent()).status(info.id).reason == "ContainerStatusUnknown"
 
 
+async def test_a_container_that_a_reboot_has_stopped_does_not_count_as_success(new_agent, monkeypatch):
+    """Regression: systemd's last SIGTERM made an unfinished Job succeed."""
+    info, keeper = await exiting_on_sigterm(first := await new_agent(), 0)
+    await end_without_agent(first, info, keeper)
+    monkeypatch.setattr("node.runtime.procs.boot_id", lambda: "next")
+    assert (await new_agent()).status(info.id).exit_code == 137
+
+
 @pytest.mark.parametrize(("signum", "code"), [(signal.SIGKILL, 137), (signal.SIGSTOP, 3)])
 async def test_containers_run_and_start_after_their_keeper_was_killed_or_stopped(new_agent, signum, code):
     info, keeper = await exiting_on_sigterm(runtime := await new_agent(), 3)
