@@ -227,7 +227,7 @@ class Evictions:
             try:
                 size = await self._layer_bytes(worker.container_id(name))
             except ContainerRuntimeError as error:
-                log.warning("event=layer-not-measured pod=%s container=%s why=%s", worker.uid, name, error)
+                log.warning("event=layer_not_measured pod=%s container=%s why=%s", worker.uid, name, error)
             else:
                 used[name], total = used[name] + size, total + size
         return used, total

@@ -425,7 +425,7 @@ class PodWorker:
         await order.acquire()
 
     async def _reset_containers(self) -> None:
-        """Stop all containers except ephemeral ones, without a grace period. The sandbox and the volumes stay."""
+        """Stop all containers except ephemeral ones, without hooks. The sandbox and the volumes stay."""
         self._beside.clear()
         async with TaskGroup() as group:
             for run in (one for one in self._alive() if one.name not in self._ephemeral):

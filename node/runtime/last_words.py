@@ -47,6 +47,7 @@ async def why_ended(
         if not said and lines:
             plan = logs.tail(logs.generations(log_path), _LAST_LINES_MAX)
             said = b"".join([chunk async for chunk in decode(_chunks(plan))])[-_LAST_LINES_BYTES_MAX:]
+            said = said.replace(b"\r\n", b"\n")  # a terminal ends lines in this way
     except OSError:  # the files of an adopted container may be missing
         return ""
     return said.decode(errors="replace")

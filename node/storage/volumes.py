@@ -204,7 +204,7 @@ class PodVolumes:
                     raise
                 log.warning("event=volume_not_updated pod=%s volume=%s why=%r", pod.metadata.name, volume.name, error)
             else:
-                _replace(directory, files, _group_of(pod))
+                _update(directory, files, pod, volume)
         elif not source.HasField("image"):  # the runtime mounts images
             kinds = "emptyDir, configMap, secret, projected, downwardAPI, hostPath, nfs and image volumes, and claims"
             raise ContainerConfigError(f"this node supports only {kinds}")
@@ -256,7 +256,7 @@ class PodVolumes:
                 with contextlib.suppress(ContainerConfigError):
                     files = await self._files(pod, volume, facts, sources, patient=False)
                     if directory.exists():  # the pod may have been removed meanwhile
-                        _replace(directory, files, _group_of(pod))
+                        _update(directory, files, pod, volume)
 
     async def _files(
         self, pod: Pod, volume: Volume, facts: LocalPodInfo, objects: PodSources, *, patient: bool
@@ -491,6 +491,20 @@ def _group_of(pod: Pod) -> int | None:
     """Return the group that can read the files in addition to their owner. None if there is none."""
     context = pod.spec.securityContext
     return context.fsGroup if context.HasField("fsGroup") and os.geteuid() == 0 else None
+
+
+def _update(directory: Path, files: Mapping[str, _File], pod: Pod, volume: Volume) -> None:
+    """Give a volume these files. A new version would empty a directory that is mounted as a subPath, and each new agent
+    gets new tokens. So in such a volume, tokens are replaced within the current version."""
+    gid, current = _group_of(pod), directory / _DATA
+    mounts = (mount for one in _containers(pod) for mount in one.volumeMounts if mount.name == volume.name)
+    if any(mount.subPath or mount.subPathExpr for mount in mounts):
+        for path in files.keys() & {one.serviceAccountToken.path for one in volume.volumeSource.projected.sources}:
+            if (current / path).is_file() and (current / path).read_bytes() != files[path].data:
+                with tempfile.TemporaryDirectory(prefix="..", dir=directory) as spare:
+                    _write(Path(spare), {path: files[path]}, gid)
+                    Path(spare, path).replace(current / path)
+    _replace(directory, files, gid)
 
 
 def _replace(directory: Path, files: Mapping[str, _File], gid: int | None) -> None:

@@ -48,6 +48,7 @@ class Run:
     def exit(self, code, message_path=""):
         if self.exit_code is None:
             self.exit_code, self.is_disturbed = code, True
+            self.send("look")
             self.send("exit", code, message_path)
 
     def release(self):

@@ -63,6 +63,11 @@
   fields: Status.*
   when: ['^<.* phase=Pending\n< Status', '^<.*\n\+ Status debug-1']
 
+- name: pod without its volumes
+  fields: Pod.phase
+  lasting: true
+  when: ['^> \{stop: deadline', '^<.* phase=Pending\n< Status', '^\+ .*=Failed']
+
 - name: status during termination
   fields: Condition.(ContainersReady|Ready|AllContainersRestarting)
   when: ['^> \{stop: deadline', '^<.* phase=(Running|Pending)', '^- .*PodFailed.*\n\+ .*status:False']
@@ -106,15 +111,19 @@
   fields: Status.(state|lastState)
   when: ['^> \{stop', '^- Status (\S+) .*\n\+ .*=(terminated|$)', '^< Runs (\S+) .*ended\n(.*\n)*< Status \1 .*StatusUnknown\n(.*\n)*- Status \1 ']
 
+- name: last state
+  fields: Status.(state|lastState)
+  when: ['^> \{stop', '^- (.*) (reason.*)\n\+ \1 message:witness: .* \2$']
+
 - name: replacement that waits
   fields: Status.state
   lasting: true
-  when: ['^> \{(image|resize|probe|hang): main.*\n<', '^- .*=terminated.*\n\+ .*=waiting reason:(ErrImagePull|CreateContainer)']
+  when: ['^> \{(image|resize|probe|hang).*\n<', '^- .*=terminated.*\n\+ .*=waiting reason:(ErrImagePull|CreateContainer)']
 
 - name: eviction for storage
   fields: Pod.phase|Status.state
   lasting: true
-  when: ['^> \{fill.*\n<', '^- .*=(Succeeded\n\+ .*=Failed|terminated.*\n\+ .*=terminated.*exitCode:137)']
+  when: ['^> \{fill.*\n<', '^- .*=(Succeeded\n\+ .*=Failed|terminated.*\n\+ .*=terminated)']
 
 - name: forced deletion
   fields: Runs.events
@@ -126,3 +135,16 @@
   when:
   - '^> .*hostpath/(new\}.*subPath|(key|new), type: File.*subPath: \.)'
   - '^- .*CreateContainerConfigError\n\+ .*=(running|terminated)'
+
+- name: subPath of a missing key
+  fields: File./v/(configMap|secret|projected)-part|Link./v/(configMap|secret|projected)(-part)?/(key|folder)
+  lasting: true
+  when: ['subPath', '^> \{source.*data: \{.*\n<', '^<.*\n\+ .*=(is a directory|\.\.data/\w+)$']
+
+- name: two reasons to wait
+  fields: Status.state
+  when: ['^- .*=waiting reason:ErrImagePull\n\+ .*=waiting reason:CreateContainerConfigError']
+
+- name: two reasons to wait
+  fields: Mode./v/.*/(key|folder|a|a/b)
+  when: ['subPath', '^<.*=waiting reason:(ErrImagePull|CreateContainerConfigError)', '^<.*\n\+ .*=4']

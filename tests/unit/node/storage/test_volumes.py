@@ -549,3 +549,13 @@ async def test_all_files_of_variables_share_one_limit(volumes: Volumes) -> None:
     volumes.pod.spec.containers[0].env.add(name="W", valueFrom={"fileKeyRef": selector})
     with pytest.raises(ContainerConfigError, match="at most"):
         await file_variable(volumes, lambda path: path.write_text(f"K='{'x' * 600_000}'"), optional=False)
+
+
+async def test_a_new_token_does_not_empty_a_directory_that_is_mounted_as_a_sub_path(volumes: Volumes) -> None:
+    volumes.pod.spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "a/token"
+    volumes.pod.spec.containers[0].volumeMounts.add(name="v", mountPath="/a", subPath="a")
+    await volumes.make()
+    mounted = (volumes.path("v") / "a").resolve()
+    (mounted / "token").write_text("the token of an earlier agent")
+    await volumes.refresh()
+    assert (mounted / "token").read_text() == "t1"
