@@ -74,7 +74,7 @@ def of_image(config: ContainerConfig, image: Image) -> tuple[ContainerConfig, Im
     completed = dataclasses.replace(
         config,
         argv=argv,
-        env={"PATH": _PATH, **given, **config.env, "HOME": config.env.get("HOME", given.get("HOME")) or user.home},
+        env={"PATH": _PATH, **given, **config.env, "HOME": config.env.get("HOME", given.get("HOME", "")) or user.home},
         working_dir=config.working_dir or get(settings, "WorkingDir", str) or "/",
         links={},
         mounts=[_placed(mount, image.root) for mount in config.mounts],

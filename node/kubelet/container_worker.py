@@ -299,8 +299,8 @@ class ContainerWorker:
 
         async def create() -> None:
             pod, container = scope.pod, self.container
-            self._check_target()
             deps.runtime.check_image(container.image)
+            self._check_target()
             await scope.make_sandbox()
             config = replace(await deps.configs.make(pod, container, scope.ip, attempt), tell=scope.tell)
             if (info := self._started_late()) is None:
@@ -310,6 +310,8 @@ class ContainerWorker:
             view.current, view.restart_count = info, attempt
             view.size, view.resize_error = ContainerSize.of(pod, container), ""
             view.ready = view.started = view.is_unhealthy = self._is_replaced = False
+
+        keeps_turn = False
 
         async def create_in_turn() -> None:
             nonlocal keeps_turn
@@ -323,7 +325,6 @@ class ContainerWorker:
                     self._turn.close()
                 raise
 
-        keeps_turn = False
         await scope.until_done(create_in_turn, [view], lambda: self.container.image)
         current = view.current
         assert current is not None
