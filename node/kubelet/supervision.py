@@ -32,6 +32,8 @@ log = logging.getLogger("quarterdeck.pods")
 
 #: The time limit of a postStart hook. Kubernetes has none, so this one is longer than any reasonable hook.
 _POST_START_S_MAX: Final = 86_400.0
+#: An end time may come from a file's time stamp, which lags behind the clock.
+_CLOCK_TICK_MS: Final = 1000
 
 
 async def supervise(
@@ -50,8 +52,12 @@ async def supervise(
         new: whether the container was just started, and not adopted. Only then does its postStart hook run.
         after_hook: is called when that hook has succeeded, or at once without a hook.
     """
-    async with _beside(scope, current, _RunProbes(scope, container, view, current).run(after_hook, new=new)):
-        return await scope.deps.runtime.wait(current.id)
+    probes = _RunProbes(scope, container, view, current)
+    async with _beside(scope, current, probes.run(after_hook, new=new)):
+        ended = await scope.deps.runtime.wait(current.id)
+    if 0 < ended.finished_at_ms < probes.killed_at_ms - _CLOCK_TICK_MS:  # the probe has failed because of the exit
+        view.is_unhealthy = False
+    return ended
 
 
 def watching_the_end(
@@ -86,6 +92,7 @@ class _RunProbes:
         self._view = view
         self._current = current
         self._target = ProbeTarget(ip=scope.ip, container=container, container_id=current.id)
+        self.killed_at_ms = 0
 
     async def run(self, after_hook: Callable[[], None], *, new: bool) -> None:
         scope, container, view = self._scope, self._container, self._view
@@ -155,7 +162,7 @@ class _RunProbes:
 
     async def _kill(self, kind: ProbeKind, probe: Probe) -> None:
         scope, container = self._scope, self._container
-        self._view.is_unhealthy = True
+        self._view.is_unhealthy, self.killed_at_ms = True, scope.deps.clock.wall_ms()
         scope.changed()
         then = "" if policy_of(scope.pod, container) == "Never" else ", will be restarted"
         scope.event("Normal", "Killing", f"Container {container.name} failed {kind.value.lower()} probe{then}")

@@ -148,3 +148,8 @@
 - name: two reasons to wait
   fields: Mode./v/.*/(key|folder|a|a/b)
   when: ['subPath', '^<.*=waiting reason:(ErrImagePull|CreateContainerConfigError)', '^<.*\n\+ .*=4']
+
+- name: optional file of a variable
+  fields: Status.state
+  lasting: true
+  when: ['path: no, key: \w+, optional: true', '^- Status main-1 .*CreateContainerConfigError\n\+ .*=(running|terminated)']

@@ -275,3 +275,20 @@ async def test_a_pod_stays_initialized_if_its_sidecar_crashes_before_the_main_co
     machine.runtime.end("sidecar-0", 1)
     await machine.clock.run_for(5)
     assert {c.status for one in machine.statuses for c in one.conditions if c.type == "Initialized"} == {"True"}
+
+
+async def test_a_probe_that_fails_after_a_success_does_not_run_the_container_again(machine, fail_probes):
+    """A busy runtime reports an exit only seconds later."""
+    pod, runtime = make_pod("a", restart_policy="OnFailure"), machine.runtime
+    pod.spec.containers[0].MergeFrom(type(pod.spec.containers[0])(livenessProbe=PROBE | {"failureThreshold": 4}))
+    await machine.assigned(pod)
+    exited_ms = machine.clock.wall_ms()
+
+    async def notice_the_exit(container_id, _grace_s):
+        runtime.end(container_id, 0)
+        runtime._infos[container_id] = replace(runtime.status(container_id), finished_at_ms=exited_ms)
+
+    runtime.stop_container = notice_the_exit
+    fail_probes()
+    await machine.clock.run_for(10)
+    assert (machine.starts(), machine.statuses[-1].phase) == ([("main", 0)], "Succeeded")
