@@ -127,6 +127,19 @@
   when: ['^> \{create: StatefulSet.*Parallel', '^= Pod a-\d app=b ']
   lasting: true
 
+- name: unavailable outdated pods
+  why: >-
+    With `maxUnavailable: 1`, a `Parallel` StatefulSet replaces its unavailable outdated pods one at a time, because
+    they may still serve, as during `minReadySeconds`. Kubernetes stops them all at once.
+  fields: Pod.terminating|StatefulSet.currentReplicas
+  when:
+    - '^> \{create: StatefulSet.*Parallel'
+    - '^= Pod .* terminating|^[=+] StatefulSet .*updatedReplicas='  # our update has begun
+    - '^> .*minReadySeconds: 1000000|\A(?![\s\S]*^\+ Pod .* ready )'  # the pods that we keep are unavailable
+    - '^- Pod .* terminating'
+    - '\A(?![\s\S]*^\+ Pod .* terminating)'
+  lasting: true
+
 - name: shared host port
   why: >-
     If two pods have bypassed the scheduler with the same host port, it stays taken until both have ended. Kubernetes

@@ -121,6 +121,21 @@ def test_a_kept_difference_hides_no_other_field():
     assert not are_compatible(["Job a"], ["Job a Suspended=True"])
 
 
+@pytest.mark.parametrize(
+    ("policy", "theirs", "ours", "is_kept"),
+    [
+        ("Parallel", "terminating", "", True),
+        ("OrderedReady", "terminating", "", False),
+        ("Parallel", "ready terminating", "ready", False),
+        ("Parallel", "", "terminating", False),
+    ],
+)
+def test_only_unavailable_pods_of_a_parallel_set_may_stop_later_than_on_kubernetes(policy, theirs, ours, is_kept):
+    wanted, found = ([f"Pod a-0 {one} version=1", "Pod a-1 terminating version=1"] for one in (theirs, ours))
+    history = [create("StatefulSet", "a", {"podManagementPolicy": policy})]
+    assert bool(Difference(history, [], wanted, found).explanations()) == is_kept
+
+
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.needs("etcd", "etcd-server")
