@@ -9,7 +9,6 @@ import asyncio
 import copy
 import json
 import re
-import shutil
 import ssl
 import time
 from collections import defaultdict
@@ -23,13 +22,15 @@ import aiohttp
 from controlplane.base import identity
 from controlplane.kube.encoding.jsonpb import time_text
 from controlplane.local.pki import Pki
-from tests.api_diff.launch import find_apiserver, own_servers
+from tests.api_diff.launch import own_servers
 from tests.api_diff.servers import MERGE_PATCH, Server
 from tests.api_diff.values import Object
 from tests.autoscaler_diff.cases import POD_SPECS, STATES, Case
 from tests.autoscaler_diff.metrics_server import APIS, ScriptedMetrics
 from tests.e2e.stock_parts import program
+from tools.bench.go_programs import KUBERNETES
 
+CONTROLLER_MANAGER: Final = KUBERNETES / "kube-controller-manager"
 _PERIOD_S: Final = 2
 _SETTLE_S: Final = 200
 _TIMEOUT_S: Final = 400
@@ -37,17 +38,7 @@ _CORE: Final = "/api/v1/namespaces/default"
 _DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
 _AUTOSCALERS: Final = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
 _CONTROLLER: Final = "--controllers=horizontal-pod-autoscaler-controller"
-#: Later releases of Kubernetes have these features by default.
-_GATES: Final = "--feature-gates=HPAConfigurableTolerance=true,HPAScaleToZero=true"
-#: Kubernetes 1.34 mixes up the parts of this message. We have the order of 1.37.
-_MIXED_UP: Final = re.compile(r"(unable to get metric \S+): (\w+) on (\w+) (\w+)/")
-_RIVALS: Final = re.compile(r"(?<=multiple HPAs: \[)[^]]*")
-
-
-def find_controller_manager() -> str | None:
-    """Return the kube-controller-manager that was installed together with the kube-apiserver."""
-    apiserver = find_apiserver()
-    return apiserver and shutil.which("kube-controller-manager", path=Path(apiserver).parent)
+_RIVALS: Final = re.compile(r"(?<=more than one HPA \(e\.g\. \[)[^]]*")
 
 
 class _Side:
@@ -170,14 +161,13 @@ def _autoscalers(name: str, case: Case) -> Iterator[Object]:
 def _message(text: str) -> str:
     """Remove the differences between equal messages. Kubernetes visits autoscalers and pods in a random order."""
     text = re.sub(r"(Pod c\d+)-\d+", r"\1", text)
-    text = _MIXED_UP.sub(r"\1 on \2 \3/\4: ", text)
     return _RIVALS.sub(lambda names: " ".join(sorted(names[0].split())), text)
 
 
 def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
-    """Replace each time with whether it has changed. Leave out generations, which autoscalers lack in 1.34, and nulls,
-    which ``tests/api_diff`` compares. Kubernetes may decide twice in one second, so a condition that it flips may get
-    the same time again; that counts as a change."""
+    """Replace each time with whether it has changed. Leave out nulls, which ``tests/api_diff`` compares. Kubernetes
+    may decide twice in one second, so a condition that it flips may get the same time again; that counts as a
+    change."""
     found: list[Object] = []
     for before, status in zip([{}, *statuses], statuses, strict=False):
         times = {one["type"]: one["lastTransitionTime"] for one in before.get("conditions", ())}
@@ -187,7 +177,8 @@ def _comparable(statuses: Sequence[Object], *, is_theirs: bool) -> list[Object]:
                 one["type"]: None for one in before.get("conditions", ()) if values.get(one["type"]) != one["status"]
             }
         made: dict[str, Any] = {name: value for name, value in status.items() if value is not None}
-        made.pop("observedGeneration", None)
+        if status["conditions"][0]["reason"] == "FailedGetScale":  # a documented difference
+            made.pop("observedGeneration", None)
         made["lastScaleTime"] = status.get("lastScaleTime") != before.get("lastScaleTime")
         made["conditions"] = [
             (c["type"], c["status"], c["reason"], c["message"], c["lastTransitionTime"] != times.get(c["type"]))
@@ -210,8 +201,8 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
         scripts = [ScriptedMetrics(cases, now_s, asks_for_each=is_theirs) for is_theirs in (True, False)]
         for metrics in scripts:
             await stack.enter_async_context(metrics.serving(tls))
-        apiserver, log = Path(str(find_apiserver())), folder / "quarterdeck.log"
-        servers = stack.enter_context(own_servers(apiserver, log, theirs_too=[_GATES], ours_too=flags))
+        apiserver, log = KUBERNETES / "kube-apiserver", folder / "quarterdeck.log"
+        servers = stack.enter_context(own_servers(apiserver, log, ours_too=flags))
         http = await stack.enter_async_context(aiohttp.ClientSession(timeout=aiohttp.ClientTimeout()))
         await stack.enter_async_context(asyncio.timeout(_TIMEOUT_S))
         sides = [_Side(servers[n], scripts[n], http, is_theirs=n == 0) for n in (0, 1)]
@@ -220,7 +211,7 @@ async def run_cases(cases: Mapping[str, Case], flags: Sequence[str], folder: Pat
             stack.callback(asyncio.create_task(side.watch()).cancel)
         stack.enter_context(
             program(
-                folder / "kube-controller-manager.log", find_controller_manager(), *flags, _GATES,
+                folder / "kube-controller-manager.log", CONTROLLER_MANAGER, *flags,
                 f"--kubeconfig={servers[0].kubeconfig}", "--leader-elect=false", "--secure-port=0",
                 "--kube-api-qps=2000", "--kube-api-burst=2000",
             )

@@ -14,13 +14,13 @@ import pytest
 
 from tests.api_diff.values import Object
 from tests.autoscaler_diff.cases import random_case, written_cases
-from tests.autoscaler_diff.run import find_controller_manager, run_cases
-from tests.conftest import not_run
+from tests.autoscaler_diff.run import CONTROLLER_MANAGER, run_cases
 
 pytestmark = [
     pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.needs("etcd", "etcd-server"),
+    pytest.mark.needs(str(CONTROLLER_MANAGER), "built by `make controller-diff`"),
 ]
 
 #: The initialization periods are such that no pod leaves its period during the test.
@@ -51,8 +51,6 @@ def differences(theirs: Object, ours: Object) -> Iterator[str]:
 
 @pytest.mark.parametrize("settings", SETTINGS)
 async def test_both_autoscalers_do_the_same(settings: str, tmp_path: Path) -> None:
-    if find_controller_manager() is None:
-        not_run("kube-controller-manager is not installed: run `make kube-apiserver`, which needs micromamba")
     first, last = map(
         int, os.environ.get("AUTOSCALER_SEEDS", "0-100" if settings == "patient" else "100-200").split("-")
     )

@@ -222,7 +222,7 @@ class PodAutoscaler(Controller):
             return without_selector("SelectorRequired", "selector is required")
         pods = self._selectors.pods_of(key)
         if len(rivals := self._selectors.controlling(pods)) > 1:
-            message = f"are controlled by multiple HPAs: [{' '.join(rivals[:_NAMED_MAX])}]"
+            message = f"are controlled by more than one HPA (e.g. [{' '.join(rivals[:_NAMED_MAX])}])"
             return without_selector("AmbiguousSelector", f"pods by selector {target.selector} {message}")
         readings = await self._metrics.of(autoscaler, target.selector, pods, timers.period_s)
         state = TargetState(target.replicas, target.status_replicas, pods, clock.wall_ms() / 1000)

@@ -242,7 +242,7 @@ async def test_two_autoscalers_of_the_same_pods_stop_also_after_an_election(site
     await site.lead()
     await site.live(0.3)
     assert (await site.replicas(), (await reasons(site))["ScalingActive"]) == (2, "AmbiguousSelector")
-    assert site.events.said[-1][2].endswith("are controlled by multiple HPAs: [default/web default/zzz]")
+    assert site.events.said[-1][2].endswith("are controlled by more than one HPA (e.g. [default/web default/zzz])")
     await site.client.delete(info_of(HorizontalPodAutoscaler).as_type, "zzz", namespace="default")
     await site.live(0.1)
     site.clock.advance(15)
