@@ -54,9 +54,9 @@ PROXY_VERBS: Final = ("create", "delete", "get", "patch", "update")
 _ANY_PREFIX_IN_UPDATES: Final = frozenset(
     {
         "certificatesigningrequests", "cronjobs", "csidrivers", "customresourcedefinitions", "daemonsets",
-        "deployments", "events", "horizontalpodautoscalers", "leases", "poddisruptionbudgets", "podtemplates",
-        "priorityclasses", "replicasets", "resourcequotas", "resourceslices", "servicecidrs", "services",
-        "statefulsets",
+        "deployments", "deviceclasses", "events", "horizontalpodautoscalers", "leases", "poddisruptionbudgets",
+        "podtemplates", "priorityclasses", "replicasets", "resourcequotas", "resourceslices", "servicecidrs",
+        "services", "statefulsets",
     }
 )  # fmt: skip
 

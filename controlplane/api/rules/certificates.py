@@ -209,7 +209,9 @@ def _key_request(der: bytes, faults: FieldErrors) -> None:
     from controlplane.api.rules.x509_checks import check_key_request
 
     try:
-        if len(der) > _REQUEST_BYTES_MAX:
+        if not der:
+            faults.invalid("spec", _OMITTED, "stubPKCS10Request must be set")
+        elif len(der) > _REQUEST_BYTES_MAX:
             faults.too_long("spec.stubPKCS10Request", _REQUEST_BYTES_MAX)
         else:
             check_key_request(der)

@@ -18,7 +18,7 @@ __all__ = ["complete_spec", "runtime_class_warnings", "validate_runtime_class"]
 
 
 def validate_runtime_class(runtime: RuntimeClass, faults: FieldErrors) -> None:
-    faults.check("handler", runtime.handler, check_name_label(runtime.handler))
+    faults.required_name("handler", runtime.handler, check_name_label)
     validate_overhead(runtime.overhead.podFixed, "overhead", faults)
     validate_labels(runtime.scheduling.nodeSelector, "scheduling.nodeSelector", faults)
     seen: set[tuple[str, ...]] = set()

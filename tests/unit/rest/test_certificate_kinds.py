@@ -73,6 +73,7 @@ async def test_an_invalid_bundle_is_refused(site, error):
 
 INVALID_REQUESTS = {
     "must be a valid PKCS#10 CSR": request(b"no request"),
+    "stubPKCS10Request must be set": request(b""),
     "invalid signature": request(bytes(byte ^ (at == 0) for at, byte in enumerate(key_request()[::-1]))[::-1]),
     "must use curve P256": request(key_request(ec.derive_private_key(1, ec.SECP256K1()))),
     "spec.podUID: Invalid": request(podUID=""),

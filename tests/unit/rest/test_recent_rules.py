@@ -106,3 +106,35 @@ async def test_the_status_of_a_csi_node_is_served_but_stays_empty(site):
     _, made = await site.ask("POST", nodes, {"metadata": {"name": "n"}, "spec": {"drivers": []}})
     code, written = await site.ask("PUT", f"{nodes}/n/status", {**made, "status": {"storageHealth": [{"name": "d"}]}})
     assert (code, written["status"]) == (200, {})
+
+
+@pytest.mark.parametrize(
+    ("valid", "fields"),
+    [
+        ({"min": "250m", "step": "250m"}, set()),
+        ({"min": "0", "step": "2"}, {"step"}),
+        ({"min": "-1", "step": "1"}, {"min"}),
+        ({"min": "1", "max": "-2", "step": "2"}, {"default", "max"}),
+    ],
+)
+async def test_the_steps_of_a_shared_capacity_need_bounds_that_are_not_negative(site, valid, fields):
+    capacity = {"lanes": {"value": "8", "requestPolicy": {"default": "1", "validRange": valid}}}
+    spec = {"driver": "example.com", "pool": {"name": "a", "resourceSliceCount": 1}, "allNodes": True}
+    spec["devices"] = [{"name": "a", "allowMultipleAllocations": True, "capacity": capacity}]
+    body = {"metadata": {"name": "a"}, "spec": spec}
+    code, answer = await site.ask("POST", "/apis/resource.k8s.io/v1/resourceslices", body)
+    causes = [] if code == 201 else answer["details"]["causes"]
+    assert {cause["field"].rpartition(".")[2] for cause in causes} == fields
+
+
+async def test_an_update_of_a_device_class_accepts_any_path_segment_as_name_prefix(site):
+    classes = "/apis/resource.k8s.io/v1/deviceclasses"
+    await site.ask("POST", classes, {"metadata": {"name": "a"}, "spec": {}})
+    for prefix, code in (("GPU", 200), ("a/b", 422)):
+        assert (await site.ask("PATCH", f"{classes}/a", {"metadata": {"generateName": prefix}}, MERGE))[0] == code
+
+
+async def test_an_empty_first_address_of_a_pod_is_also_an_error_of_the_list(site):
+    await site.ask("POST", PODS, {"metadata": {"name": "p"}, "spec": POD_SPEC})
+    _, refused = await site.ask("PATCH", f"{PODS}/p/status", {"status": {"podIPs": [{}]}}, MERGE)
+    assert [cause["field"] for cause in refused["details"]["causes"]] == ["status.podIPs[0]", "status.podIPs"]

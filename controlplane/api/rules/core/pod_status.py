@@ -82,6 +82,8 @@ def validate_pod_status(pod: Pod, faults: FieldErrors) -> None:
             faults.at_least(f"status.conditions[{index}].observedGeneration", condition.observedGeneration, 0)
     faults.at_least("status.observedGeneration", status.observedGeneration, 0)
     _validate_addresses(status.podIPs, "status.podIPs", faults)
+    if status.podIPs and not status.podIPs[0].ip:
+        faults.invalid("status.podIPs", "", "the first address must be set, because it is also `podIP`")
     _validate_addresses(status.hostIPs, "status.hostIPs", faults)
     if status.hostIPs and status.hostIPs[0].ip != status.hostIP:
         faults.invalid("status.hostIPs[0].ip", status.hostIPs[0].ip, "must be equal to `hostIP`")

@@ -218,9 +218,13 @@ def _valid_range(policy: CapacityRequestPolicy, capacity: int, path: str, faults
         faults.invalid(f"{path}.max", valid.max.string, "must be between min and the capacity value")
     if not valid.HasField("step"):
         return
+    amounts = [("default", policy.default), *((field.name, value) for field, value in valid.ListFields())]
+    outside = [(name, value) for name, value in amounts if step > 0 and not 0 <= _amount(value) // 10**9 < 2**63]
+    for name, value in outside:
+        faults.invalid(f"{path}.{name}", value.string, "must be between 0 and 2^63 - 1")
     if step <= 0 or low + step > capacity:
         faults.invalid(f"{path}.step", valid.step.string, "must be positive, and one step must fit into the capacity")
-    elif (default - low) % step or (high - low) % step:
+    elif not outside and ((default - low) % step or (high - low) % step):
         faults.invalid(f"{path}.step", valid.step.string, "the default and max must be min plus a multiple of the step")
 
 

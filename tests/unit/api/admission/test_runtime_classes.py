@@ -104,7 +104,7 @@ async def test_a_pod_without_a_class_may_not_state_an_overhead(cluster: Cluster)
     [
         ({"handler": "Run C"}, 'handler: Invalid value: "Run C"'),
         ({"handler": "a.b"}, 'handler: Invalid value: "a.b"'),
-        ({"handler": ""}, "handler: "),
+        ({"handler": ""}, "handler: Required value"),
         ({"overhead": {"podFixed": {"memory": "-1"}}}, r"overhead.limits\[memory\]: Invalid value"),
         ({"scheduling": {"nodeSelector": {"a b": "c"}}}, "scheduling.nodeSelector"),
         ({"scheduling": {"tolerations": [{"operator": "Often"}]}}, r"scheduling.tolerations\[0\].operator"),
