@@ -86,3 +86,9 @@
   case: spec through the status
   name: owner missing
   path: ^status\.storedVersions$
+- gap: A number of 2^63 or more in an integer field of a custom object is refused for its type alone.
+  kind: ^(Gizmo|Lamp|Widget)$
+  case: 'too large: \S+ = 9223372036854775808$'
+  name: ^other type$
+  kubernetes: ^FieldValueInvalid, FieldValueTypeInvalid$
+  quarterdeck: ^FieldValueTypeInvalid$

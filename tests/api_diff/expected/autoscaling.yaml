@@ -22,3 +22,12 @@
   case: 'wrong case: metadata\.annotations\.autoscaling\.alpha\.kubernetes\.io/metrics = .*1gi'
   name: ^too strict$
   path: ^spec\.metrics\[\]\.
+- deliberate: >-
+    An update of a version v1 autoscaler keeps its generation if the annotation with its behavior only lacks defaults.
+    Kubernetes compares the specs before it fills these in.
+  reason: The stored spec has not changed.
+  kind: Autoscaler
+  case: '^annotated: (other key: metadata\.annotations =|removed: spec\.maxReplicas =)'
+  name: ^generation$
+  kubernetes: ^2$
+  quarterdeck: ^1$

@@ -47,3 +47,10 @@
   name: other details of 409
   path: ^group$
   quarterdeck: ^"events\.k8s\.io"
+- gap: >-
+    An update of a bound claim to `requests: {}` is also refused as a change of the immutable spec. Kubernetes adds
+    that cause only if `requests` is absent.
+  kind: ^PersistentVolumeClaim$
+  case: 'spec\.resources\.requests( = \{\}|\.storage = absent)$'
+  name: ^cause extra$
+  path: ^spec$

@@ -39,6 +39,16 @@
   mode: apply$
   name: ^owner extra$
   quarterdeck: ""
-- gap: In a list that is dropped because its feature gate is off, nobody owns the missing name of an item.
+- <<: *signal  # so the template has changed
+  kind: ^DaemonSet$
+  case: 'stopSignal"?( =|:) "SIG|from stop-signal'
+  name: ^(other value|warning extra)$
+  path: ^metadata\.annotations\.deprecated\.daemonset\.template\.generation$|^spec\.template\.metadata\.annotations\[\]$
+  quarterdeck: '^"\d+"$|has no effect any more'
+- &dropped-item
+  gap: In a list that is dropped because its feature gate is off, nobody owns the missing name or quantity of an item.
   name: ^owner (missing|extra)$
-  path: (scheduling\.resourceClaims|volumeHealth|nodeAllocatableResourceClaimStatuses(\[\]\.\w+)?)\[\](\.\.|\.name|\.resourceClaimName)?$
+  path: (scheduling\.resourceClaims|volumeHealth|storageHealth|nodeAllocatableResourceClaimStatuses(\[\]\.\w+)?)\[\](\.\.|\.name|\.resourceClaimName)?$
+- <<: *dropped-item
+  name: ^owner missing$
+  path: ^status\.nodeAllocatableResourceClaimStatuses\[\]\.mapping\[\]\.quantity$

@@ -47,3 +47,30 @@
   kind: ^(Gizmo|Lamp|Widget)$
   case: 'metadata\.managedFields\[0\]\.apiVersion = '
   name: ^owners recorded$
+- deliberate: >-
+    An update that gives a ServiceAccount a nameless entry in `secrets` is recorded in its `managedFields`. Kubernetes
+    leaves them as they were.
+  reason: Kubernetes keeps the owner of an entry that is gone.
+  kind: ^ServiceAccount$
+  case: 'secrets\[\d\]( = null|\.name = (""|absent))$'
+  name: ^owner (missing|extra)$
+  path: ^secrets\[\]$
+- gap: >-
+    A client that writes `allocatable: {}` into a node's status owns the amounts that default to the capacity. In
+    Kubernetes, it does so only if it leaves the field out.
+  kind: ^Node$
+  case: 'status\.allocatable = \{\}$'
+  name: ^owner extra$
+  path: ^status\.allocatable\.
+- gap: After a patch that removes all annotations of a DaemonSet, nobody owns the one with the template's generation.
+  kind: ^DaemonSet$
+  mode: patch$
+  case: ': metadata\.annotations = (null|absent)$'
+  name: ^owner missing$
+  path: ^metadata\.annotations\.(\.|deprecated\.daemonset\.template\.generation)$
+- gap: >-
+    An apply that has both a conflict and a wrong type for a time or for opaque parameters is refused for the type.
+    Kubernetes reports the conflict first.
+  mode: ^apply$
+  name: ^400 instead of 409$
+  quarterdeck: '(Time(stamp)?: expected string|\.opaque\.parameters: expected object), got '

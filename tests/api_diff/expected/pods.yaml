@@ -2,11 +2,11 @@
   reason: Such an amount is a whole number, so Kubernetes' complaint is false.
   name: warning missing|cause missing|too lax
   kubernetes: '"9Pi"(: must be an integer| is invalid, must be an integer)'
-- deliberate: A pod whose `runtimeClassName` has a slash gets 403, as for any missing class. Kubernetes answers 500.
+- deliberate: A pod whose `runtimeClassName` is empty or has a slash gets 403, as for any missing class. Kubernetes answers 500.
   reason: The mistake is the client's, and the server has not failed.
   kind: ^Pod$
   name: ^403 instead of 500$
-  kubernetes: invalid resource name
+  kubernetes: invalid resource name|resource name may not be empty
   quarterdeck: RuntimeClass .* not found
 - gap: >-
     A pod keeps the statuses of its claims, and their owner, if a write leaves them out or empties their list. Kubernetes

@@ -46,3 +46,8 @@
   name: ^400 instead of 500$
   kubernetes: '^500 : failed to convert to unversioned .* strconv\.ParseInt: parsing'
   quarterdeck: deprecated\.daemonset\.template\.generation must be an integer$
+- deliberate: An apply of a FlowSchema's condition without a type gets status 422, not 500.
+  reason: Clients repeat a request after status 500, but this request can never succeed.
+  kind: ^FlowSchema$
+  name: ^422 instead of 500$
+  kubernetes: '^500 : failed to create typed patch object .* omits all key fields \["type"\]'
