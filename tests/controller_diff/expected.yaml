@@ -26,8 +26,10 @@
   when: ['^. StatefulSet .*foregroundDeletion']
 
 - name: scheduler error
-  why: A pod whose claim is reserved for an unsuitable volume is `Unschedulable`. Kubernetes tries to bind it.
-  fields: Pod.waits
+  why: >-
+    A pod whose claim is reserved for an unsuitable volume is `Unschedulable`. Kubernetes nominates a node, and tries
+    to bind the claim.
+  fields: Pod.(waits|nominated)
   when: ['^- Pod user (?!.*Unschedulable)', '^= PersistentVolume .*claim=a .*Available']
 
 - name: unsuitable volume
