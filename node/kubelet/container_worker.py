@@ -259,8 +259,9 @@ class ContainerWorker:
             scope.changed()
             left_s = pause_s - max(0, scope.deps.clock.wall_ms() - ended.finished_at_ms) // 1000
             await run_until_first(scope.deps.clock.sleep(max(0, left_s)), self._until_outdated(ended))
-            view.waiting_reason = view.waiting_message = ""
         await scope.confirmed.wait()  # the pod may have been deleted while no agent ran
+        if pause_s > 0:
+            view.waiting_reason = view.waiting_message = ""
         view.last, view.current = ended, ended
 
     async def _one_run(self, order: asyncio.Lock | None = None, *, may_be_replaced: bool = False) -> ContainerInfo:

@@ -32,7 +32,7 @@ log = logging.getLogger("quarterdeck.pods")
 
 #: The time limit of a postStart hook. Kubernetes has none, so this one is longer than any reasonable hook.
 _POST_START_S_MAX: Final = 86_400.0
-#: An end time may come from a file's time stamp, which lags behind the clock.
+#: An end time may come from a file's time stamp, which has only whole seconds on some file systems.
 _CLOCK_TICK_MS: Final = 1000
 
 

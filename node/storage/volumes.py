@@ -494,8 +494,8 @@ def _group_of(pod: Pod) -> int | None:
 
 
 def _update(directory: Path, files: Mapping[str, _File], pod: Pod, volume: Volume) -> None:
-    """Give a volume these files. A new version would empty a directory that is mounted as a subPath, and each new agent
-    gets new tokens. So in such a volume, tokens are replaced within the current version."""
+    """Write the files of a volume. If a container mounts a subPath, replace tokens in place: each new agent renews
+    them, and a new version would empty the mounted directory."""
     gid, current = _group_of(pod), directory / _DATA
     mounts = (mount for one in _containers(pod) for mount in one.volumeMounts if mount.name == volume.name)
     if any(mount.subPath or mount.subPathExpr for mount in mounts):

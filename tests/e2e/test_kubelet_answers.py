@@ -16,9 +16,8 @@ from tests.kubelet_diff.recorded import FOLDER
 @pytest.mark.needs("docker-registry", "docker-registry")
 @pytest.mark.needs("go", "golang")
 @pytest.mark.needs("skopeo", "skopeo")
-def test_agents_agree_with_the_recorded_answers_of_a_kubelet():
+def test_agents_agree_with_the_recorded_answers_of_a_kubelet(capfd):
     files = sorted(FOLDER.glob("*.json"))
     command = [sys.executable, "-m", "tests.kubelet_diff", *files]
-    done = subprocess.run(command, cwd=FOLDER.parents[2], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f" {len(files)} histories: " in done.stdout
+    subprocess.run(command, cwd=FOLDER.parents[2], check=True)
+    assert f" {len(files)} histories: " in capfd.readouterr().out

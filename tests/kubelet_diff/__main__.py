@@ -124,6 +124,7 @@ async def _compare(cluster, options, reports):
     async with stage_on(cluster, options.runtimes) as stage:
         judge, restarts = _Judge(stage, options, reports), Restarts(cluster.machines, stage, str(options.cases[0]))
         if options.faults == "upgrade":
+            stage.checks_exit_codes = False  # the containers of 0.7.0 have no keeper
             for start in range(0, len(options.cases), options.jobs):
                 if start:
                     await restarts.switch_to(options.release)

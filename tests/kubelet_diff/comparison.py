@@ -21,7 +21,17 @@ from tests.upstream.kubelets import KUBELET
 
 _POLL_S, _QUIET_S, _PATIENCE_S, _STEP_S_MAX = 1.0, 3.0, 30.0, 300.0
 #: The nodes agree before any of them has reacted, too. So these steps last until one must have done so.
-_REACTION_S = {"start": 6, "end": 6, "image": 8, "probe": 9, "hang": 16, "source": 14, "label": 5, "fill": 30}
+_REACTION_S = {
+    "start": 6,
+    "end": 6,
+    "image": 8,
+    "probe": 9,
+    "hang": 16,
+    "source": 14,
+    "label": 5,
+    "fill": 30,
+    "stop": 9,
+}
 
 
 class NodeDifference(Difference):
@@ -96,7 +106,7 @@ def _reaction_s(steps):
     verb = next(iter(steps[-1]))
     has_short_grace = spec_of(steps).get("terminationGracePeriodSeconds") == SHORT_GRACE_S
     may_need_grace = has_short_grace and (verb == "stop" or any("hang" in step for step in steps))
-    return _REACTION_S.get(verb, 0) + may_need_grace * (SHORT_GRACE_S + 2)
+    return _REACTION_S.get(verb, 0) + may_need_grace * SHORT_GRACE_S
 
 
 def _quiet_s(states):

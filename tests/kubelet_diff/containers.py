@@ -29,6 +29,8 @@ class Run:
         self.writer, self.sees, self.born = writer, seen_facts(hello["sees"]), hello["born"]
         self.events = []
         self.exit_code = None
+        #: The exit code that the status must show, because nothing else could end the run.
+        self.certain_code = None
         self.is_alive = True
         self.is_hung = False
         #: Whether the history has given the node a reason to end this run, or to call it unready.
@@ -141,7 +143,9 @@ class Containers:
         self._check_cause(name, run, "got a stop signal")
         if (acts == "lasts" and self._may_last()) or (run.is_hung and self._grace_s == SHORT_GRACE_S):
             run.held[:] = [run.writer]
-        elif name == "main-1" and self.running("debug-1"):  # its end would race with the signal of a guest
+        elif name == "main-1" and self.running(
+            "debug-1"
+        ):  # its end would race with the signal of the ephemeral container
             asyncio.get_running_loop().call_later(0.8, run.exit, int(acts == "fails"))
         else:
             run.exit(int(acts == "fails"))
@@ -165,6 +169,12 @@ class Containers:
     def check_status(self, old, new):
         """Check a change of a container's status."""
         runs = self.runs.get(name := new["name"], ())
+        for state, number in (("state", new["restartCount"]), ("lastState", new["restartCount"] - 1)):
+            ended = new.get(state, {}).get("terminated")
+            is_known = ended and "waiting" not in new["state"] and (state == "state" or "running" in new["state"])
+            if is_known and 0 <= number < len(runs) and runs[number].certain_code not in (None, ended["exitCode"]):
+                self.violations.append(f"{name} ended with {runs[number].certain_code}, not with {ended['exitCode']}")
+                runs[number].certain_code = None
         if new["restartCount"] != old["restartCount"] or new["restartCount"] >= len(runs):
             return
         if "running" in new["state"] and old["ready"] and not new["ready"]:

@@ -41,23 +41,27 @@
 
 - name: pod-level resources
   fields: Pod.resources
-  when: ['^- .*\Z|^- .*(limits: \{cpu: 1,).*( memory: 200Mi).*\n\+ .*\1\2']
+  when: ['\A(?![\s\S]*^> \{pod: \{resources)[\s\S]*^- .*\Z|^- .*(limits: \{cpu: 1,).*( memory: 200Mi).*\n\+ .*\1\2']
 
 - name: pod-level resources
   fields: Status.resources
-  when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*\n\+ (?!.*\1\b)']
+  when: ['^> \{pod: \{resources', '^- .*limits: \{[^}]*(cpu: 1|memory: 200Mi).*\n\+ (?!.*\1\b).*=\{limits']
 
 - name: pod-level resources
   fields: File./v/.*/amount
-  when: ['^> \{pod: \{resources', 'resource: limits', '^- .*\n\+ .*=(1|1000|200|209715200)$']
+  when: ['^> \{pod: \{resources', 'resource: limits', '^- .*=(\$NODE_MEMORY\S*\n\+ .*=(200|209715200)|(?!500$)\d+\n\+ .*=(1|1000))$']
 
 - name: pod without its volumes
   fields: Pod.podIPs?|Endpoint.*|Condition.PodReadyToStartContainers
-  when: ['^<.* phase=(Pending|Failed)\n< Status', '^<.*\n\+|^- .*status:False\n\+ .*status:True']
+  when: ['^<.* phase=(Pending|Failed)\n< Status', '\A(?![\s\S]*^< Status .*(ErrImagePull|ConfigError))', '^<.*\n\+|^- .*status:False\n\+ .*status:True']
 
 - name: pod without its volumes
-  fields: &edited Generation.*|Pod.(observedGeneration|allocatedResources)|Status.(image|resources|allocatedResources)
-  when: ['^<.* phase=Pending\n< Status', '^- .*\n\+', '^> \{(image|resize|debug)']
+  fields: &edited Pod.allocatedResources|Status.(image|resources|allocatedResources)
+  when: ['^<.* phase=Pending\n< Status', '^- .*\n\+', '^> \{(image|resize)']
+
+- name: pod without its volumes
+  fields: &generations Generation.*|Pod.observedGeneration
+  when: ['^<.* phase=Pending\n< Status', &newer '^- .*=(1\n\+ .*=[2-9]|2\n\+ .*=[3-9]|3\n\+ .*=[4-9]|4\n\+ .*=[5-9])$']
 
 - name: pod without its volumes
   fields: Status.*
@@ -73,11 +77,15 @@
   when: ['^> \{stop: deadline', '^<.* phase=(Running|Pending)', '^- .*PodFailed.*\n\+ .*status:False']
 
 - name: status during termination
-  fields: Status.(state|ready|started)|Condition.(ContainersReady|Ready)|Endpoint.conditions
+  fields: Status.(state|ready|started)
+  when: ['^> \{stop', '^< Runs (\S+) events=.*ended\n(.*\n)*< Status \1 state=running.*\n(.*\n)*\+ Status \1 .*=(terminated|false)']
+
+- name: status during termination
+  fields: Condition.(ContainersReady|Ready)|Endpoint.conditions
   when:
   - '^> \{stop'
-  - '^< Runs (\S+) events=.*ended\n(.*\n)*< Status \1 state=running'
-  - '^\+ .*(=terminated|=false|status:False|serving:false)'
+  - '^< Runs ((?:main|sidecar)-\d) events=.*ended\n(.*\n)*< Status \1 state=running'
+  - '^\+ .*(status:False|serving:false)'
 
 - name: status during termination
   fields: Status.(ready|started)
@@ -89,7 +97,11 @@
 
 - name: status of a finished pod
   fields: *edited
-  when: ['^<.* phase=(Succeeded|Failed)', '^- .*\n\+', '^> \{(image|resize|debug|stop)']
+  when: ['^<.* phase=(Succeeded|Failed)', '^- .*\n\+', '^> \{(image|resize)']
+
+- name: status of a finished pod
+  fields: *generations
+  when: ['^<.* phase=(Succeeded|Failed)', *newer]
 
 - name: status of a finished pod
   fields: Status.*
@@ -123,11 +135,11 @@
 - name: eviction for storage
   fields: Pod.phase|Status.state
   lasting: true
-  when: ['^> \{fill.*\n<', '^- .*=(Succeeded\n\+ .*=Failed|terminated.*\n\+ .*=terminated)']
+  when: ['^> \{fill.*\n<', '^- .*=(Succeeded\n\+ .*=Failed|terminated.*StatusUnknown.*\n\+ .*=terminated)']
 
 - name: forced deletion
   fields: Runs.events
-  when: ['^> \{stop: force', '^- .*runs\n\+ .*ended$']
+  when: ['^> \{stop: force', '^- .*=(.*)runs\n\+ .*=\1(SIG\w+ )?ended$']
 
 - name: subPath of a hostPath
   fields: Status.state

@@ -20,7 +20,8 @@ New seeds may still show an unknown difference. Two cores play about 20 historie
 
 `FAULTS=restarts` kills and stops the agents meanwhile, and `FAULTS=upgrade` upgrades them from the last release. In no
 play may a container then be stopped or turn unready without a cause, an init container run again, or a request to a
-Service fail. In an upgrade only these rules judge, because a pod keeps what the earlier release has given it.
+Service fail. In an upgrade only these rules judge, because a pod keeps what the earlier release has given it. Otherwise
+exit codes must also be right in every play.
 
 No history varies these fields, except that steps set `activeDeadlineSeconds` and `ephemeralContainers`:"""
 

@@ -32,11 +32,15 @@ class Stage:
         self._http, self.folder = http, folder
         self._players, self._numbers = {}, itertools.count()
         self._aliases = {}
+        self.checks_exit_codes = True
 
     async def send(self, method, path, body=None):
         form = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
         data = None if body is None else json.dumps(body)
-        async with self._http.request(method, path, data=data, headers={"Content-Type": form}) as answer:
+        async with (
+            asyncio.timeout(_END_S),
+            self._http.request(method, path, data=data, headers={"Content-Type": form}) as answer,
+        ):
             return await answer.json()
 
     @asynccontextmanager
@@ -214,6 +218,8 @@ class Player:
         has = parts_of(self._history, name, "has")
         match step:
             case {"end": _, "code": code}:
+                if self._stage.checks_exit_codes and not (run.is_disturbed or self.containers.may_stop):
+                    run.certain_code = code
                 run.exit(code, has.get("terminationMessagePath", "/dev/termination-log") * step.get("speaks", False))
             case {"probe": _, "purpose": purpose, "passes": passes}:
                 run.is_disturbed |= not passes and purpose != "startup"

@@ -38,6 +38,7 @@ var ports = []string{"startup", "readiness", "liveness", "http"}
 var (
 	comparedMount = regexp.MustCompile(`^/($|v/|etc/|var/run/|dev/(shm|termination-log))`)
 	comparedRight = regexp.MustCompile(`(?m)^(Umask|Uid|Gid|Groups|CapEff|CapBnd|NoNewPrivs|Seccomp):(.*)`)
+	mayBeInMemory = regexp.MustCompile(`^/(dev/shm|var/run/|v/(emptyDir|secret|projected|downwardAPI))`)
 	isHung        atomic.Bool
 )
 
@@ -217,10 +218,10 @@ func look() map[string]string {
 		name, value, _ := strings.Cut(variable, "=")
 		facts["Variable "+name] = value
 	}
-	for line := range strings.Lines(read("/proc/self/mounts")) {
+	for _, line := range strings.Split(strings.TrimSpace(read("/proc/self/mounts")), "\n") {
 		if words := strings.Fields(line); comparedMount.MatchString(words[1]) {
 			facts["Mount "+words[1]] = words[3][:2]
-			if words[2] == "tmpfs" {
+			if words[2] == "tmpfs" && mayBeInMemory.MatchString(words[1]) {
 				facts["Mount "+words[1]] += " in memory"
 			}
 		}

@@ -33,6 +33,23 @@ def test_a_wrong_value_of_any_fact_is_a_difference(file):
 
 
 @pytest.mark.parametrize(
+    ("name", "step", "key", "right", "wrong"),
+    [
+        ("terminating-pod-with-a-sidecar", 1, "Endpoint pod conditions", "serving:true", "serving:false"),
+        ("terminating-pod-with-a-sidecar", 1, "Runs sidecar-1 events", "preStop ", ""),
+        ("storage-limit-of-a-sidecar", 1, "Runs sidecar-1 events", "SIGTERM ended", "runs"),
+        ("status-of-a-successful-pod", 3, "Status main-1 state", "exitCode:0", "exitCode:137"),
+        ("status-of-a-successful-pod", 3, "Pod pod observedGeneration", "2", "1"),
+    ],
+)
+def test_no_kept_difference_hides_a_fault_of_a_later_step(name, step, key, right, wrong):
+    history, answers = recorded.load(recorded.FOLDER / f"{name}.json")
+    steps, wanted, outcome = history[: history.index(START) + step + 1], answers[step], Outcome(history)
+    Comparison("process").conclude(steps, wanted, wanted | {key: wanted[key].replace(right, wrong)}, outcome)
+    assert outcome.differences
+
+
+@pytest.mark.parametrize(
     ("name", "says", "violation"),
     [
         ("main-1", b"", "main-1 was killed without a cause"),
@@ -48,3 +65,12 @@ async def test_a_needless_restart_breaks_a_rule(name, says, violation):
         reader.feed_eof()
         await containers.serve({"container": name, "sees": {}, "born": 0}, reader, Mock())
     assert set(containers.violations) == {violation}
+
+
+@pytest.mark.parametrize(("reported", "violations"), [(0, []), (137, ["main-1 ended with 0, not with 137"])])
+def test_a_lost_exit_code_breaks_a_rule(reported, violations):
+    containers = Containers([START])
+    containers.runs["main-1"].append(Mock(certain_code=0))
+    status = {"name": "main-1", "restartCount": 0, "state": {"terminated": {"exitCode": reported}}}
+    containers.check_status(status, status)
+    assert containers.violations == violations
