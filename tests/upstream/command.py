@@ -44,6 +44,7 @@ def run_command(
     try:
         if arguments.inside:
             os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
+            os.environ.pop("QD_REGISTRIES", None)  # the machines have their own file
             return run_inside(arguments)
         prepare(arguments)
         for package in ("controlplane", "node"):  # the machines cannot write here, so each start would compile again
