@@ -36,7 +36,7 @@ _LOCK_TRIES_MAX, _LOCK_RETRY_S = 3_000, 0.01
 
 
 class ContainerExit(NamedTuple):
-    """How and when the first process of a run has ended. ``at_ms`` is 0 if the time is unknown."""
+    """The exit code and end time of a run's first process. ``at_ms`` is 0 if the time is unknown."""
 
     code: int
     signal: int

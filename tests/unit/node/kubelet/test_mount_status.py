@@ -10,7 +10,7 @@ from node.kubelet.pod_status import ContainerView, PodState, build_status
 from node.runtime.base import ContainerInfo, ContainerState
 
 
-def test_all_mounts_are_listed_and_those_that_are_read_only_say_whether_they_are_recursive():
+def test_a_container_status_lists_all_mounts_with_their_recursive_mode():
     writable = {"name": "v", "mountPath": "/a"}
     plain = {"name": "v", "mountPath": "/b", "readOnly": True}
     recursive = {**plain, "mountPath": "/c", "recursiveReadOnly": "IfPossible"}
