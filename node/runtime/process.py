@@ -671,9 +671,6 @@ class ProcessRuntime:
         run.out_of_memory |= end.oom_kills > 0
         lines = record.falls_back_to_logs and exit_code != 0
         message = await why_ended(self._last_words(record), Path(record.log_path), lines=lines)
-        if signum and not message:
-            name = next((one.name for one in signal.Signals if one == signum), f"signal {signum}")
-            message = f"killed by {name}"
         self._set_ended(run, exit_code, signum, "Completed" if exit_code == 0 else "Error", message, end.at_ms)
 
     async def _helper_ended(self, pid: int, *, ours: bool) -> None:
@@ -702,10 +699,14 @@ class ProcessRuntime:
     ) -> None:
         group, now_ms = run.record.memory_group, self._clock.wall_ms()
         if (group and control_groups.was_out_of_memory(Path(group))) or run.out_of_memory:
-            reason = "OOMKilled"
-            message = "its node ran out of memory; give it a memory request and a limit"
+            why = "its node ran out of memory; give it a memory request and a limit"
             if run.record.memory_bytes_max:
-                message = f"it used more memory than its limit of {run.record.memory_bytes_max} bytes"
+                why = f"it used more memory than its limit of {run.record.memory_bytes_max} bytes"
+            is_from_container = message and reason in ("Completed", "Error")
+            reason, message = "OOMKilled", message if is_from_container else why
+        elif signum and not message:
+            name = next((one.name for one in signal.Signals if one == signum), f"signal {signum}")
+            message = f"killed by {name}"
         if run.record.cpu_group:
             control_groups.leave(Path(run.record.cpu_group))
         run.record = dataclasses.replace(
