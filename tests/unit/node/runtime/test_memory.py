@@ -13,7 +13,7 @@ import pytest
 
 from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.rand import SystemRand
-from controlplane.pb.k8s.core_v1_pb2 import ResourceRequirements
+from controlplane.pb.k8s.core_v1_pb2 import Container, ResourceRequirements
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.layout import Layout
 from node.rules.resize import ContainerSize
@@ -26,10 +26,10 @@ from tests.unit.node.support import eventually, python
 LIMIT = 64 * 2**20
 
 
-async def run(runtime: ProcessRuntime, code: str, *, stdin: bool = False) -> ContainerInfo:
+async def run(runtime: ProcessRuntime, code: str, **options) -> ContainerInfo:
     await runtime.run_pod_sandbox(SandboxConfig("uid-a", "default", "a", "a", "127.130.1.2"))
     env = {"PATH": os.environ["PATH"]}
-    config = ContainerConfig("main", 0, "host", python(code), env, memory_bytes_max=LIMIT, stdin=stdin)
+    config = ContainerConfig("main", 0, "host", python(code), env, memory_bytes_max=LIMIT, **options)
     return await runtime.start_container(await runtime.create_container("uid-a", config))
 
 
@@ -46,6 +46,13 @@ async def test_a_program_that_uses_more_than_its_limit_is_killed_for_it(process_
     ended = await process_runtime.wait(info.id)
     assert (ended.exit_code, ended.signal, ended.reason) == (137, 9, "OOMKilled")
     assert str(LIMIT) in ended.message
+
+
+async def test_an_oom_kill_keeps_the_termination_message_from_the_log(process_runtime: ProcessRuntime) -> None:
+    code = "import time\nprint('loading', flush=True)\nhoard = b'x' * (100 * 2**20)\ntime.sleep(60)"
+    info = await run(process_runtime, code, container=Container(terminationMessagePolicy="FallbackToLogsOnError"))
+    ended = await process_runtime.wait(info.id)
+    assert (ended.reason, ended.message) == ("OOMKilled", "loading\n")
 
 
 async def test_a_running_program_gets_another_limit_but_none_below_its_usage(process_runtime: ProcessRuntime) -> None:
