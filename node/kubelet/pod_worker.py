@@ -570,9 +570,10 @@ class PodWorker:
             self._changed()
 
     def _show_ended(self, worker: ContainerWorker) -> None:
-        """Update the state of a container that has ended for good."""
+        """Update the state of a container that has ended for good. If it never started, a kept pod still says why."""
         view = worker.view
-        view.waiting_reason = view.waiting_message = ""
+        if view.current is not None or not view.waiting_message or self.pod.metadata.HasField("deletionTimestamp"):
+            view.waiting_reason = view.waiting_message = ""
         view.ready = view.started = False
         if view.current is not None:
             view.current = self._deps.runtime.status(view.current.id)

@@ -31,6 +31,12 @@
   fields: (Mode|File)./v/(persistentVolumeClaim|ephemeral)(-part|.*/a/b)/written
   when: ['subPath: a/b', '^<.*\n\+']
 
+- name: subPath in a claim
+  fields: Status.state
+  lasting: true
+  when:
+  - '^> .*claimName: \$H, readOnly: true.*container: (\S+),.*subPath: a/b.*\n(.*\n)*- Status \1 .*CreateContainerConfigError\n\+ .*=(running|terminated)'
+
 - name: more status fields
   fields: Status.(user|(state|lastState).signal)
   when: ['^<.*\n\+']
@@ -79,6 +85,10 @@
 - name: status during termination
   fields: Status.(state|ready|started)
   when: ['^> \{stop', '^< Runs (\S+) events=.*ended\n(.*\n)*< Status \1 state=running.*\n(.*\n)*\+ Status \1 .*=(terminated|false)']
+
+- name: status during termination
+  fields: Status.ready
+  when: ['^> \{stop', '^< Runs (init-\d) events=.*ended\n(.*\n)*< Status \1 state=running.*\n(.*\n)*\+ Status \1 ready=true']
 
 - name: status during termination
   fields: Condition.(ContainersReady|Ready)|Endpoint.conditions
