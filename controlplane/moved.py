@@ -44,6 +44,7 @@ MOVED: Final = {
     "client.tls": ("base.identity", "transport.channel", "transport.tls"),
     "client.tolerations": ("kube.tolerations",),
     "client.volumes": ("kube.volumes", "client.storage_objects"),
+    "external.backend": ("external.group", "external.services", "server.etcd_backend"),
 }
 #: A folder → the modules that moved into it from its parent.
 _SORTED_INTO: Final = {
@@ -111,7 +112,9 @@ RENAMED_NAMES: Final = {
     "controlplane.api.rules.networking": {
         "ingress_status_warnings": "controlplane.api.rules.addresses:load_balancer_warnings"
     },
+    "controlplane.cli.backup.claims": {"newest_backup": "controlplane.cli.backup.choice:newest_backup"},
     "controlplane.cli.backup.common": {"connected": "controlplane.cli.common:CliSettings.connected"},
+    "controlplane.cli.forecast": {"read_forecast": "controlplane.forecast.predict:predict_cooperatively"},
     "controlplane.cli.live_view": {"local_cluster_at": "controlplane.cli.common:CliSettings.local_at"},
     "controlplane.client.charge": {"take_charge": "controlplane.client.fence:acquire_fence"},
     "controlplane.client.codec": {"fields_from_dict": "controlplane.api.codec:read_object"},
@@ -120,7 +123,9 @@ RENAMED_NAMES: Final = {
     "controlplane.controllers.workloads.podautoscaler_decide": {
         "PodUsage": "controlplane.controllers.workloads.podautoscaler_usage:PodUsage"
     },
+    "controlplane.doctor.network": {"firewall": "controlplane.doctor.firewall:rules"},
     "controlplane.etcd.local_watch": {"SharedResponses": "controlplane.etcd.watch:SharedResponses"},
+    "controlplane.machine.upkeep": {"entrances_of": "controlplane.machine.settings:MachineSettings.entrances"},
     "controlplane.rest.tables": {"shown": "controlplane.api.codec:as_answered"},
     "controlplane.scheduler.volumes": {"Terms": "controlplane.scheduler.claim_rules:Terms"},
     "node.ingress.forward": {
@@ -150,11 +155,19 @@ def _measure_machine(new: Any) -> Any:
     return import_module("node.serving.resource_metrics").MachineTotals(machine.cpu_s, machine.memory.working_set)
 
 
+async def _read_forecast(new: Any, settings: Any, client: Any, names: Any, *, moves_volumes: bool = False) -> Any:
+    cli = import_module("controlplane.cli.forecast")
+    read = await cli._read_own(settings, client)
+    return await new(*read, cli.SystemClock().wall_ms(), names, moves_volumes=moves_volumes)
+
+
 #: Old functions whose arguments or results differ from the new function's. An adapter gets the new function first.
 _ADAPTERS: Final[dict[str, Callable[..., Any]]] = {
     "connected": _connected,
+    "entrances_of": lambda new, machine: new.fget(machine),
     "fields_from_dict": _fields_from_dict,
     "measure_machine": _measure_machine,
+    "read_forecast": _read_forecast,
 }
 
 

@@ -116,7 +116,7 @@ class ProcessStart:
 
 @contextmanager
 def beside(
-    pid: int, *, env: Mapping[str, str], cwd: str, run_as: Sequence[int], seccomp: str
+    pid: int, *, env: Mapping[str, str], cwd: str, run_as: Sequence[int], seccomp: str = ""
 ) -> Iterator[tuple[list[str], int]]:
     """Yield the program that runs a command in a container with an image, and a descriptor that it must inherit.
 

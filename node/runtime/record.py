@@ -57,9 +57,6 @@ class ContainerRecord:
     volume_images: Sequence[str] = ()
     #: Whether the end of the log is the message of a failed run that writes no termination message.
     falls_back_to_logs: bool = False
-    #: See ``ContainerInfo`` for both.
-    user: Sequence[int] = ()
-    has_recursive_mounts: bool = False
     pid: int = 0
     pgid: int = 0
     start_ticks: int = 0
@@ -83,6 +80,9 @@ class ContainerRecord:
     signal: int = 0
     reason: str = ""
     message: str = ""
+    #: See ``ContainerInfo`` for both.
+    user: Sequence[int] = ()
+    has_recursive_mounts: bool = False
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> ContainerRecord | None:

@@ -26,7 +26,7 @@ class HelperStarts:
     Args:
         record_start: limits, watches and records the first process of a run, before the process goes on.
         save: writes the record of a run.
-        keeper: the parent of helpers and containers.
+        reap: the keeper. If this process is to be the parent instead: a function that reaps an exited helper.
     """
 
     def __init__(
@@ -34,12 +34,13 @@ class HelperStarts:
         layout: Layout,
         record_start: Callable[[ContainerRun, ContainerConfig, int], None],
         save: Callable[[ContainerRun], None],
-        keeper: KeeperLink,
+        reap: KeeperLink | Callable[[int], None],
     ) -> None:
         self._layout = layout
         self._record_start = record_start
         self._save = save
-        self._keeper = keeper
+        self._reap = reap.reap if isinstance(reap, KeeperLink) else reap
+        self._parent = reap.spawn if isinstance(reap, KeeperLink) else None
         self._pods: dict[str, PodNamespaces] = {}
         #: The reason why containers get no PID namespaces; empty: they do. The first container with an image finds out.
         self._why_no_pids: asyncio.Future[str] | None = None
@@ -60,7 +61,7 @@ class HelperStarts:
         """Start a container. Return the reason why its program does not run; empty: it runs.
 
         Args:
-            given: see ``stdio._standard_streams``.
+            given: see ``stdio.standard_streams``.
             network: the file of the pod's network namespace; empty: the host's network.
             others: a live view of all runs of the node.
 
@@ -80,7 +81,7 @@ class HelperStarts:
                 async for word, text, descriptors in link.messages():
                     if word == spec.STARTED:
                         if int(text) != helper:
-                            self._keeper.reap(helper)
+                            self._reap(helper)
                         self._record_start(run, config, int(text))
                         link.permit()
                     elif word == spec.TERMINAL:
@@ -142,7 +143,7 @@ class HelperStarts:
         shares_memory = shared.choices.get(spec.SHARED_MEMORY, "") not in ("", "host")
         is_covered = any(one.path in ("/dev", "/dev/shm") for one in config.mounts)  # noqa: S108 - of containers
         run.update(pod_users=shared.pod_users, shares_memory=shares_memory and not is_covered)
-        spawn, parent = MountNamespaces(record.namespaces).spawn, self._keeper.spawn
+        spawn, parent = MountNamespaces(record.namespaces).spawn, self._parent
         with container_streams(run, config, given) as (stdin, stdout, stderr):
             terminal = config.tty and run.root is None
             return spawn(

@@ -51,7 +51,7 @@ def open_terminal(run: ContainerRun, config: ContainerConfig) -> tuple[int, int]
 def hold_terminal(run: ContainerRun, config: ContainerConfig, terminal: int) -> int:
     """Start the process that holds the agent's end of a container's terminal. Return its PID. Raises OSError."""
     argv = [*_helper_command(), str(terminal), *run.log_copy]
-    with _standard_streams(run.record, config, -1) as (stdin, stdout):
+    with standard_streams(run.record, config, -1) as (stdin, stdout):
         return procs.spawn(argv, env=python_environment(), cwd="/", stdin=stdin, stdout=stdout, keep=[terminal])
 
 
@@ -62,7 +62,7 @@ def container_streams(run: ContainerRun, config: ContainerConfig, given: int) ->
     Scripts in images open /dev/stderr by name, which would truncate a log file, so they get a pipe. The copy for
     collectors names the stream of each line, which takes two pipes. Raises OSError.
     """
-    with _standard_streams(run.record, config, given) as (stdin, output), contextlib.ExitStack() as opened:
+    with standard_streams(run.record, config, given) as (stdin, output), contextlib.ExitStack() as opened:
         if config.tty or (run.root is None and not run.log_copy):
             yield stdin, output, output
             return
@@ -103,7 +103,7 @@ def open_input(record: ContainerRecord) -> tuple[int, int]:
 
 
 @contextlib.contextmanager
-def _standard_streams(record: ContainerRecord, config: ContainerConfig, given: int) -> Iterator[tuple[int, int]]:
+def standard_streams(record: ContainerRecord, config: ContainerConfig, given: int) -> Iterator[tuple[int, int]]:
     """Yield the descriptors of a container's input and output. ``given`` is its terminal or its standard input; -1: the
     container has neither."""
     if given >= 0 and config.tty:

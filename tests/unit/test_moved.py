@@ -113,6 +113,11 @@ def test_shown_still_returns_the_json_of_an_object():
     assert old_name("controlplane.rest.tables", "shown")(ConfigMap(data={"a": "b"}))["data"] == {"a": "b"}
 
 
+def test_entrances_of_still_takes_the_settings():
+    machine = SimpleNamespace(endpoints=["m1:7401"])
+    assert old_name("controlplane.machine.upkeep", "entrances_of")(machine) == ["m1:7400"]
+
+
 def test_measure_machine_still_returns_totals():
     totals = old_name("node.resource_metrics", "measure_machine")()
     assert isinstance(totals, MachineTotals)

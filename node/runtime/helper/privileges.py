@@ -128,7 +128,7 @@ def drop_capabilities() -> None:
     check(libc.capset((ctypes.c_uint32 * 2)(_CAPABILITY_VERSION), (ctypes.c_uint32 * 6)()), "capset")
 
 
-def switch(run_as: list[int], *, has_image: bool, has_filter: bool) -> None:
+def switch(run_as: list[int], *, has_image: bool, has_filter: bool = False) -> None:
     """Become a user, with a group and further groups. With an image, the group is one of the further groups too, as
     with containerd. An empty list changes nothing. ``has_filter`` prepares for :func:`filter_calls`."""
     if run_as:
