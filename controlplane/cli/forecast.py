@@ -7,6 +7,7 @@ import gc
 import json
 import logging
 import os
+import shlex
 import signal
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -40,8 +41,8 @@ __all__ = ["announce_drain", "forecast", "lines"]
 
 log = logging.getLogger("quarterdeck.forecast")
 
-#: The overview shows this many machines and zones, and this many findings for each.
-_PLACES_MAX, _EFFECTS_MAX = 12, 8
+#: The overview shows this many machines and zones, findings for each, and lines of each kind of caveat.
+_PLACES_MAX, _EFFECTS_MAX, _CAVEATS_MAX = 12, 8, 3
 #: A drain waits this long for its forecast.
 _BEFORE_DRAIN_S: Final = 10.0
 _FAULTS: Final = {"failure": "fails", "drain": "drained", "both": "either"}
@@ -52,6 +53,7 @@ _MARKS: Final = {Severity.LASTING: "!", Severity.TEMPORARY: "~", Severity.NOTE: 
 @click.argument("names", nargs=-1, metavar="[NODE|ZONE]...")
 @click.option("--output", "-o", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @click.option("--lasting", is_flag=True, help="Leave out what the cluster repairs by itself.")
+@click.option("--verbose", "-v", is_flag=True, help="Show all findings and caveats.")
 @click.option("--check", is_flag=True, help="Exit with 1 if a fault would do harm, or the forecast is incomplete.")
 @click.option("--kubeconfig", type=click.Path(exists=True, dir_okay=False), help="Read any Kubernetes, with kubectl.")
 @click.option("--context", "kube_context", metavar="NAME", help="The context of the kubeconfig.")
@@ -71,7 +73,7 @@ async def forecast(
 
     If qd finds no cluster of its own, it reads the cluster of the variable KUBECONFIG, which may be any Kubernetes.
     """
-    settings = settings_of(context)
+    settings, is_verbose = settings_of(context), source.pop("verbose", False)
     context.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(200_000)  # nearly all objects live until the end
     interrupt = signal.default_int_handler  # unlike asyncio's handler, it interrupts a computation
@@ -79,7 +81,9 @@ async def forecast(
     context.call_on_close(partial(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, interrupt)))
     if any(source.values()) or (os.environ.get("KUBECONFIG") and not settings.has_cluster()):
         objects, control_plane = await _read_foreign(**source), VotingReplicas.of([])
+        command = _foreign_command(**source)
     else:
+        command = f"{settings.command_line()} forecast"
         async with settings.connected() as client:
             objects, control_plane = await _read_own(settings, client)
     columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
@@ -91,17 +95,26 @@ async def forecast(
         )  # fmt: skip
     if source["files"]:
         seen = some(sorted({pod.metadata.namespace for pod in objects.lists[Pod]}), _PLACES_MAX) or "none"
-        found = replace(found, notes=(*found.notes, f"the dump has the pods of these namespaces: {seen}"))
+        found = replace(found, notes=(f"the dump has the pods of these namespaces: {seen}", *found.notes))
     if lasting:
         places = (replace(one, failure=_lasting(one.failure), drain=_lasting(one.drain)) for one in found.places)
         found = replace(found, places=tuple(places))
     if output == "json":
         click.echo(json.dumps(found, indent=2, default=lambda one: {key: getattr(one, key) for key in one.__slots__}))
     else:
-        click.echo("\n".join(map(printable, lines(found, is_overview=not names, only_lasting=lasting))))
+        text = lines(found, is_overview=not (names or is_verbose), only_lasting=lasting, command=command)
+        click.echo("\n".join(map(printable, text)))
     harms = (one.severity is not Severity.NOTE for place in found.places for one in (*place.failure, *place.drain))
     if check and (found.unread or any(harms)):
         context.exit(EXIT_REFUSED)
+
+
+def _foreign_command(kubeconfig: str | None, kube_context: str | None, files: Sequence[Path]) -> str:
+    """Return the command that reads the same cluster or dump again."""
+    options = (("--kubeconfig", kubeconfig), ("--context", kube_context), *(("-f", file) for file in files))
+    words = ["qd", "forecast", *(word for flag, value in options if value for word in (flag, str(value)))]
+    variable = None if files or kubeconfig else os.environ.get("KUBECONFIG")
+    return shlex.join(["env", f"KUBECONFIG={variable}", *words] if variable else words)
 
 
 async def _read_foreign(kubeconfig: str | None, kube_context: str | None, files: Sequence[Path]) -> ClusterObjects:
@@ -143,7 +156,8 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
             read, now_ms = await _read_own(settings, client), SystemClock().wall_ms()
             found = await predict_cooperatively(*read, now_ms, [f"node/{node}"], moves_volumes=moves_volumes)
     except TimeoutError:
-        err.print(f"no forecast: it takes more than {_BEFORE_DRAIN_S:g} s; run qd forecast {node}")
+        command = f"{settings.command_line()} forecast {shlex.quote(node)}"
+        err.print(f"no forecast: it takes more than {_BEFORE_DRAIN_S:g} s; run {command}")
     except Exception as error:  # not even a bug of the forecast may stop a drain
         log.debug("event=forecast_failed", exc_info=True)
         err.print(f"no forecast: {str(error) or type(error).__name__}")
@@ -153,8 +167,11 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
             err.print(f"forecast: {printable(text)}")
 
 
-def lines(found: Forecast, *, is_overview: bool, only_lasting: bool = False) -> Iterator[str]:
+def lines(
+    found: Forecast, *, is_overview: bool, only_lasting: bool = False, command: str = "qd forecast"
+) -> Iterator[str]:
     """Format a forecast. An overview has limits, and shows the machines with lasting findings first."""
+    command += " --lasting" if only_lasting else ""
     nodes = {one.name: one.merged() for one in found.places if one.kind == "node"}
     troubled = [one for one in found.places if one.failure or one.drain]
     twins = [one for one in troubled if one.kind == "zone" and len(one.nodes) == 1]
@@ -170,17 +187,20 @@ def lines(found: Forecast, *, is_overview: bool, only_lasting: bool = False) -> 
         for fault, effect in effects[: _EFFECTS_MAX if is_overview else None]:
             yield f"  {_FAULTS[fault]:<7} {_MARKS[effect.severity]} {effect.message}"
         if is_overview and len(effects) > _EFFECTS_MAX:
-            yield f"  and {len(effects) - _EFFECTS_MAX} more: qd forecast {place.name}"
+            yield f"  and {len(effects) - _EFFECTS_MAX} more: {command} {shlex.quote(place.name)}"
     if twins:
         yield f"Zones like their only node: {some([f'{one.name} ({one.nodes[0]})' for one in twins], _PLACES_MAX)}"
     if hidden:
-        yield f"Further findings for {some([one.name for one in hidden], _PLACES_MAX)}; name them, or use -o json"
+        yield f"Further findings for {some([one.name for one in hidden], _PLACES_MAX)}: {command} -v"
     if calm := [one.name for one in found.places if not (one.failure or one.drain)]:
         yield f"{_all_clear(found, only_lasting=only_lasting).capitalize()}: {some(calm, _PLACES_MAX)}"
     if not found.places:
         yield "The cluster has no nodes"
-    yield from (f"incomplete: {text}" for text in found.unread)
-    yield from (f"note: {text}" for text in found.notes)
+    most = _CAVEATS_MAX if is_overview else None
+    yield from (f"incomplete: {text}" for text in found.unread[:most])
+    yield from (f"note: {text}" for text in found.notes[:most])
+    if most and (found.unread[most:] or found.notes[most:]):
+        yield f"All {len(found.unread) + len(found.notes)} caveats: {command} -v"
     if shown:
         yield "(! lasts until the machine returns or you act; ~ the cluster repairs it)"
 

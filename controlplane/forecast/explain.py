@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from pathlib import PurePosixPath
+from typing import Final
 
 from controlplane.forecast.index import ClusterIndex, belongs_to_node, owner_uid
 from controlplane.forecast.playback import Playback
 from controlplane.forecast.result import Effect, Severity, some
 from controlplane.kube.backups import is_ephemeral
-from controlplane.kube.pod_mobility import is_written
+from controlplane.kube.objects import containers_of
 from controlplane.kube.volumes import claim_name
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 __all__ = ["of_budgets", "of_pods", "of_services"]
+
+#: Paths that belong to the system of each node, and hold no data of a pod. Disks and mounted media can hold data.
+_SYSTEM_PATH: Final = re.compile(
+    r"/(etc(/(localtime|machine-id|os-release))?|usr|var/log|var/lib/docker|.*/kubelet|.*\.sock)?"
+    r"|/(proc|sys|boot|dev(?!/([shv]d|xvd|nvme|mmcblk|md|dm-|disk/.*/|mapper/))|(var/)?run(?!/(media|desktop)/)"
+    r"|(usr/)?lib/modules|(etc|opt|var/lib)/cni|var/lib/(kubelet|containerd|docker/containers)"
+    r"|var/log/(pods|containers|journal)|.*/kubelet/(plugins|plugins_registry|device-plugins|pods))(/.*)?"
+)
 
 
 def of_services(played: Playback, *, is_drain: bool) -> Iterator[Effect]:
@@ -85,15 +96,18 @@ def of_pods(played: Playback) -> Iterator[Effect]:
 
 
 def _written_host_paths(index: ClusterIndex, pod: Pod) -> Iterator[str]:
-    """Yield the directories of its node to which a pod may write, directly or through a claim."""
-    lasting = (one for one in pod.spec.volumes if not one.volumeSource.HasField("projected"))
-    for volume in (one for one in lasting if is_written(pod, one.name)):
-        path = volume.volumeSource.hostPath.path
+    """Yield the directories of its node to which a pod may write data, directly or through a claim."""
+    for volume in (one for one in pod.spec.volumes if not one.volumeSource.HasField("projected")):
+        source = volume.volumeSource.hostPath
         claim = index.storage.claims.get(f"{pod.metadata.namespace}/{claim_name(pod, volume)}")
         if claim is not None and (bound := index.storage.volumes.get(claim.spec.volumeName)) is not None:
-            path = "" if is_ephemeral(claim) else bound.spec.persistentVolumeSource.hostPath.path
-        if path:
-            yield path
+            source = source if is_ephemeral(claim) else bound.spec.persistentVolumeSource.hostPath
+        if source.path and source.type not in ("Socket", "CharDevice"):
+            mounts = (m for c in containers_of(pod.spec) for m in c.volumeMounts if m.name == volume.name)
+            root = PurePosixPath("/", source.path.lstrip("/"))
+            written = (str(root / (one.subPath or one.subPathExpr)) for one in mounts if not one.readOnly)
+            if any(source.type == "BlockDevice" or not _SYSTEM_PATH.fullmatch(path) for path in written):
+                yield source.path
 
 
 def of_budgets(played: Playback) -> Iterator[Effect]:

@@ -33,18 +33,18 @@ T = TypeVar("T")
 _PAGE: Final = 500
 _VOLUMES: Final = "volumes are not fully considered"
 _WEBHOOKS: Final = "webhooks that block may be missing"
-#: The kinds without which a forecast is still useful, and what it then lacks.
+#: The kinds without which a forecast is still useful, and what it then lacks. The worst loss comes first.
 _OPTIONAL: Final[Mapping[type[Any], str]] = {
-    Namespace: "selectors of namespaces may be misjudged",
     Service: "Services without endpoints are missing",
-    ReplicaSet: "templates with a nodeName are not noticed",
-    StatefulSet: "templates with a nodeName and the order of pods are not noticed",
     PodDisruptionBudget: "budgets that block are missing",
     PersistentVolumeClaim: _VOLUMES,
     PersistentVolume: _VOLUMES,
     StorageClass: _VOLUMES,
     MutatingWebhookConfiguration: _WEBHOOKS,
     ValidatingWebhookConfiguration: _WEBHOOKS,
+    Namespace: "selectors of namespaces may be misjudged",
+    ReplicaSet: "templates with a nodeName are not noticed",
+    StatefulSet: "templates with a nodeName and the order of pods are not noticed",
     Job: "Jobs are assumed to replace their pods",
     CSIDriver: "all CSI volumes are assumed to need an attachment",
     CSINode: "limits on the volumes of a node are ignored",

@@ -52,7 +52,8 @@ def predict(
     """Play the failure and the drain of each machine and zone.
 
     Args:
-        names: the places to examine, each as ``NAME`` or ``KIND/NAME``. The default is all.
+        names: the places to examine, each as ``NAME`` or ``KIND/NAME``. The default is all, except a zone with all
+            nodes.
         moves_volumes: whether a drain moves the volumes of agents.
         on_progress: gets the number of finished places, and the number of all.
 
@@ -64,6 +65,11 @@ def predict(
     volumes, places = TiedVolumes(index), _places(index, control_plane)
     places = [one for one in places if with_zones or one.kind != "zone"]
     chosen, found = _chosen(places, names), list[PlaceForecast]()
+    notes = list(_notes(index, control_plane, places))
+    for one in () if names else places:
+        if one.kind == "zone" and 0 < len(one.nodes) == len(index.nodes):
+            chosen.remove(one)
+            notes.insert(0, f"all nodes are in the zone {one.name}, so its failure stops all pods")
     for one in chosen:
         let_others_run()
         on_progress(len(found), len(chosen))
@@ -71,7 +77,7 @@ def predict(
         drain = tuple(_drain(index, volumes, control_plane, one, moves_volumes=moves_volumes))
         found.append(PlaceForecast(one.name, one.kind, tuple(one.nodes), tuple(one.replicas), failure, drain))
     unread = dict.fromkeys(filter(None, (control_plane.unread, *objects.unread)))
-    return Forecast(tuple(found), tuple(unread), tuple(_notes(index, control_plane, places)))
+    return Forecast(tuple(found), tuple(unread), tuple(notes))
 
 
 async def predict_cooperatively(
@@ -101,7 +107,7 @@ def _places(index: ClusterIndex, control_plane: VotingReplicas) -> list[_Place]:
     ]
 
 
-def _chosen(places: Sequence[_Place], names: Sequence[str]) -> Sequence[_Place]:
+def _chosen(places: Sequence[_Place], names: Sequence[str]) -> list[_Place]:
     for name in names:
         if not any(name in (one.name, f"{one.kind}/{one.name}") for one in places):
             known = some([one.name for one in places], 12) or "none"

@@ -156,25 +156,41 @@ def read_dump(paths: Sequence[Path]) -> ClusterObjects:
     """Read files, folders, and ``-`` for standard input. The last copy of an object counts.
 
     Raises:
-        ConfigError: a file cannot be read.
+        ConfigError: a file cannot be read, and the others lack nodes or pods.
         QuarterdeckError: nodes or pods are missing.
     """
     found, named = ClusterObjects(backups=None, version=""), defaultdict[type[Any], dict[str, Any]](dict)
+    errors = []
     for path in paths:
         files = [one for one in sorted(path.rglob("*")) if one.suffix in (".json", ".yaml", ".yml") and one.is_file()]
-        for kind, items in (pair for file in files or [path] for pair in _lists(_documents(file))):
-            named[kind] |= {queue_key(made): made for one in items if (made := _message(kind, one, found))}
+        for file in files or [path]:
+            try:
+                for kind, items in _lists(_documents(file)):
+                    named[kind] |= {queue_key(made): made for one in items if (made := _message(kind, one, found))}
+            except ConfigError as error:
+                errors.append(str(error))
+    if errors and not (Node in named and Pod in named):
+        raise ConfigError(some(errors))
     found.lists = {kind: list(objects.values()) for kind, objects in named.items()}
-    pods = found.lists.get(Pod, ())
+    pods, nodes = found.lists.get(Pod, ()), found.lists.get(Node, ())
+    if odd := [f"{type(one).__name__} {queue_key(one)}" for one in (*nodes, *pods) if not _has_valid_state(one)]:
+        found.unread.append(f"the phase or Ready condition of {some(odd)} is missing or invalid")
+    if absent := sorted({pod.spec.nodeName for pod in pods} - {"", *map(queue_key, nodes)}):
+        found.unread.append(f"the dump has pods on {some(absent)}, but not these nodes")
+    found.unread += [f"a file is left out: {text}" for text in errors]
     unused = {"ReplicaSet", "StatefulSet", "Job"} - {ref.kind for pod in pods for ref in pod.metadata.ownerReferences}
     if not any(map(claims_of, pods)):
         unused |= {"PersistentVolumeClaim", "PersistentVolume", "StorageClass", "CSIDriver", "CSINode"}
     for kind in KINDS:
         if kind not in named and kind.__name__ not in unused:
             found.lacks(kind, "the dump has none")
-    if absent := sorted({pod.spec.nodeName for pod in pods} - {"", *named[Node]}):
-        found.unread.append(f"the dump has pods on {some(absent)}, but not these nodes")
     return found
+
+
+def _has_valid_state(one: Node | Pod) -> bool:
+    if isinstance(one, Pod) and one.status.phase != "Running":
+        return one.status.phase in ("Pending", "Succeeded", "Failed", "Unknown")
+    return any(c.type == "Ready" and c.status in ("True", "False", "Unknown") for c in one.status.conditions)
 
 
 def _documents(file: Path) -> list[Any]:

@@ -103,7 +103,8 @@ def test_a_drain_does_not_wait_for_a_long_computation(rig: Rig, monkeypatch: pyt
     """The time limit covered only the reads."""
     monkeypatch.setattr(forecast, "_BEFORE_DRAIN_S", 0.3)
     result = rig.run("drain", "n0", "--dry-run")
-    assert (result.exit_code, result.stderr) == (0, "no forecast: it takes more than 0.3 s; run qd forecast n0\n")
+    command = "qd --endpoints 127.0.0.1:1 forecast n0"
+    assert (result.exit_code, result.stderr) == (0, f"no forecast: it takes more than 0.3 s; run {command}\n")
 
 
 @pytest.fixture
@@ -115,3 +116,15 @@ def slow_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
         return real(*args)
 
     monkeypatch.setattr(simulation, "plan", plan)
+
+
+def test_read_forecast_still_reads_the_cluster(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = []
+
+    async def announce(settings: Any, client: Any, node: str, **options: Any) -> None:
+        with pytest.deprecated_call():
+            found.append(await forecast.read_forecast(settings, client, [node], **options))
+
+    monkeypatch.setattr(forecast, "announce_drain", announce)
+    rig.ok("drain", "n0", "--dry-run")
+    assert [one.kind for one in found[0].places[0].drain] == ["no-endpoint"]

@@ -328,3 +328,28 @@ def test_a_forecast_for_100_nodes_takes_seconds(cpu: str) -> None:
     began_s = time.process_time()
     predict(s.objects, VotingReplicas(), NOW_MS)
     assert time.process_time() - began_s < 30
+
+
+def test_a_zone_with_all_nodes_is_played_only_if_it_is_named() -> None:
+    s = Sketch(2)
+    s.app("web", [0, 1])
+    s.lists[Node][1].metadata.labels["topology.kubernetes.io/zone"] = "z0"
+    found = predict(s.objects, VotingReplicas(), NOW_MS)
+    assert [one.name for one in found.places] == ["n0", "n1"]
+    assert found.notes == ("all nodes are in the zone z0, so its failure stops all pods",)
+    assert LASTING in s.failure("z0")
+
+
+def test_only_host_paths_that_can_hold_data_stay_behind() -> None:
+    def stays(path: str, kind: str = "", sub_path: str = "") -> bool:
+        s = Sketch()
+        s.app("web", [0])
+        spec = s.lists[Pod][0].spec
+        spec.volumes.add(name="h", volumeSource={"hostPath": {"path": path, "type": kind}})
+        spec.containers[0].volumeMounts.add(name="h", subPath=sub_path)
+        return any("stay behind" in text for text in s.drain())
+
+    system = ["/", "/dev/", "//proc", "/sys/fs", "/var/run/a.sock", "/lib/modules", "/var/lib/k0s/kubelet/plugins/a"]
+    data = ["/devel", "/dev/sdb", "/run/media/usb", "/var/lib/longhorn", "/var/lib/docker/volumes/a", "/etc/app"]
+    assert list(filter(stays, system + data)) == data
+    assert (stays("/srv/a", "Socket"), stays("/dev/vg/a", "BlockDevice"), stays("/", "", "srv")) == (False, True, True)

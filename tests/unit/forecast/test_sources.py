@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -64,6 +65,37 @@ def test_a_node_that_the_dump_lacks_is_named(tmp_path):
     assert "incomplete: the dump has pods on a, but not these nodes" in forecast("-f", tmp_path / "dump").stdout
 
 
+@pytest.mark.parametrize("data", [b"address: ***HIDDEN***:9000", b'{"items": [', b"\xff\xfe\0", b"\x1f\x8b\x08\xff"])
+def test_a_broken_file_among_others_makes_the_forecast_incomplete(tmp_path, data):
+    (tmp_path / "bad.yaml").write_bytes(data)
+    (tmp_path / "good.json").write_text(json.dumps(OBJECTS))
+    for words in (["-f", tmp_path], [f"--file={one}" for one in tmp_path.iterdir()]):
+        said = forecast(*words).stdout
+        assert "replaces pod default/web" in said
+        assert "bad.yaml" in said.partition("incomplete: a file is left out")[2]
+
+
+@pytest.mark.parametrize(("number", "name"), [(0, "Node a"), (2, "Pod default/web")])
+@pytest.mark.parametrize(("right", "wrong"), [("True", "true"), ("Ready", "Ready "), ("conditions", "Conditions")])
+def test_garbled_readiness_makes_the_forecast_incomplete(tmp_path, number, name, right, wrong):
+    garbled = json.loads(json.dumps(OBJECTS[number]).replace(right, wrong))
+    (tmp_path / "dump").write_text(json.dumps([*OBJECTS, garbled]))
+    assert f"incomplete: the phase or Ready condition of {name} is" in forecast("-f", tmp_path / "dump").stdout
+
+
+def test_printed_commands_show_the_rest_of_the_same_forecast(tmp_path):
+    owners = ({"name": f"p{n}", "ownerReferences": [OWNER | {"uid": f"u{n}", "name": f"o{n}"}]} for n in range(12))
+    pods = [OBJECTS[2] | {"metadata": one, "spec": {"nodeName": "a", "nodeSelector": {"x": "y"}}} for one in owners]
+    (tmp_path / "Al's $nodes").write_text(LISTS[0])
+    (tmp_path / "the pods").write_text(json.dumps(pods))
+    options = ["--lasting", *(f"--file={one}" for one in tmp_path.iterdir())]
+    said = forecast(*options).stdout
+    commands = [shlex.split(line.partition(": qd forecast")[2]) for line in said.splitlines() if ": qd " in line]
+    whole = forecast(*options, "-v").stdout
+    assert [forecast(*words).stdout for words in commands] == [forecast(*options, "a").stdout, whole]
+    assert [(text.count("\nincomplete:"), text.count("\nnote:")) for text in (said, whole)] == [(3, 3), (6, 4)]
+
+
 class PagedApi(BaseHTTPRequestHandler):
     """Serves one object in each page. The first token has expired, and all other kinds are forbidden."""
 
@@ -108,6 +140,7 @@ def test_a_cluster_is_read_in_pages_with_the_token_of_an_exec_plugin(tmp_path, m
         finally:
             server.shutdown()
     assert "the cluster replaces pod default/web only after 40 s" in said
+    assert "caveats: env KUBECONFIG=config qd forecast -v" in said
     assert "budgets that block are missing: 403 Forbidden" in said
     assert {("secret" in path, token) for path, token in server.asked} == {(False, "Bearer sesame")}
     assert [forecast("--kubeconfig=config", f"--context={name}").exit_code for name in "xy"] == [3, 2]
