@@ -79,6 +79,11 @@ class LazyGroup(GroupWithAliases):
             command = checked(command)
         return name, command, rest if command is None else _plain_switches(command, rest)
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands before the options, which few users need."""
+        self.format_commands(ctx, formatter)
+        click.Command.format_options(self, ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help lines of the table, so that showing the help imports no command."""
         shown = [name for name in self._table if name not in self.aliases]

@@ -93,6 +93,15 @@ _KUBECTL = (
 )  # fmt: skip
 _HINTS = {name: f"Use kubectl: KUBECONFIG=.quarterdeck/kubeconfig kubectl {name} ..." for name in _KUBECTL}
 
+_EPILOG = """
+Use kubectl for pods and all other objects, with KUBECONFIG=.quarterdeck/kubeconfig. The most common kubectl
+commands are also here, for machines without it.
+
+A command refuses a global option if it cannot honour it, and ignores that option's variable.
+
+Commands that report have -o json. Commands that destroy have --dry-run, and ask on a terminal unless you add --yes.
+Durations look like 90 (seconds), 500ms, 5m, 1h30m or 7d.
+"""
 _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 
 
@@ -109,6 +118,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     table=_COMMANDS,
     hints=_HINTS,
     sections=_SECTIONS,
+    epilog=_EPILOG,
     linux_only=_LINUX_ONLY,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
@@ -157,16 +167,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
 )
 @click.pass_context
 def cli(context: click.Context, /, **said: Any) -> None:
-    """Quarterdeck: a Raft-replicated, highly available control plane in the shape of Kubernetes.
-
-    Use kubectl for pods and all other objects, with KUBECONFIG=.quarterdeck/kubeconfig. The most common kubectl
-    commands are also here, for machines without it.
-
-    A command refuses an option below if it cannot honour it, and ignores that option's variable.
-
-    Commands that report have -o json. Commands that destroy have --dry-run, and ask on a terminal unless you add --yes.
-    Durations look like 90 (seconds), 500ms, 5m, 1h30m or 7d.
-    """
+    """Quarterdeck: a Raft-replicated, highly available control plane in the shape of Kubernetes."""
     from controlplane.cli.common import CliSettings
 
     context.obj = CliSettings.said(context.obj, **said)

@@ -73,9 +73,10 @@ def test_every_command_follows_the_conventions() -> None:
 
 
 def test_the_help_lists_each_command_once_and_begins_with_a_few_for_newcomers() -> None:
-    listed = re.findall(r"(?m)^  ([a-z-]+)  ", qd("--help").stdout.partition("Start here:")[2])
+    listed = re.findall(r"(?m)^  ([a-z][a-z-]+)  ", qd("--help").stdout.partition("Start here:")[2])
     assert sorted(listed) == sorted(set(_COMMANDS) - ALIASES)
     assert listed[0] == "local"
+    assert "Start here:" in qd("--help").stdout.splitlines()[:6]
     assert max(map(len, _SECTIONS.values())) <= 8
     assert set(listed).difference(*_SECTIONS.values()) == {"proto", "completion"}
 
