@@ -49,7 +49,8 @@ def main() -> None:
 
 
 def _serve(agent: _socket.socket, kept: _Kept) -> bool:
-    """Carry out one request. Return False if the agent has ended."""
+    """Carry out one request. Return False if the agent has ended, or has stopped waiting for an answer."""
+    started = 0
     try:
         word, rights, flags, _ = agent.recvmsg(16, _socket.CMSG_SPACE(4 * _DESCRIPTORS_MAX), _socket.MSG_CMSG_CLOEXEC)
         if not word or flags & _socket.MSG_CTRUNC:  # without free descriptors, leave new containers to a new keeper
@@ -63,8 +64,11 @@ def _serve(agent: _socket.socket, kept: _Kept) -> bool:
             pid, group = request[0]
             kept[int(pid)] = descriptors, os.fsdecode(group)
         else:
-            agent.send(b"%d" % _spawn(descriptors, request))
+            agent.send(b"%d" % (started := _spawn(descriptors, request)))
     except ConnectionError:
+        if started > 0:  # no agent knows this process
+            kept[started] = [], ""
+            _kill(started)
         return False
     return True
 
@@ -123,10 +127,15 @@ def _end_container(pid: int, files: list[int], outcome: bytes) -> None:
             os.pwrite(file, outcome.ljust(EXIT_BYTES), 0)
         except OSError:
             continue  # the disk has failed; a running agent reads the file in memory
-    try:
-        os.killpg(pid, _signal.SIGKILL)
-    except (ProcessLookupError, PermissionError):
-        return  # the leader had no group yet, or the rest belongs to another user
+    _kill(pid)
+
+
+def _kill(pid: int) -> None:
+    for kill in (os.kill, os.killpg):
+        try:
+            kill(pid, _signal.SIGKILL)
+        except (ProcessLookupError, PermissionError):
+            continue  # the leader had no group yet, or the rest belongs to another user
 
 
 def oom_kills(group: str) -> int:

@@ -33,6 +33,8 @@ log = logging.getLogger("quarterdeck.runtime")
 _SOURCE: Final = Path(__file__).with_name("keeper.py").read_bytes()
 #: How often, and at which interval, the lock of an exit file is tried. Only a frozen keeper takes that long.
 _LOCK_TRIES_MAX, _LOCK_RETRY_S = 3_000, 0.01
+#: The agent blocks for at most this long while the keeper starts a program.
+_ANSWER_S: Final = 30.0
 
 
 class ContainerExit(NamedTuple):
@@ -45,7 +47,7 @@ class ContainerExit(NamedTuple):
 
 
 class KeeperLink:
-    """The keeper of this agent. It starts with the first container, and again if it was killed."""
+    """The keeper of this agent. It starts with the first container, and again if it was killed or hangs."""
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
@@ -58,8 +60,18 @@ class KeeperLink:
     ) -> int:
         """Implement ``procs.Parent``. Pass the resulting PID to :meth:`keep` or :meth:`reap`. Raises OSError."""
         request = packed([cwd, "setsid" if setsid else ""], [*map(str, descriptors)], argv, [*env], [*env.values()])
-        answer = int(self._send(b"spawn", request, descriptors.values()).recv(16) or -errno.EPIPE)
-        if answer < 0:
+        link = self._send(b"spawn", request, descriptors.values())
+        link.settimeout(_ANSWER_S)
+        try:
+            text = link.recv(16)
+        except TimeoutError:
+            # After this, either the answer has arrived, or the keeper fails to send it and kills the program.
+            link.shutdown(socket.SHUT_RD)
+            text = link.recv(16)
+        if not text:
+            self._abandon(link)
+            raise OSError(errno.EPIPE, "the process qd-keeper has not answered; the next start replaces it")
+        if (answer := int(text)) < 0:
             raise OSError(-answer, os.strerror(-answer))
         return answer
 
@@ -112,13 +124,17 @@ class KeeperLink:
                 link = self._socket or self._start()
                 socket.send_fds(link, [word], [file, *descriptors])
             except ConnectionError:
-                log.warning("event=keeper_lost pid=%d: exit codes of running containers may be unknown", self._pid)
-                link.close()
-                procs.reap(self._pid)
-                self._socket = None
+                self._abandon(link)
                 socket.send_fds(link := self._start(), [word], [file, *descriptors])
         os.kill(self._pid, signal.SIGCONT)  # a stopped keeper would block the agent
         return link
+
+    def _abandon(self, link: socket.socket) -> None:
+        """Send no more requests to this keeper. It is not killed, because it may still write exit files."""
+        log.warning("event=keeper_lost pid=%d: exit codes of running containers may be unknown", self._pid)
+        link.close()
+        procs.reap(self._pid)
+        self._socket = None
 
     def _start(self) -> socket.socket:
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)

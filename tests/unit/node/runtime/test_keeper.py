@@ -13,9 +13,10 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
-from node.runtime import kernel
+from node.runtime import keeper_link, kernel
 from node.runtime.base import ContainerConfig, CreateError
 from node.runtime.process import ProcessRuntime
+from node.runtime.procs import MARKER
 from node.runtime.run_limits import RunLimits
 from tests.unit.node.runtime.process_support import UID, alive, run
 from tests.unit.node.support import eventually
@@ -136,3 +137,30 @@ async def test_a_run_whose_program_has_never_started_is_not_reported_as_failed(n
     await first.create_container(UID, ContainerConfig("main", 0, "host", ["true"], {}))
     await first.close()
     assert (await new_agent()).list_containers() == []
+
+
+@pytest.mark.parametrize("call", ["_serve", "_spawn"], ids=["before it reads", "after it has read"])
+async def test_a_hung_keeper_is_replaced_and_leaves_no_unknown_container(new_agent, monkeypatch, tmp_path, call):
+    """Regression: the agent waited without limit."""
+    gate = tmp_path / "gate"
+    hanging = f"""
+def {call}(*args, real={call}):
+    while os.path.exists({str(gate)!r}):
+        select.select([], [], [], 0.01)
+    return real(*args)
+if __name__"""
+    with monkeypatch.context() as patch:
+        patch.setattr(keeper_link, "_SOURCE", keeper_link._SOURCE.replace(b"if __name__", hanging.encode()))
+        info, keeper = await exiting_on_sigterm(runtime := await new_agent(), 3)
+        gate.touch()
+        patch.setattr(keeper_link, "_ANSWER_S", 0.2)
+        try:
+            assert "keeper has not answered" in (await run(runtime, "sleep", "300", attempt=1)).message
+        finally:
+            gate.unlink()
+    assert (await runtime.wait((await run(runtime, "sh", "-c", "exit 4", attempt=2)).id)).exit_code == 4
+    await runtime.stop_container(info.id, 60)
+    assert runtime.status(info.id).exit_code == 3
+    await eventually(lambda: not alive(keeper))
+    marks = {one.info["environ"].get(MARKER) for one in psutil.process_iter(["environ"]) if one.info["environ"]}
+    assert marks.isdisjoint(one.id for one in runtime.list_containers())
