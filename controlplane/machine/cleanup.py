@@ -17,7 +17,9 @@ from controlplane.machine.settings import MachineSettings, flag_value
 
 __all__ = ["kill_helpers", "remove_pods"]
 
-_HELPERS: Final = frozenset({("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge")})
+_HELPERS: Final = frozenset(
+    {("-m", "controlplane.manager"), ("-m", "node.ingress"), ("-m", "node.edge"), ("qd-holder", "dns")}
+)
 _HELPERS_S: Final = 5.0
 _CLEANUP_S: Final = 300.0
 

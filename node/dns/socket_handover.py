@@ -67,7 +67,7 @@ def _spawn_holder(sock: socket.socket, path: Path, pipe: int | None = None) -> i
             (os.POSIX_SPAWN_DUP2, sock.fileno(), 1),
             (os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0),
         ]
-        argv = [sys.executable, "-ISc", _HOLDER, str(_HOLD_S)]
+        argv = [sys.executable, "-ISc", _HOLDER, str(_HOLD_S), "qd-holder", "dns"]  # a name for ``kill_helpers``
         if pipe is not None:
             descriptors.append((os.POSIX_SPAWN_DUP2, pipe, 3))
             argv = [*_AFTER_AGENT, *argv]
