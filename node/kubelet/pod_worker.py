@@ -387,8 +387,8 @@ class PodWorker:
         unfinished = [one.view for one in self._workers() if one.view.ended is None and not one.view.waiting_reason]
         await self._scope.until_done(self._make_sandbox, unfinished)
         self._has_sandbox = True
-        if not self._has_run and (ignored := self._deps.ignored_fields(self.pod)):
-            self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {', '.join(ignored)}")
+        if not self._has_run:
+            self._report_ignored(lambda path: not path.startswith("spec.ephemeralContainers["))
         self._run_ephemeral()
         clock, backoff = self._deps.clock, RestartBackoff()
         while True:
@@ -494,8 +494,15 @@ class PodWorker:
             if self._has_sandbox and name not in self._debugging:
                 self._debugging[name] = asyncio.get_running_loop().create_task(self._run_once(worker))
 
+    def _report_ignored(self, is_new: Callable[[str], bool]) -> None:
+        if ignored := ", ".join(filter(is_new, self._deps.ignored_fields(self.pod))):
+            self._scope.event("Warning", "FieldsIgnored", f"This node runs the pod without {ignored}")
+
     async def _run_once(self, worker: ContainerWorker) -> None:
         try:
+            if worker.view.current is None:
+                paths = {c.name: f"spec.ephemeralContainers[{n}]" for n, c in enumerate(ephemeral_containers(self.pod))}
+                self._report_ignored(lambda path: path.startswith(paths[worker.container.name]))
             await worker.keep_running()
         except Exception:
             meta = self.pod.metadata

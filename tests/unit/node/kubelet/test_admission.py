@@ -165,6 +165,16 @@ async def test_ignored_fields_cause_one_warning(agent):
     assert len(agent.runtime.started) == 2
 
 
+@pytest.mark.parametrize("counts", [(0, 1, 2, 2), (2,)], ids=["added later", "present at the start"])
+async def test_each_ephemeral_container_gets_one_warning_about_its_own_fields(agent, counts):
+    common = {"image": "host", "command": ["sh"], "securityContext": {"privileged": True}}
+    debuggers = [{"ephemeralContainerCommon": {"name": name, **common}} for name in "xy"]
+    for count in counts:
+        await agent.gets(pod_with(hostUsers=False, ephemeralContainers=debuggers[:count]))
+    paths = ["hostUsers", *(f"ephemeralContainers[{number}].securityContext.privileged" for number in range(2))]
+    assert agent.warnings == [("FieldsIgnored", f"This node runs the pod without spec.{path}") for path in paths]
+
+
 @pytest.mark.parametrize(
     ("environment", "ignored"),
     [
