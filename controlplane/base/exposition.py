@@ -7,6 +7,7 @@ in between.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
 from typing import Final
@@ -23,12 +24,17 @@ _SERIES_PER_TURN: Final = 250
 _OF_A_PROCESS: Final = (b"process_", b"python_")
 #: After a rendering, the next one waits for this many times its duration, but not longer than the second number.
 _REST_FACTOR, _REST_S_MAX = 4, 1.0
+#: A rendering also waits, for a core or for the manager. The rest for that time ends this long after the rendering
+#: began. Otherwise scrapes with an interval and a timeout of one second would fail on a busy computer.
+_PERIOD_S_MAX: Final = 0.8
+#: A scrape that cannot wait longer gets the latest rendering, if that began at most this long ago.
+_AGE_S_MAX: Final = 5.0
 
 
 class SharedRendering:
     """Lets concurrent scrapes share one rendering, so that any number of them takes a small share of the time.
 
-    A scrape gets the next rendering that begins, so it never sees values from before its request.
+    A scrape gets the next rendering that begins, so it sees no values from before its request if it can wait.
     """
 
     def __init__(self, render: Callable[[], Awaitable[bytes]]) -> None:
@@ -37,14 +43,18 @@ class SharedRendering:
         self._tasks: set[asyncio.Task[bytes]] = set()
         self._one_at_a_time = asyncio.Lock()
         self._rested_s = float("-inf")
+        self._latest, self._latest_s = b"", float("-inf")
 
-    async def next(self) -> bytes:
-        """Return the result of the next rendering, or raise its exception."""
+    async def next(self, patience_s: float | None = None) -> bytes:
+        """Return the result of the next rendering, or raise its exception. After ``patience_s``, take a recent one."""
         if self._next is None:
             self._next = asyncio.get_running_loop().create_task(self._run())
             self._tasks.add(self._next)
             self._next.add_done_callback(self._tasks.discard)
-        return await asyncio.shield(self._next)
+        done, _ = await asyncio.wait({task := self._next}, timeout=patience_s)
+        if not done and task.get_loop().time() - self._latest_s <= _AGE_S_MAX:
+            return self._latest
+        return await asyncio.shield(task)
 
     async def stop(self) -> None:
         """Cancel the renderings that have not ended."""
@@ -57,11 +67,14 @@ class SharedRendering:
         now_s = asyncio.get_running_loop().time
         async with self._one_at_a_time:
             await asyncio.sleep(max(0.0, self._rested_s - now_s()))
-            self._next, began_s = None, now_s()
+            self._next, began_s, worked_s = None, now_s(), time.thread_time()
             try:
-                return await self._render()
+                self._latest, self._latest_s = await self._render(), began_s
+                return self._latest
             finally:
-                self._rested_s = now_s() + min(_REST_S_MAX, _REST_FACTOR * (now_s() - began_s))
+                took_s, worked_s = now_s() - began_s, time.thread_time() - worked_s
+                rest_s = max(_REST_FACTOR * worked_s, min(_REST_FACTOR * took_s, _PERIOD_S_MAX - took_s))
+                self._rested_s = now_s() + min(_REST_S_MAX, rest_s)
 
 
 class _Part:

@@ -249,8 +249,10 @@ class ObservabilityServer:
             return await handler(request)
         raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
 
-    async def _metrics(self, _request: web.Request) -> web.Response:
-        return web.Response(body=await self._rendering.next(), headers={"Content-Type": CONTENT_TYPE_LATEST})
+    async def _metrics(self, request: web.Request) -> web.Response:
+        timeout = request.headers.get("X-Prometheus-Scrape-Timeout-Seconds", "")
+        patience_s = float(timeout) / 2 if re.fullmatch(r"\d{1,4}(\.\d+)?", timeout) else None
+        return web.Response(body=await self._rendering.next(patience_s), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     async def _render_metrics(self) -> bytes:
         more = b"" if self._more_metrics is None else await self._more_metrics()
