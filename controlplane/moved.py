@@ -157,7 +157,7 @@ def _measure_machine(new: Any) -> Any:
 
 async def _read_forecast(new: Any, settings: Any, client: Any, names: Any, *, moves_volumes: bool = False) -> Any:
     cli = import_module("controlplane.cli.forecast")
-    read = await cli._read_own(settings, client)
+    read = await cli.read_own(settings, client)
     return await new(*read, cli.SystemClock().wall_ms(), names, moves_volumes=moves_volumes)
 
 

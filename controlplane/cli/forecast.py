@@ -85,7 +85,7 @@ async def forecast(
     else:
         command = f"{settings.command_line()} forecast"
         async with settings.connected() as client:
-            objects, control_plane = await _read_own(settings, client)
+            objects, control_plane = await read_own(settings, client)
     columns = (TextColumn("machines and zones"), BarColumn(), MofNCompleteColumn())
     with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as progress:
         task = progress.add_task("forecast", total=None)
@@ -133,7 +133,8 @@ def _lasting(effects: Sequence[Effect]) -> tuple[Effect, ...]:
     return tuple(one for one in effects if one.severity is Severity.LASTING)
 
 
-async def _read_own(settings: CliSettings, client: Client) -> tuple[ClusterObjects, VotingReplicas]:
+async def read_own(settings: CliSettings, client: Client) -> tuple[ClusterObjects, VotingReplicas]:
+    """Read the objects and the voting replicas of a Quarterdeck cluster."""
     control_plane = await _control_plane(settings)
     return await read_objects(client, has_majority=not control_plane.loss()), control_plane
 
@@ -153,7 +154,7 @@ async def announce_drain(settings: CliSettings, client: Client, node: str, *, mo
     """Print the forecast for the drain of a node to standard error, or the reason why there is none."""
     try:
         async with asyncio.timeout(_BEFORE_DRAIN_S):
-            read, now_ms = await _read_own(settings, client), SystemClock().wall_ms()
+            read, now_ms = await read_own(settings, client), SystemClock().wall_ms()
             found = await predict_cooperatively(*read, now_ms, [f"node/{node}"], moves_volumes=moves_volumes)
     except TimeoutError:
         command = f"{settings.command_line()} forecast {shlex.quote(node)}"
