@@ -78,6 +78,11 @@ class _Judge:
     def __init__(self, stage, options, reports):
         self._stage, self._options, self._races = stage, options, reports / "races.txt"
         self.totals, self.kept = Counter(), Counter()
+        self._room = asyncio.Semaphore(options.jobs)
+
+    async def _play(self, history, runtimes, answers=()):
+        async with self._room:  # the shrinker starts many plays at once
+            return await play(self._stage, history, runtimes, answers)
 
     async def judge_all(self, cases):
         async def work(number):
@@ -99,7 +104,7 @@ class _Judge:
         elif not answers:
             raise ConfigError(f"{case} has no answers yet; add --record")
         for number in range(1 if self._options.quick else _PLAYS):
-            outcome = await play(self._stage, history, runtimes, answers)
+            outcome = await self._play(history, runtimes, answers)
             self.kept.update(outcome.kept if not number else ())
             if self._options.record and isinstance(case, Path):
                 recorded.save(case, outcome)
@@ -114,8 +119,8 @@ class _Judge:
             runtimes = [one for one in runtimes if one in (KUBELET, *(found.runtime for found in outcome.differences))]
         say("\n".join(["", *texts]))
         if self._options.record and isinstance(case, int) and outcome.differences:
-            short = await shrink(self._stage, outcome.differences[0])
-            recorded.save(recorded.FOLDER / f"{case}.json", await play(self._stage, short.history, runtimes))
+            short = await shrink(self._play, outcome.differences[0])
+            recorded.save(recorded.FOLDER / f"{case}.json", await self._play(short.history, runtimes))
         return _UNEXPLAINED
 
 

@@ -161,12 +161,12 @@ async def play(stage, history, runtimes, answers=()):
     return outcome
 
 
-async def shrink(stage, found):
+async def shrink(play_on, found):
     """Remove parts and steps while the first field of the symptom still differs."""
 
     async def without(numbers):
         history = [step for number, step in enumerate(found.history) if number not in numbers]
-        others = (await play(stage, history, (KUBELET, found.runtime))).differences
+        others = (await play_on(history, (KUBELET, found.runtime))).differences
         return next((one for one in others if found.symptom.split()[0] in one.symptom.split()), None)
 
     return await shortest_of(found, [n for n, step in enumerate(found.history[:-1]) if step != START], without)
