@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
+import textwrap
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -40,7 +43,7 @@ from chaos.judge.verdict import Report, judge_history
 from chaos.owner.search import OwnerSearch
 from chaos.report import as_dict, matrix, render, render_repeats, targets_met, write_all
 from chaos.report.story import render_story
-from chaos.report.text import render_checks
+from chaos.report.text import COLUMNS, render_brief, render_checks, slack_advice
 from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
@@ -151,7 +154,7 @@ async def _found(choice: TargetChoice, local: LocalCluster | None) -> Target:
     """Find the target, and say what it is unless it is the default."""
     target = DEFAULT_TARGET if local is None else await choice.on(local)
     if not target.is_default:
-        err.print(f"target: {target}", markup=False, highlight=False)
+        _note(f"target: {target}")
     return target
 
 
@@ -326,6 +329,7 @@ def _of_the_set(only: Sequence[str]) -> list[Experiment]:
 @_seed
 @_rate
 @_slack
+@click.option("--verbose", "-v", is_flag=True, help="Print every step and every check.")
 @output_option
 @click.pass_context
 @coroutine
@@ -345,6 +349,7 @@ async def run(
     allow_commands: bool = False,
     standard: bool = False,
     is_dry: bool = False,
+    verbose: bool = False,
     **application: Any,
 ) -> None:
     """Run experiments on the running cluster, by name or file. --repeat runs several trials under one load.
@@ -360,6 +365,7 @@ async def run(
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
     found = (experiments.read(name, known, allow_commands=allow_commands) for name in names or experiments.names())
     chosen = [e for e in found if names or (machines if e.settings.machines else every)]
+    _warn_of_ignored_keys(chosen)
     on_machines = [e.name for e in chosen if e.settings.machines]
     if release and len(on_machines) < len(chosen):
         raise ConfigError("--release is only for experiments that create their own machines, as those of --machines")
@@ -388,8 +394,8 @@ async def run(
             root, is_fleet = _machines_root(settings), "fleet" in each.settings.workload
             return temporary_machines(root, each.settings.machines, release=release or "", say=say, is_fleet=is_fleet)
 
-        rates = _rates(rate, slack)
-        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target))
+        rates, brief = _rates(rate, slack), output == "table" and not verbose
+        verdict = await interruptible(_play(cluster_for, chosen, _chosen(seed), repeat, rates, output, target, brief))
     context.exit(EXIT_CODES[verdict])
 
 
@@ -414,23 +420,32 @@ async def _play(
     rates: Rates,
     output: str,
     target: Target = DEFAULT_TARGET,
+    brief: bool = False,
 ) -> Verdict:
     """Play each experiment in its own run. If there are several, also print a table of all runs, or their reports as a
-    JSON array. ``cluster_for`` provides the cluster of an experiment, and prints its progress."""
+    JSON array. ``cluster_for`` provides the cluster of an experiment, and prints its progress. ``brief`` leaves out
+    the steps, the passed checks and the tables."""
     reports: list[Report] = []
     verdicts: list[Verdict] = []
     err.print(f"seed {seed}  (to repeat the same choices: --seed {seed})")
+    progress = BriefProgress((), cache(_note))  # each problem is printed once
+    display = Display(err, lambda: progress.step)
     for each in chosen:
         times = repeat if each.settings.repeatable else 1
         _warn_of_few_cores(each)
-        say = timed_printer(err)
+        say = progress if brief else timed_printer(err)
+        if brief and len(chosen) == 1:
+            _note(f"{each.name}: {each.title}" + (f"; the worst times of {times} trials" if times > 1 else ""))
         async with cluster_for(each, say) as cluster:
             found = await run_experiments(
-                cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=Display(err),
+                cluster, [each], name=each.name, seed=seed, repeat=times, rates=rates, say=say, display=display,
                 target=DEFAULT_TARGET if each.settings.machines else target,
             )  # fmt: skip
         reports.append(found.report)
         verdicts.append(found.verdict)
+        if brief:
+            _show_briefly(each, found, is_alone=len(chosen) == 1)
+            continue
         if len(chosen) == 1 or (output == "table" and found.verdict is not Verdict.PASS):
             _show(found.report, output)
         elif output == "table":
@@ -438,16 +453,38 @@ async def _play(
         _where(found)
     if len(chosen) > 1 and output == "json":
         click.echo(_json([as_dict(report) for report in reports]))
-    elif len(chosen) > 1:
+    elif len(chosen) > 1 and not brief:
         click.echo()
         click.echo(matrix(reports))
         err.print(targets_met(reports), markup=False, highlight=False)
     return worst(verdicts)
 
 
+def _show_briefly(experiment: Experiment, found: RunResult, *, is_alone: bool) -> None:
+    if not is_alone:
+        click.echo(f"{experiment.name}: {found.verdict.value}")
+    if is_alone or found.verdict is not Verdict.PASS:
+        own = [probe.name for probe in experiment.hypothesis if probe.call or probe.func == "promql"]
+        click.echo(render_brief(found.report, own))
+        page = found.folder / "report.html"
+        where = f"report: {min(str(page), os.path.relpath(page), key=len)}"
+        err.print("for the whole report: qd chaos report" if is_alone and len(where) > COLUMNS else where)
+        _say_why_unfinished(found)
+
+
+def _note(text: str) -> None:
+    err.print(textwrap.fill(text, COLUMNS, break_long_words=False, break_on_hyphens=False))
+
+
+def _warn_of_ignored_keys(chosen: Iterable[Experiment]) -> None:
+    for each in chosen:
+        if each.ignored:
+            _note(f"warning: {each.name}: these keys have no effect on the run: {', '.join(each.ignored)}")
+
+
 def _warn_of_few_cores(experiment: Experiment) -> None:
     if warning := too_few_cores(experiment, usable_cores()):
-        err.print(warning)
+        _note(warning)
 
 
 @chaos.command("list")
@@ -496,6 +533,7 @@ async def describe(context: click.Context, /, name: str, output: str, **applicat
     if choice.names_application and not experiment.settings.machines:
         target = await _found(choice, settings_of(context).local())
         experiment = retargeted(experiment, target)
+    _warn_of_ignored_keys([experiment])
     needed = needed_machine(experiment)
     text = describe_experiment(experiment) + (f"\n{needed} to meet its budgets" if needed else "")
     parts = {"hypothesis": experiment.hypothesis, "method": experiment.method, "rollbacks": experiment.rollbacks}
@@ -535,9 +573,11 @@ async def heal(context: click.Context, /, agents: str, **application: Any) -> No
                 click.echo("nothing to undo")
             return
     with reached(settings, agents, whole=False) as cluster:
+        stopped = sorted(set(cluster.names) - set(cluster.running()))
         count = await interruptible(heal_cluster(cluster, timed_printer(err), _choice(context, **application)))
     faults = "1 fault" if count == 1 else f"{count} faults"
-    click.echo(f"undid {faults}; every replica serves, every pod is Ready" if count else "nothing to undo")
+    done = f"undid {faults}" if count else f"started {', '.join(stopped)}"
+    click.echo(f"{done}; every replica serves, every pod is Ready" if count or stopped else "nothing to undo")
 
 
 def _remove_left_app(root: Path) -> bool:
@@ -669,6 +709,12 @@ def _chosen(seed: int | None) -> int:
 def _where(found: RunResult) -> None:
     err.print(f"history  {found.folder / 'history.jsonl'}  (to check it again: qd verify FILE)")
     err.print(f"report   {found.folder / 'report.html'}  (seed {found.seed})")
+    _say_why_unfinished(found)
+
+
+def _say_why_unfinished(found: RunResult) -> None:
+    if advice := slack_advice(found.report):
+        err.print(advice)
     if found.cut_short:
         err.print(f"ended early: {found.cut_short}")
 

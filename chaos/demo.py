@@ -19,6 +19,7 @@ _ANNOUNCEMENT: Final = "experiment: "
 #: The starts of the runner's lines about problems, and about the clean-up after Ctrl-C.
 _PROBLEMS: Final = (
     "unexpected:", "impossible:", "undoing", "faults are left:", "some keys may be left", "starting ", "keeping ",
+    "warning:",
 )  # fmt: skip
 
 

@@ -36,7 +36,7 @@ class LinkCuts:
         if links is None:
             return (
                 "The links of this cluster cannot be cut, because its processes share one loopback address. To "
-                f"start a new cluster with links: {hints.remove()}, then {hints.start(hosts='links')}"
+                f"add network links and keep the data: {hints.start(hosts='links')}"
             )
         return links.missing("cut") or ""
 

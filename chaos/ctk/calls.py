@@ -19,6 +19,7 @@ import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -42,6 +43,7 @@ __all__ = ["function", "on_trial"]
 _BY: Final = "chaos-toolkit"
 _SETTLE_S: Final = 1.0
 _ENDS_S: Final = 10.0
+_STARTING: Final = threading.Lock()
 
 
 @dataclass(slots=True)
@@ -95,8 +97,9 @@ def _loop() -> _Loop:
     return _Loop()
 
 
-def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
-    """Open the cluster with the faults and results of earlier calls, run ``work`` on it, and close it.
+def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False) -> Any:
+    """Open the cluster with the faults and results of earlier calls, run ``work`` on it, and close it. A probe does
+    not lock the cluster, because Chaos Toolkit may ask it during an action.
 
     Raises:
         ConfigError: there is no cluster here, or a chaos run is active on it.
@@ -129,10 +132,13 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]]) -> Any:
             try:
                 return await work(trial)
             finally:
-                earlier.snapshot, earlier.observed, earlier.saved = cluster.snapshot, trial.observed, trial.saved
+                if not is_probe:
+                    earlier.snapshot, earlier.observed, earlier.saved = cluster.snapshot, trial.observed, trial.saved
 
-    with only_one(folder / "chaos"):
-        return _loop().run(do())
+    with _STARTING:
+        loop = _loop()
+    with nullcontext() if is_probe else only_one(folder / "chaos"):
+        return loop.run(do())
 
 
 async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
@@ -186,7 +192,7 @@ def function(
 
     def call(**arguments: Any) -> Any:
         try:
-            return on_trial(lambda trial: work(trial, arguments_of(arguments)))
+            return on_trial(lambda trial: work(trial, arguments_of(arguments)), is_probe=module.endswith("probes"))
         except QuarterdeckError as error:
             if not ends_run:
                 raise

@@ -4,14 +4,16 @@ Chaos Toolkit's own keys are title, description, tags, contributions, configurat
 steady-state-hypothesis, method, rollbacks, runtime and extensions. Our settings are an extension named ``quarterdeck``
 (:class:`ExperimentSettings`). The caller provides the existing actions and probes (:class:`Catalogue`). An error names
 the file, the path of the field (``method[2].provider.func``) and the most similar existing name.
+
+Every key is honoured or refused. Only a key that cannot change the outcome may be listed as ``ignored`` instead.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +22,7 @@ from chaos.cluster.selectors import MODES, check_selector
 from chaos.cluster.undo import JSON
 from chaos.experiment.providers import Call, HttpCall, ProviderReader, is_own, without_values
 from chaos.experiment.reader import ValueReader, near
+from chaos.experiment.runtime import FREQUENCY_S_MIN, Strategies, read_runtime
 from chaos.experiment.schedule import FaultChoice, FaultSchedule
 from chaos.judge.budgets import TrialBudgets
 from chaos.judge.claims import CLAIMS
@@ -75,6 +78,8 @@ _ACTIVITY: Final = ("type", "name", "provider", "pauses", "background", "toleran
 _PROVIDER: Final = ("type", "module", "func", "arguments", "secrets")
 _CHOICE: Final = ("fault", "weight", "target", "mode", "value", "for_s", "params", "optional")
 _MODULES: Final = ("chaos.ctk.actions", "chaos.ctk.probes")
+_SAFEGUARDS: Final = "chaosaddons.controls.safeguards"
+_OTHER_CONTROL: Final = f"only {_SAFEGUARDS} at the top level is supported; remove this control, or use `chaos run`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +88,7 @@ class Activity:
     file.
 
     ``call`` is a request, a command or a function of the user. ``func`` is then the type of its provider.
-    ``tolerance_call`` is a tolerance of the type ``probe``.
+    ``tolerance_call`` is a tolerance of the type ``probe``. ``every_s`` is the pause of a safeguard that repeats.
     """
 
     kind: str
@@ -98,6 +103,7 @@ class Activity:
     raw: Mapping[str, Any] = field(default_factory=dict)
     call: Call | None = None
     tolerance_call: Call | None = None
+    every_s: float | None = None
 
     @property
     def runs_commands(self) -> bool:
@@ -108,7 +114,7 @@ class Activity:
 @dataclass(frozen=True, slots=True)
 class Experiment:
     """An experiment that was read from a file. ``schedule`` describes the random faults of the method. ``raw`` is the
-    content of the file, for journals."""
+    content of the file, for journals. ``ignored`` has the places of the keys without an effect."""
 
     name: str
     title: str
@@ -120,6 +126,9 @@ class Experiment:
     schedule: FaultSchedule | None
     settings: ExperimentSettings
     raw: Mapping[str, Any]
+    strategies: Strategies = field(default_factory=Strategies)
+    safeguards: tuple[Activity, ...] = ()
+    ignored: tuple[str, ...] = ()
 
 
 def names() -> list[str]:
@@ -164,17 +173,24 @@ def parse(
         reader.refuse(
             "schedule", f"must be the action {RANDOM_FAULTS} of the method, so that Chaos Toolkit can run it too"
         )
+    if "dry" in top:
+        reader.refuse("dry", "use the option --dry-run instead")
     reader.keys(top, "", _TOP)
+    reader.ignore(top, "", "version", "contributions")
     for key in ("title", "description", "method"):
         if key not in top:
             reader.refuse(key, "is missing")
     reader.configure(top.get("configuration") or {}, top.get("secrets") or {})
     hypothesis = reader.mapping(top.get("steady-state-hypothesis") or {}, "steady-state-hypothesis")
     reader.keys(hypothesis, "steady-state-hypothesis", ("title", "probes", "controls"))
+    if hypothesis.get("controls"):
+        reader.refuse("steady-state-hypothesis.controls", _OTHER_CONTROL)
+    reader.declared += reader.items(top["method"], "method")
+    reader.declared += reader.items(hypothesis.get("probes"), "steady-state-hypothesis.probes")
     method = reader.activities(top["method"], "method")
     found = Experiment(
         name=name,
-        title=reader.text(top["title"], "title"),
+        title=reader.text(reader.configured(top["title"], "title"), "title"),
         description=reader.text(top["description"], "description"),
         tags=tuple(reader.text(tag, f"tags[{n}]") for n, tag in enumerate(reader.items(top.get("tags"), "tags"))),
         hypothesis=reader.activities(hypothesis.get("probes"), "steady-state-hypothesis.probes", tolerance=True),
@@ -182,11 +198,18 @@ def parse(
         rollbacks=reader.activities(top.get("rollbacks"), "rollbacks"),
         schedule=reader.schedule_of(method),
         settings=read_settings(reader, top.get("extensions") or []),
+        safeguards=tuple(reader.safeguards(top.get("controls") or [])),
         raw=top | ({"secrets": without_values(top["secrets"])} if top.get("secrets") else {}),
     )
     if not found.method:
         reader.refuse("method", "is empty: there is nothing to do")
-    return found
+    activities = (*found.hypothesis, *method, *found.rollbacks, *found.safeguards)
+    if not any(one.call or one.tolerance_call for one in activities):
+        reader.ignore(top, "", "secrets")
+    for probe in found.hypothesis:
+        reader.ignore(probe.raw, probe.where, "background")
+    strategies = read_runtime(reader, top.get("runtime"), runs_commands=any(one.runs_commands for one in activities))
+    return replace(found, strategies=strategies, ignored=tuple(dict.fromkeys(reader.ignored)))
 
 
 class _ExperimentReader(ProviderReader):
@@ -197,6 +220,33 @@ class _ExperimentReader(ProviderReader):
     ) -> None:
         super().__init__(file, source, allow_commands=allow_commands)
         self._catalogue = catalogue
+        #: The activities that ``ref`` may name, as they are written.
+        self.declared: list[Any] = []
+
+    def safeguards(self, controls: Any) -> Iterator[Activity]:
+        """Read the probes of the controls. Any other control is refused, because its code could end or change a run."""
+        for n, item in enumerate(self.items(controls, "controls")):
+            where = f"controls[{n}]"
+            control = self.section(item, where, ("name", "provider", "scope", "automatic"))
+            provider = self.mapping(control.get("provider"), f"{where}.provider")
+            if (provider.get("type"), provider.get("module")) != ("python", _SAFEGUARDS):
+                self.refuse(where, _OTHER_CONTROL)
+            if control.get("scope") not in (None, "before"):
+                self.refuse(f"{where}.scope", "would turn the safeguards off; remove it")
+            self.keys(provider, f"{where}.provider", ("type", "module", "arguments"))
+            where += ".provider.arguments"
+            probes = self.section(provider.get("arguments"), where, ("probes",)).get("probes")
+            if not probes:
+                self.refuse(f"{where}.probes", "is missing")
+            yield from self.activities(probes, f"{where}.probes", tolerance=True)
+
+    def _referenced(self, raw: Mapping[str, Any], where: str) -> dict[str, Any]:
+        """Resolve ``ref``. As in Chaos Toolkit, the tolerance and ``background`` are not inherited."""
+        own = ("ref", "tolerance", "background", "frequency")
+        self.keys(raw, where, own)
+        named = {str(one["name"]): one for one in self.declared if isinstance(one, dict) and "name" in one}
+        found = named[self.one_of(raw["ref"], f"{where}.ref", named)]
+        return {key: item for key, item in found.items() if key not in own} | dict(raw)
 
     def activities(self, value: Any, where: str, *, tolerance: bool = False) -> tuple[Activity, ...]:
         return tuple(
@@ -205,11 +255,11 @@ class _ExperimentReader(ProviderReader):
 
     def activity(self, value: Any, where: str, *, tolerance: bool) -> Activity:
         raw = self.mapping(value, where)
-        self.keys(raw, where, _ACTIVITY)
+        self.keys(raw, where, (*_ACTIVITY, "frequency") if where.startswith("controls") else _ACTIVITY)
         if "ref" in raw:
-            self.refuse(
-                f"{where}.ref", "references work only with Chaos Toolkit's `chaos run`; write the activity again here"
-            )
+            raw = self._referenced(raw, where)
+        if raw.get("controls"):
+            self.refuse(f"{where}.controls", _OTHER_CONTROL)
         kind = raw.get("type")
         if kind not in ("action", "probe"):
             self.refuse(f"{where}.type", f"{kind!r}: must be action or probe")
@@ -218,8 +268,13 @@ class _ExperimentReader(ProviderReader):
         provider = self.mapping(raw.get("provider"), f"{where}.provider")
         call = None if is_own(provider) else self.call(provider, f"{where}.provider")
         func, arguments = (provider["type"], {}) if call else self._own_function(provider, f"{where}.provider")
+        if not call and provider["module"] == _MODULES[0]:
+            if tolerance or (func == RANDOM_FAULTS and not where.startswith("method")):
+                self.refuse(f"{where}.provider.func", f"the action {func} belongs in the method")
+            self.ignore(raw, where, "tolerance")
+        every_s = raw.get("frequency")
         expected, tolerance_call = self.tolerance(raw.get("tolerance"), f"{where}.tolerance")
-        pauses = self.mapping(raw.get("pauses") or {}, f"{where}.pauses")
+        pauses = self.mapping(self.configured(raw.get("pauses") or {}, f"{where}.pauses"), f"{where}.pauses")
         self.keys(pauses, f"{where}.pauses", ("before", "after"))
         return Activity(
             kind=str(kind),
@@ -234,11 +289,13 @@ class _ExperimentReader(ProviderReader):
             raw=raw,
             call=call,
             tolerance_call=tolerance_call,
+            every_s=self.number(every_s, f"{where}.frequency", FREQUENCY_S_MIN) if every_s else None,
         )
 
     def _own_function(self, provider: dict[str, Any], where: str) -> tuple[str, dict[str, JSON]]:
         """Return the name and the arguments of one of our actions or probes."""
         self.keys(provider, where, _PROVIDER)
+        self.ignore(provider, where, "secrets")
         if provider["module"] not in _MODULES:
             self.refuse(f"{where}.module", f"{provider['module']!r}: must be {' or '.join(_MODULES)}")
         func = self.text(provider.get("func"), f"{where}.func")
@@ -252,6 +309,10 @@ class _ExperimentReader(ProviderReader):
             self.mapping(arguments.get("environment", {}), f"{where}.arguments.environment")
             for name in ("within_s", "timeout_s"):
                 self.number(arguments.get(name, 0), f"{where}.arguments.{name}")
+        if func == "promql":
+            self._url(arguments, f"{where}.arguments")
+            self.text(str(arguments.get("query", "")), f"{where}.arguments.query")
+            self._seconds(arguments.get("timeout_s", 1), f"{where}.arguments.timeout_s")
         return func, arguments
 
     def _arguments(self, value: Any, func: str, known: Mapping[str, str], where: str) -> dict[str, JSON]:
@@ -275,11 +336,10 @@ class _ExperimentReader(ProviderReader):
             self.refuse(where, str(error))
 
     def _substituted(self, value: Any, where: str) -> Any:
-        if isinstance(value, str) and (match := re.fullmatch(r"\$\{(\w+)\}", value)):
-            if match[1] not in self._configuration:
-                self.refuse(where, f"{value}: not defined in configuration{near(match[1], self._configuration)}")
-            return self._configuration[match[1]]
-        return value
+        match = re.fullmatch(r"\$\{(\w+)\}", str(value))
+        if match and match[1] not in self._configuration:
+            self.refuse(where, f"{value}: not defined in configuration{near(match[1], self._configuration)}")
+        return self.configured(value, where)
 
     def schedule_of(self, method: Iterable[Activity]) -> FaultSchedule | None:
         found = [activity for activity in method if activity.func == RANDOM_FAULTS]
@@ -390,6 +450,20 @@ class ExperimentSettings:
     provokes: tuple[str, ...] = ()
 
 
+def _our_extension(reader: ValueReader, value: Any) -> tuple[str, dict[str, Any]]:
+    """Return the place and the content of our extension, or empty values."""
+    found: tuple[str, dict[str, Any]] = ("", {})
+    for n, item in enumerate(reader.items(value, "extensions")):
+        where, raw = f"extensions[{n}]", item if isinstance(item, dict) else {}
+        if raw.get("name") == "quarterdeck" and not found[0]:
+            found = where, reader.mapping(raw, where)
+        elif raw.keys() & _SETTINGS[1:] and nearest(str(raw.get("name", "quarterdeck")), ["quarterdeck"]):
+            reader.refuse(where, "these settings must be in a single extension with `name: quarterdeck`")
+        else:
+            reader.ignored.append(where)
+    return found
+
+
 def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     """Read the settings from an experiment's ``extensions``. Return the defaults if there is no ``quarterdeck``
     extension.
@@ -397,14 +471,7 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
     Raises:
         ConfigError: a field or a value is invalid; the message names the place.
     """
-    ours = [
-        (n, reader.mapping(item, f"extensions[{n}]"))
-        for n, item in enumerate(reader.items(value, "extensions"))
-        if isinstance(item, dict) and item.get("name") == "quarterdeck"
-    ]
-    if not ours:
-        return ExperimentSettings()
-    where, raw = f"extensions[{ours[0][0]}]", ours[0][1]
+    where, raw = _our_extension(reader, value)
     reader.keys(raw, where, _SETTINGS)
     budgets = reader.mapping(raw.get("budgets") or {}, f"{where}.budgets")
     reader.keys(budgets, f"{where}.budgets", BUDGETS)
@@ -435,6 +502,8 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
             reader.refuse(f"{where}.workload", f"{part!r}: test machines have only {', '.join(MACHINE_PARTS)}")
         if not machines and part in {*PATH_PARTS, "fleet"}:
             reader.refuse(f"{where}.workload", f"{part!r}: needs test machines; add `machines: 3`")
+    if workload and not {"kv", "txn"} & set(workload):
+        reader.ignore(budgets, f"{where}.budgets", "write_gap_s", "read_gap_s")
     return ExperimentSettings(
         budgets=budgets,
         machines=machines,

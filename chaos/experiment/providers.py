@@ -28,12 +28,19 @@ __all__ = ["Call", "HttpCall", "ProcessCall", "ProviderReader", "PythonCall", "i
 #: Chaos Toolkit waits for ever if an activity has no timeout. That would keep a fault in force.
 _TIMEOUT_S: Final = 60.0
 _RETRIES_MAX: Final = 100
+_COMPUTED: Final = "a value of the type probe works only with `chaos run`"
 _FIELDS: Final = {
     "http": ("url", "method", "headers", "arguments", "timeout", "verify_tls", "max_retries"),
     "process": ("path", "arguments", "timeout"),
     "python": ("module", "func", "arguments", "timeout"),
 }
-_TOLERANCES: Final = {"range": "range", "regex": "pattern", "jsonpath": "path", "probe": "provider"}
+#: The fields of each type of tolerance. The first one is required.
+_TOLERANCES: Final = {
+    "range": ("range", "target"),
+    "regex": ("pattern", "target"),
+    "jsonpath": ("path", "target", "expect", "count"),
+    "probe": ("provider", "name"),
+}
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONVERSIONS: Final[Mapping[str, Callable[[Any], Any]]] = {
     "str": str,
@@ -114,11 +121,26 @@ class ProviderReader(ValueReader):
         self._folder = Path(file).absolute().parent
         self._configuration: dict[str, Any] = {}
         self._written_secrets: Any = {}
+        self._computed: list[str] = []
 
     def configure(self, configuration: Any, secrets: Any) -> None:
         """Read the configuration. The secrets are read only if an activity of the user could need them."""
         self._configuration = self._variables(configuration, "configuration")
         self._written_secrets = secrets
+        self._computed = [
+            name for name, item in self._configuration.items() if isinstance(item, dict) and item.get("type") == "probe"
+        ]
+        self.ignore(self._configuration, "configuration", *self._computed)  # any use of them is refused
+
+    def configured(self, value: Any, where: str) -> Any:
+        """Replace ``${name}`` in a value that reports show, and that therefore must not use a secret."""
+        names = re.findall(r"\$\{(\w+)\}", str(value))
+        for name in names:
+            if name in self._computed:
+                self.refuse(f"configuration.{name}", _COMPUTED)
+            if name not in self._configuration and any(name in scope for scope in self._secrets().values()):
+                self.refuse(where, f"reports would show the secret {name}; use a value of configuration")
+        return _filled(value, self._configuration) if names else value
 
     def require_permission(self, where: str, what: str) -> None:
         """Refuse an activity that runs code, unless the user has allowed that."""
@@ -131,9 +153,8 @@ class ProviderReader(ValueReader):
         if kind not in _FIELDS:
             self.refuse(f"{where}.type", f"{provider.get('type')!r}: must be python, http or process")
         self.keys(provider, where, ("type", *_FIELDS[kind], "secrets"))
-        for name, value in self._configuration.items():
-            if isinstance(value, dict) and value.get("type") == "probe":
-                self.refuse(f"configuration.{name}", "a value of the type probe works only with `chaos run`")
+        if self._computed:
+            self.refuse(f"configuration.{self._computed[0]}", _COMPUTED)
         secrets = self._secrets()
         values = {name: value for scope in reversed(secrets.values()) for name, value in scope.items()}
         filled = _filled(
@@ -157,13 +178,14 @@ class ProviderReader(ValueReader):
     def tolerance(self, value: Any, where: str) -> tuple[JSON, Call | None]:
         """Return a tolerance, and its call if it has the type ``probe``."""
         if not isinstance(value, dict):
-            return value, None
+            return self.configured(value, where), None
         kind = str(value.get("type"))
         if kind not in _TOLERANCES:
             self.refuse(
                 f"{where}.type", f"{value.get('type')!r}: must be {', '.join(_TOLERANCES)}, or use a plain value"
             )
-        key = _TOLERANCES[kind]
+        self.section(value, where, ("type", *_TOLERANCES[kind]))
+        key = _TOLERANCES[kind][0]
         if key not in value:
             self.refuse(f"{where}.{key}", "is missing")
         if kind == "probe":
@@ -171,7 +193,9 @@ class ProviderReader(ValueReader):
             if is_own(provider) or provider.get("type") == "http":
                 self.refuse(f"{where}.{key}", "must be a process, or a Python function of your own")
             return value, self.call(provider, f"{where}.{key}")
-        value = _filled(value, self._configuration)
+        value = self.configured(value, where) if "${" in str(value) else _filled(value, self._configuration)
+        if "expect" in value:
+            self.ignore(value, where, "count")
         if "target" in value:
             self.text(value["target"], f"{where}.target")
         if value.get("count") is not None:
@@ -196,6 +220,7 @@ class ProviderReader(ValueReader):
         for name, item in found.items():
             if not (isinstance(item, dict) and item.get("type") == "env"):
                 continue
+            self.section(item, f"{where}.{name}", ("type", "key", "default", "env_var_type"))
             key, kind = str(item.get("key")), str(item.get("env_var_type") or "")
             if key not in os.environ and "default" not in item:
                 self.refuse(f"{where}.{name}", f"the environment variable {key} is not set, and there is no default")
@@ -223,7 +248,7 @@ class ProviderReader(ValueReader):
         is_numeral = isinstance(value, str) and re.fullmatch(r"[0-9]+(\.[0-9]+)?", value)
         return self.number(float(value) if is_numeral else value, where, 0.001)
 
-    def _http(self, provider: Mapping[str, Any], written_url: str, where: str) -> HttpCall:
+    def _url(self, provider: Mapping[str, Any], where: str) -> str:
         url = self.text(provider.get("url"), f"{where}.url")
         if missing := re.search(r"\$\{(\w+)\}", url):
             self.refuse(
@@ -233,6 +258,10 @@ class ProviderReader(ValueReader):
             checked_url(url, ("http", "https"))
         except ConfigError as error:
             self.refuse(f"{where}.url", str(error))
+        return url
+
+    def _http(self, provider: Mapping[str, Any], written_url: str, where: str) -> HttpCall:
+        url = self._url(provider, where)
         method = self.text(provider.get("method", "GET"), f"{where}.method").upper()
         if not _TOKEN.fullmatch(method):
             self.refuse(f"{where}.method", f"{method!r}: is not an HTTP method")

@@ -11,6 +11,8 @@ from controlplane.kube.encoding.config_file import Section, nearest
 
 __all__ = ["ValueReader", "near"]
 
+_REMARKS = ("name", "title", "description", "comment")
+
 
 class ValueReader:
     """Reads parts of one file. Every method raises ConfigError for an invalid value and names its place."""
@@ -18,6 +20,23 @@ class ValueReader:
     def __init__(self, file: str, source: Section | None) -> None:
         self._file = file
         self._source = source
+        #: The places of keys that are accepted, but have no effect.
+        self.ignored: list[str] = []
+
+    def ignore(self, value: Mapping[str, Any], where: str, *keys: str) -> None:
+        self.ignored += [f"{where}.{key}".lstrip(".") for key in keys if value.get(key) not in (None, {}, [])]
+
+    def section(self, value: Any, where: str, allowed: Sequence[str]) -> dict[str, Any]:
+        """Read an optional mapping. Remarks in it are ignored, and other unknown keys are refused."""
+        found = self.mapping(value or {}, where)
+        self.keys({key: None for key in found if key not in _REMARKS}, where, allowed)
+        self.ignore(found, where, *(key for key in _REMARKS if key not in allowed))
+        return found
+
+    def one_of(self, value: Any, where: str, among: Iterable[str]) -> str:
+        if str(value) not in among:
+            self.refuse(where, f"{value!r}: unknown{near(str(value), among)}")
+        return str(value)
 
     def refuse(self, where: str, why: str) -> Any:
         if self._source is not None:  # it adds the line

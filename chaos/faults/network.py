@@ -35,8 +35,9 @@ _SIDES: Final = {
 
 
 def _no_links() -> str:
-    ways = f"{hints.options(hosts='netns')} (root), or {hints.options(hosts='links')} (anybody)"
-    return f"the processes share one loopback address, so there are no links; start the cluster with {ways}"
+    advice = f"To add them and keep the data: {hints.start(hosts='links')}"
+    advice += f" (packet loss needs root, and a new cluster with {hints.options(hosts='netns')})"
+    return f"the processes share one loopback address, so there are no links. {advice}"
 
 
 class _OnLinks(Fault):

@@ -111,4 +111,6 @@ def _load(windows: Sequence[Window], timeline: Timeline, workload: Sequence[str]
     acked = max(bisect_right(acked_ns, w.end_ns) - bisect_left(acked_ns, w.begin_ns) for w in windows)
     requests = max(bisect_right(asked_ns, w.end_ns) - bisect_left(answered_ns, w.begin_ns) for w in windows)
     enough = acked >= _ACKS_MIN and ("http" not in workload or requests >= _REQUESTS_MIN)
+    if not {"kv", "txn", "lease", "lock"} & set(workload):
+        enough = requests >= _REQUESTS_MIN
     return f"{acked} writes acknowledged and {requests} requests answered during one fault" if enough else ""

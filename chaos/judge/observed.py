@@ -167,15 +167,16 @@ def _agreed(states: Mapping[str, Any]) -> Finding:
 
 
 def _during(during: Mapping[str, Any], allowed_s: float | None) -> Finding:
-    """Show the steady state while faults were active. It is judged only if the experiment limits how long the steady
-    state may be lost."""
+    """Show the steady state while faults were active. It is judged only if the experiment demands that, or limits how
+    long the steady state may be lost."""
     said: list[str] = []
     broken: list[str] = []
     for name, found in during.get("probes", {}).items():
         if found["deviated"]:
             longest_s = float(found["longest_s"])
             text = f"{name}: {found['deviated']} of {found['asked']}, longest {longest_s:.1f} s"
-            (broken if allowed_s is not None and longest_s > allowed_s else said).append(text)
+            is_broken = during.get("judged") if allowed_s is None else longest_s > allowed_s
+            (broken if is_broken else said).append(text)
     samples = int(during.get("samples", 0))
     note = f"asked {samples} times; " + ("deviated: " + "; ".join(said) if said else "it held" if not broken else "")
     rule = "steady state during" if allowed_s is None else f"steady state during: lost for at most {allowed_s:g} s"

@@ -29,7 +29,7 @@ from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s,
 from chaos.judge.paths import path_findings, without_lost_clients
 from chaos.judge.replacements import replacement_findings
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
-from chaos.judge.urls import URL_PARTS, only_requests_urls, steady_urls, url_findings
+from chaos.judge.urls import URL_PARTS, steady_urls, url_findings
 from controlplane.base.errors import ConfigError
 from controlplane.base.process import uncollected
 
@@ -188,6 +188,7 @@ class _Trial:
         given = self._begin.detail.get("budgets")
         self._workload: Sequence[str] = self._begin.detail.get("workload") or _WORKLOAD
         self._budgets = budgets_of_old(experiment) if given is None else TrialBudgets.of(given, self._workload)
+        self._writes_steadily = bool({"kv", "txn"} & set(self._workload))
         self._once = history.header.store == "embedded"
 
     def report(self, objects: Objects) -> TrialReport:
@@ -197,7 +198,7 @@ class _Trial:
         observed = {name: value for name, value in observed.items() if name != "autoscaling"}  # computed below
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
-        if only_requests_urls(self._workload):  # without writes and reads, the whole trial would show as a gap
+        if not self._writes_steadily:  # without writes and reads, the whole trial would show as a gap
             found = replace(found, longest_write_gap_s=0.0, longest_read_gap_s=0.0)
         else:
             findings += self._gap_findings(found, steady=steady)
@@ -265,7 +266,7 @@ class _Trial:
         before, after = Window(self._begin.at_ns, self._faults[0].at_ns), Window(recovered.at_ns, self.window.end_ns)
         if set(self._workload) == {"objects"}:  # a worker gets no requests, and only its check judges it
             return findings
-        if "urls" not in self._workload or {"kv", "txn", "http", "paths"} & set(self._workload):
+        if {"kv", "txn", "http", "paths"} & set(self._workload):
             findings += [self._steady("before", before), self._steady("after", after)]
         if "urls" in self._workload:
             ops, stalls = self._timeline.touching(self.window), self._history.stalls
@@ -358,7 +359,7 @@ class _Trial:
             ops = [op for op in ops if window.holds(op.return_ns)]
         seen = served(ops, window)
         enough, said = True, []
-        if {"kv", "txn"} & set(self._workload):
+        if self._writes_steadily:
             enough &= seen.writes_acknowledged >= STEADY_ACKS_MIN
             said.append(f"{seen.writes_acknowledged} writes")
         broken = []
@@ -386,7 +387,8 @@ class _Trial:
     def _failure_findings(self, found: ClientResults) -> list[Finding]:
         """Judge the operations and requests that failed."""
         budgets = self._budgets
-        findings = [] if only_requests_urls(self._workload) else [self._operations(found)]
+        operations = self._operations(found)
+        findings = [operations] if self._writes_steadily or operations.checked or operations.violated else []
         if found.leases_asked:
             findings.append(self._leases(found))
         if "http" in self._workload and budgets.requests_failed is not None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterable, Sequence
+import textwrap
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -16,6 +17,7 @@ from chaos.report.app import app_as_dict, render_app
 from controlplane.cli.tables import table
 
 __all__ = [
+    "COLUMNS",
     "as_dict",
     "findings_as_dicts",
     "line",
@@ -23,9 +25,11 @@ __all__ = [
     "name_of",
     "pods_restarted",
     "render",
+    "render_brief",
     "render_checks",
     "render_repeats",
     "repeats",
+    "slack_advice",
     "targets_met",
 ]
 
@@ -215,6 +219,79 @@ def line(finding: Finding, before: str = "") -> str:
     if finding.violated > len(finding.violations):
         text += f"; {finding.violated} violations, the first:"
     return "\n".join([text, *(f"{'':13}{violation}" for violation in finding.violations)])
+
+
+# -- the short report --------------------------------------------------------------------------------------------------
+
+
+COLUMNS: Final = 100
+_STALLED: Final = "the load itself stood still"
+#: Programs find rules by their names in the JSON, so only the short report rewords them.
+_PLAIN_WORDS: Final = {
+    _STALLED: "this computer was too busy to run the test's clients",
+    "watches: bookmarkable": "no watch event is older than an earlier progress report",
+    "the prefix was empty at the start": "no test keys existed at the start",
+    "steady load": "enough test traffic",
+    "nothing was broken": "only Quarterdeck's faults count; see: qd chaos list --faults",
+}
+
+
+def render_brief(report: Report, probes: Collection[str] = ()) -> str:
+    """Return the faults, what clients saw, the checks that did not pass, and the verdict. It also says if one of
+    ``probes`` failed during the faults without being judged."""
+    facts = _facts(report, probes) if any(trial.faults for trial in report.trials) else ()
+    lines = [_labelled(label, text, 2) for label, text in facts if text]
+    found = [(f"trial {t.n}: " * (len(report.trials) > 1), one) for t in report.trials for one in t.findings]
+    found += [("", one) for one in report.findings]
+    bad = [(trial, one) for trial, one in found if one.verdict is not Verdict.PASS]
+    # After another problem, checks without data are only its consequence.
+    causes = [(trial, one) for trial, one in bad if one.violated or "checked on 0," not in one.note]
+    for trial, one in causes or bad:
+        text = f"{trial}{one.rule}: {'; '.join(one.violations) or one.note}"
+        for term, plain in _PLAIN_WORDS.items():
+            text = text.replace(term, plain)
+        lines.append(_labelled(one.verdict.value, text))
+    passed = sum(one.verdict is Verdict.PASS and one.checked > 0 for _, one in found)
+    lines.append(_labelled("checks", f"{passed} of {passed + len(bad)} passed; -v shows every step and check"))
+    return "\n".join([*lines, f"verdict: {report.verdict.value}"])
+
+
+def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]:
+    trials, served = report.trials, [trial.served for trial in report.trials]
+    faults = [str(fault.get("says")) for trial in trials for fault in trial.faults if not fault.get("prepares")]
+    yield f"{len(faults)} faults" if len(faults) > 1 else "fault", "; ".join(dict.fromkeys(faults))
+    yield "not possible", ", ".join(dict.fromkeys(trials[0].observed.get("left_out", ())))
+    if writes := sum(one.writes_acknowledged for one in served):
+        failed = sum(one.operations_failed + one.operations_unknown for one in served)
+        lost = "".join(f", {one.violated} lost" for one in report.findings if one.rule == _LOST and one.checked)
+        gap_s = max(one.longest_write_gap_s for one in served)
+        pause = f"; longest pause {gap_s:.2f} s" if gap_s else ""
+        yield "writes", f"{writes} acknowledged{lost}{pause}; {failed} operations failed"
+        yield "restore", "".join(one.note for one in report.findings if one.rule == _LOST and one.checked)
+    if any(one.http_requests for one in served):
+        yield "application", f"{_failed_requests(trials)} requests failed"
+    named = (*_RECOVERIES, ("recovered_s", "everything healthy {:.2f} s"))
+    slowest = ((text, max(trial.observed.get(key) or 0 for trial in trials)) for key, text in named)
+    yield "recovery", ", ".join(text.format(took_s) for text, took_s in slowest if took_s)
+    watched = [trial.observed.get("during") or {} for trial in trials if trial.budgets.steady_gap_s is None]
+    answers = [pair for during in watched if not during.get("judged") for pair in during.get("probes", {}).items()]
+    if missed := [(one["deviated"], one["asked"], name) for name, one in answers if name in probes and one["deviated"]]:
+        advice = "To judge that, add runtime: {hypothesis: {strategy: continuously}}"
+        yield "not judged", "{2!r:.50} failed {0} of {1} times during the faults. ".format(*max(missed)) + advice
+
+
+def _labelled(label: str, text: str, lines_max: int | None = None) -> str:
+    return textwrap.fill(
+        text, COLUMNS, initial_indent=f"{label:<13}", subsequent_indent=" " * 13, max_lines=lines_max,
+        placeholder=" …", break_on_hyphens=False,
+    )  # fmt: skip
+
+
+def slack_advice(report: Report) -> str:
+    """Return advice if a busy computer may have made the run inconclusive, and otherwise an empty string."""
+    unsure = [one for trial in report.trials for one in trial.findings if one.verdict is Verdict.INCONCLUSIVE]
+    is_busy = any(_STALLED in one.note or one.rule.startswith("steady load") for one in unsure)
+    return "On a busy computer, allow more time with --slack, such as --slack 10." if is_busy else ""
 
 
 # -- the table of many runs --------------------------------------------------------------------------------------------

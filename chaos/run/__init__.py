@@ -14,7 +14,7 @@ the test machines of an experiment, and has their probes. ``retarget`` adapts an
 ``autoscaling`` sets the request rate of the autoscaled application, and waits for the cluster to follow it.
 
 ``app_probes`` has the probes of a user's application. ``providers`` runs the user's own activities, with
-``http_provider``, ``commands`` and ``python_child``.
+``http_provider``, ``commands`` and ``python_child``. ``promql`` asks a Prometheus.
 
 A run writes a history, which ``chaos.judge`` reads, and a ``journal`` in the format of Chaos Toolkit.
 """

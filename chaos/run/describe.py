@@ -43,7 +43,10 @@ def describe_experiment(experiment: Experiment) -> str:
     """Describe all parts of an experiment in the order in which they are played."""
     settings = experiment.settings
     parts = [experiment.title, "", experiment.description, ""]
-    parts += _listed("steady state, before and after", [_activity(a) for a in experiment.hypothesis])
+    strategies = experiment.strategies
+    moments = " and ".join(strategies.moments) or "skipped"
+    parts += _listed("safeguards, which stop the run", [_activity(a) for a in experiment.safeguards])
+    parts += _listed(f"steady state, {moments}", [_activity(a) for a in experiment.hypothesis])
     parts += _listed("method", [_activity(a) for a in experiment.method])
     if experiment.schedule is not None:
         schedule = experiment.schedule
@@ -59,8 +62,8 @@ def describe_experiment(experiment: Experiment) -> str:
     parts.append(f"may cost the majority: {'yes' if settings.allow_quorum_loss else 'no'}")
     if settings.machines:
         parts.append(f"runs on {settings.machines} temporary machines, which need root")
-    if experiment.raw.get("controls"):
-        parts.append("only Chaos Toolkit's `chaos run` uses its controls")
+    if strategies.rollbacks != "default":
+        parts.append(f"strategy of the rollbacks: {strategies.rollbacks}")
     return "\n".join(parts)
 
 
@@ -80,6 +83,7 @@ def _activity(activity: Activity) -> str:
     pauses = [
         *([f"after {activity.before_s:g} s"] if activity.before_s else []),
         *([f"then {activity.after_s:g} s"] if activity.after_s else []),
+        *([f"every {activity.every_s:g} s"] if activity.every_s else []),
         *(["in the background"] if activity.background else []),
     ]
     wants = f" = {activity.tolerance!r}" if activity.tolerance is not None else ""

@@ -7,7 +7,7 @@ import socket
 import ssl
 from contextlib import suppress
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
@@ -115,7 +115,7 @@ def _request(call: HttpCall) -> tuple[URL, dict[str, str], bytes | None]:
     if arguments is None:
         return url, headers, None
     if call.method == "GET":
-        return url.extend_query(_encoded(arguments)), headers, None
+        return url.extend_query(parse_qsl(_encoded(arguments), keep_blank_values=True)), headers, None
     if is_json(headers):
         return url, headers, json.dumps(arguments, default=str).encode()
     if isinstance(arguments, dict) and "content-type" not in map(str.lower, headers):

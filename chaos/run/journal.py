@@ -67,7 +67,9 @@ def journal(trials: Sequence[tuple[Experiment, TrialLog]], report: Report, *, se
 
 def _status(log: TrialLog) -> str:
     """Return the status in the terms of Chaos Toolkit: completed, failed (the steady state did not hold before the
-    method) or aborted."""
+    method, or stopped it), interrupted (by a safeguard) or aborted."""
+    if log.stopped_by is not None:
+        return "interrupted" if log.stopped_by.where.startswith("controls") else "failed"
     if log.impossible:
         return "aborted"
     if any(each.tolerated is False for each in log.before):

@@ -2,6 +2,9 @@
 
     begin ─ steady, probes ─ method ─ rollbacks, all undone ─ steady state again ─ steady, probes ─ observed
 
+Safeguards and judging probes run beside the method, and may stop it. A rollback of the user could repair what the
+probes should find, so they are also asked before such rollbacks.
+
 Every step is logged for the journal and marked in the history, from which ``verdict`` judges the trial. The mark is
 ``deviated`` if the cluster did not behave as the experiment expects, and ``impossible`` if a fault cannot be injected
 here.
@@ -11,11 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from dataclasses import dataclass, field
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
+from chaos.faults import REGISTRY, missing
 from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
 from chaos.run.overload import observing_strain
@@ -25,6 +30,7 @@ from chaos.run.steady_state import ActivityResult, ClusterNotSteadyError, NotSte
 from chaos.run.trial import PodCensus, Trial
 from chaos.workload.load import LoadError
 from controlplane.base.cancellation import keep_cancellation
+from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.local.processes import ProcessError
 
@@ -49,6 +55,8 @@ class TrialLog:
     deviations: list[str] = field(default_factory=list)
     impossible: str = ""
     recovered: bool = False
+    #: The safeguard or the probe that stopped the trial. No further trial may follow.
+    stopped_by: Activity | None = None
 
 
 async def play_trial(trial: Trial, experiment: Experiment, steady_state: SteadyState, seed: int) -> TrialLog:
@@ -61,6 +69,12 @@ async def play_trial(trial: Trial, experiment: Experiment, steady_state: SteadyS
     return await _Play(trial, experiment, steady_state, seed).play()
 
 
+def _miss(played: ActivityResult) -> str:
+    probe = played.activity
+    expected = "" if probe.tolerance_call else f", but expected {probe.tolerance!r}"
+    return f"{probe.name}: {described(played.error) if played.error else described(played.output) + expected}"
+
+
 class _Play:
     def __init__(self, trial: Trial, experiment: Experiment, steady_state: SteadyState, seed: int) -> None:
         self._trial = trial
@@ -71,6 +85,11 @@ class _Play:
         self._background: list[asyncio.Task[None]] = []
         self._begun: list[asyncio.Task[bool]] = []
         self._told: set[str] = set()
+        self._strategies = experiment.strategies
+        self._budgets = TrialBudgets.of(experiment.settings.budgets)
+        self._stop = asyncio.Event()
+        self._missed: set[str] = set()
+        self._rollbacks_due = experiment.rollbacks
 
     async def play(self) -> TrialLog:
         trial, experiment, settings = self._trial, self._experiment, self._experiment.settings
@@ -82,27 +101,78 @@ class _Play:
             **({"app": dict(settings.app)} if settings.app else {}),
         )  # fmt: skip
         trial.census = PodCensus(trial.cluster)
+        try:
+            if await self._may_begin():
+                await self._under_faults()
+            else:
+                self._log.recovered = True  # no fault was injected
+        finally:
+            if self._strategies.rollbacks == "always" and self._rollbacks_due:
+                with keep_cancellation():
+                    await self._guarded(trial.undo_all(), "undone")
+                    await self._rollbacks()
+        return self._log
+
+    async def _may_begin(self) -> bool:
+        """Check the set-up, the safeguards and the steady state."""
+        experiment = self._experiment
+        names = [activity.func.replace("_", "-") for activity in (*experiment.method, *experiment.rollbacks)]
+        names += [one.fault for one in experiment.schedule.faults if not one.optional] if experiment.schedule else []
+        for name in names:
+            if name in REGISTRY and (why := missing(self._trial.cluster, REGISTRY[name])):
+                self._impossible(f"{name} is not possible here: {why}")
+                break
         await self._steady()
-        if not await self._hypothesis(self._log.before):
-            trial.mark("deviated", what="steady state", when="before", text="; ".join(self._log.deviations))
-            self._log.recovered = True  # no fault was injected
-            return self._log
-        async with (
-            observing_strain(trial, TrialBudgets.of(settings.budgets)),
-            SteadyStateWatch(trial, [probe for probe in experiment.hypothesis if not probe.runs_commands]) as during,
-        ):
-            await self._guarded(self._method(), "the method")
-            await self._guarded(self._play_all(experiment.rollbacks, self._log.rollbacks), "rollbacks")
+        if self._log.impossible:
+            return False
+        for safeguard in experiment.safeguards:
+            if not await self._hold([safeguard], [], "safeguard", "before"):
+                self._log.stopped_by = safeguard
+                return False
+        return await self._hypothesis(self._log.before, "before")
+
+    async def _under_faults(self) -> None:
+        trial, probes, moments = self._trial, self._experiment.hypothesis, self._strategies.moments
+        judged = probes if "during" in moments else ()
+        if self._budgets.steady_gap_s is None:
+            probes = tuple(probe for probe in probes if moments == ("before", "after") and not probe.runs_commands)
+        judging = SteadyStateWatch(trial, judged, self._strategies.every_s, self._on_miss)
+        async with observing_strain(trial, self._budgets), SteadyStateWatch(trial, () if judged else probes) as watch:
+            await self._guarded(run_until_first(self._method(judging), self._stop.wait()), "the method")
+            if self._stop.is_set():
+                await self._guarded(trial.undo_all(), "undone")
+            await self._rollbacks()
             recovered = await self._undo()
+        during = judging if judged else watch
         self._log.during = during.samples
         if during.samples:
             trial.observed["during"] = during.summary()
         if recovered:
             await self._after()
-        return self._log
+        await self._rollbacks()  # the first deviation may have come only now
+
+    def _on_miss(self, played: ActivityResult) -> None:
+        """Judge a bad answer during the faults. The budget ``steady_gap_s`` replaces that, unless the probe stops."""
+        probe = played.activity
+        is_safeguard = probe in self._experiment.safeguards
+        if is_safeguard or self._strategies.fail_fast:
+            if not self._stop.is_set():
+                self._log.stopped_by = probe
+                self._stop.set()
+                self._deviate(f"stopped by a {'safeguard' if is_safeguard else 'probe'}", _miss(played))
+        elif self._budgets.steady_gap_s is None and probe.where not in self._missed:
+            self._missed.add(probe.where)
+            self._deviate("steady state during the faults", _miss(played))
 
     async def _guarded(self, work: Coroutine[Any, Any, None], what: str) -> None:
         """Run one part of the trial, and turn the errors that an experiment may cause into marks."""
+        try:
+            await self._marking_errors(work, what)
+        finally:
+            with keep_cancellation():
+                await self._stop_background()
+
+    async def _marking_errors(self, work: Coroutine[Any, Any, None], what: str) -> None:
         try:
             await work
         except ImpossibleError as error:
@@ -112,9 +182,6 @@ class _Play:
         except (ConfigError, FaultError) as error:
             self._told.add(str(error))
             self._impossible(f"failed: {error}")
-        finally:
-            with keep_cancellation():
-                await self._stop_background()
 
     # -- parts -------------------------------------------------------------------------------------------------------
 
@@ -123,62 +190,93 @@ class _Play:
         if self._trial.load is not None:
             self._trial.load.check()
 
-    async def _hypothesis(self, log: list[ActivityResult]) -> bool:
-        held = True
-        for activity in self._experiment.hypothesis:
-            played = await self._play(activity, log, raises=False)
-            played.tolerated = bool(played.tolerated)
-            if not played.tolerated:
-                held = False
-                self._log.deviations.append(f"{activity.name}: {described(played.error or played.output)}")
-        return held
+    async def _hypothesis(self, log: list[ActivityResult], when: str) -> bool:
+        probes = self._experiment.hypothesis if when in self._strategies.moments else ()
+        return await self._hold(probes, log, "steady state", when)
 
-    async def _method(self) -> None:
-        await self._play_all(self._experiment.method, self._log.run)
-        await asyncio.gather(*self._background)
+    async def _hold(self, probes: Sequence[Activity], log: list[ActivityResult], what: str, when: str) -> bool:
+        """Ask the probes once, and record a deviation unless all answers are good. The answers replace ``log``."""
+        log.clear()
+        for probe in probes:
+            await self._paused(probe, log, is_check=True)
+        if misses := [_miss(played) for played in log if not played.tolerated]:
+            self._log.deviations += misses
+            self._trial.mark("deviated", what=what, when=when, text="; ".join(misses))
+        return not misses
+
+    async def _method(self, judging: SteadyStateWatch) -> None:
+        experiment, trial = self._experiment, self._trial
+        guards = [probe for probe in experiment.safeguards if probe.every_s or probe.background]
+        asks_first = experiment.hypothesis and any(activity.call for activity in experiment.rollbacks)
+        async with AsyncExitStack() as stack:
+            for watch in (*(SteadyStateWatch(trial, [one], one.every_s, self._on_miss) for one in guards), judging):
+                await stack.enter_async_context(watch)
+            await self._play_all(experiment.method, self._log.run)
+            if guards or asks_first or "during" in self._strategies.moments:
+                await trial.undo_all()
+                with suppress(NotSteadyError):  # a rollback may be needed first, so only the wait after them judges
+                    await self._converge()
+                await self._steady()
+        if asks_first:
+            await self._hypothesis(self._log.after, "after")
+
+    async def _rollbacks(self) -> None:
+        """Play the rollbacks if their strategy demands it now, but only once."""
+        strategy = self._strategies.rollbacks
+        if strategy != "never" and (strategy != "deviated" or self._log.deviations):
+            due, self._rollbacks_due = self._rollbacks_due, ()
+            await self._guarded(self._play_all(due, self._log.rollbacks), "rollbacks")
 
     async def _play_all(self, activities: Sequence[Activity], log: list[ActivityResult]) -> None:
-        for activity in activities:
-            await self._pause(activity.before_s)
-            if activity.background:
-                self._background.append(asyncio.create_task(self._discard(self._play(activity, log))))
-            else:
-                await self._play(activity, log)
-            await self._pause(activity.after_s)
+        """Play activities, and wait for those in the background. A failure ends the method, but not the rollbacks."""
 
-    @staticmethod
-    async def _discard(work: Any) -> None:
-        await work
+        async def play(activity: Activity) -> None:
+            work = self._paused(activity, log)
+            await (self._marking_errors(work, "rollbacks") if log is self._log.rollbacks else work)
+
+        for activity in activities:
+            if not activity.background:
+                await play(activity)
+            elif self._experiment.settings.machines:  # the files of a search use pauses as the times between starts
+                await self._pause(activity.before_s)
+                self._background.append(asyncio.create_task(play(replace(activity, before_s=0, after_s=0))))
+                await self._pause(activity.after_s)
+            else:
+                self._background.append(asyncio.create_task(play(activity)))
+        await asyncio.gather(*self._background)
+
+    async def _paused(self, activity: Activity, log: list[ActivityResult], *, is_check: bool = False) -> None:
+        await self._pause(activity.before_s)
+        await self._play(activity, log, is_check=is_check)
+        await self._pause(activity.after_s)
 
     async def _pause(self, seconds: float) -> None:
         if seconds > 0:
             await self._trial.cluster.clock.sleep(seconds)
 
-    async def _play(self, activity: Activity, log: list[ActivityResult], *, raises: bool = True) -> ActivityResult:
+    async def _play(self, activity: Activity, log: list[ActivityResult], *, is_check: bool) -> None:
         clock = self._trial.cluster.clock
-        played = ActivityResult(activity, clock.wall_ms())
+        played = ActivityResult(activity, clock.wall_ms(), tolerated=False if is_check else None)
         log.append(played)
         try:
-            answer = await self._do(activity)
+            answer = await (ask(self._trial, activity) if is_check else self._do(activity))
             played.output = abridged(answer) if activity.call else answer
-            if activity.where.startswith("steady-state-hypothesis"):
+            if is_check:
                 played.tolerated = await is_tolerated(self._trial, activity, answer)
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
-            if raises or isinstance(error, LoadError):
+            if not is_check or isinstance(error, LoadError):
                 raise
         except BaseException as error:
             played.status, played.error = "failed", type(error).__name__
             raise
         finally:
             played.end_ms = clock.wall_ms()
-        return played
 
     async def _do(self, activity: Activity) -> Any:
         if activity.call is not None or activity.func in PROBES:
             answer = await ask(self._trial, activity)
-            judged = activity.tolerance is not None and not activity.where.startswith("steady-state-hypothesis")
-            if judged and not await is_tolerated(self._trial, activity, answer):
+            if activity.tolerance is not None and not await is_tolerated(self._trial, activity, answer):
                 raise DeviationError(f"{activity.name}: {described(answer)}, but expected {activity.tolerance!r}")
             return answer
         if activity.func == RANDOM_FAULTS:
@@ -231,28 +329,31 @@ class _Play:
             if trial.active:
                 trial.cluster.say(f"healing: {'; '.join(s.entry.injection.says for s in reversed(trial.active))}")
             await trial.undo_all()
-            await self._steady_state.wait()
+            await self._converge()
         except _EXPECTED as error:
             self._failed("back in the steady state", error)
             return False
         except FaultError as error:
             self._deviate("undone", str(error))
             return False
-        if trial.last_heal_s:
-            trial.observed["converged_s"] = round(trial.now_s() - trial.last_heal_s, 4)
         trial.mark("recovered")
         self._log.recovered = True
-        if trial.first_fault_s is not None:
-            trial.observed["recovered_s"] = round(trial.now_s() - trial.first_fault_s, 4)
         return True
+
+    async def _converge(self) -> None:
+        """Wait for the steady state, and record when it first returned."""
+        trial = self._trial
+        await self._steady_state.wait()
+        if trial.last_heal_s:
+            trial.observed.setdefault("converged_s", round(trial.now_s() - trial.last_heal_s, 4))
+        if trial.first_fault_s is not None:
+            trial.observed.setdefault("recovered_s", round(trial.now_s() - trial.first_fault_s, 4))
 
     async def _after(self) -> None:
         trial = self._trial
         await self._steady()
-        known = len(self._log.deviations)
-        if not await self._hypothesis(self._log.after):
-            text = "; ".join(self._log.deviations[known:])
-            trial.mark("deviated", what="steady state", when="after", text=text)
+        if all(played.tolerated for played in self._log.after):
+            await self._hypothesis(self._log.after, "after")
         if "term_after" in trial.observed and not trial.cluster.local.spec.store:
             trial.observed["elections_after"] = trial.lookout.leader()[1] - int(trial.observed["term_after"])
         if not trial.cluster.local.spec.store:

@@ -26,6 +26,7 @@ from chaos.run.fleet_probes import fleet_whole, status_problems
 from chaos.run.machines import connections_ended, connections_kept, one_address_holder
 from chaos.run.manager_probes import controllers_work, one_manager_works
 from chaos.run.overload import load_recovers
+from chaos.run.promql import promql
 from chaos.run.replacements import pods_replaced
 from chaos.run.trial import Trial
 from chaos.workload import fetch
@@ -408,6 +409,10 @@ PROBES: Final[Mapping[str, Probe]] = {
     "write_acknowledged": Probe("whether a write is acknowledged and read back", _write_acknowledged, {}),
     "no_write_acknowledged": Probe("whether no write is acknowledged within 2 s", _no_write_acknowledged, {}),
     "states_agree": Probe("whether all replicas have the same state hash at the same revision", _states_agree, {}),
+    "promql": Probe(
+        "value of a PromQL query; fails unless that is exactly one finite number", promql,
+        {"url": "address of Prometheus", "query": "an instant query", "timeout_s": "time limit, 10 by default"},
+    ),
     "new_leader": Probe("wait for another leader; measures leader_s", _new_leader, _WITHIN),
     "new_store_leader": Probe(
         "wait for another leader of the etcd cluster that holds the state", _new_store_leader, _WITHIN

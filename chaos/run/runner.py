@@ -11,6 +11,7 @@ import asyncio
 import json
 import os
 import platform
+import shlex
 import subprocess
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -108,17 +109,19 @@ def check_runnable(local: LocalCluster, experiments: Sequence[Experiment]) -> No
         if wants.machines and not isinstance(local, MachineCluster):
             raise ConfigError(f"{experiment.name} creates its own machines; start it with `qd chaos run`")
         if wants.store and wants.store != spec.store_kind:
-            raise ConfigError(
-                f"{experiment.name} needs a cluster with the store {wants.store}: {hints.start(store=wants.store)}"
-            )
+            advice = _second_cluster(local, store=wants.store)
+            raise ConfigError(f"{experiment.name} needs a cluster with the store {wants.store}. {advice}")
         if len(spec.replicas) < wants.replicas_min or len(spec.nodes) < wants.nodes_min:
+            replicas, nodes = max(wants.replicas_min, len(spec.replicas)), max(wants.nodes_min, len(spec.nodes))
             raise ConfigError(
                 f"{experiment.name} needs {wants.replicas_min} replicas and {wants.nodes_min} nodes; there are "
-                f"{len(spec.replicas)} and {len(spec.nodes)}: "
-                + hints.start(
-                    replicas=max(wants.replicas_min, len(spec.replicas)), nodes=max(wants.nodes_min, len(spec.nodes))
-                )
+                f"{len(spec.replicas)} and {len(spec.nodes)}. {_second_cluster(local, replicas=replicas, nodes=nodes)}"
             )
+
+
+def _second_cluster(local: LocalCluster, **shape: object) -> str:
+    start = hints.start(**shape, port_base=local.spec.port_base + 500)
+    return f"To keep this cluster, start a second one: export QD_FOLDER={shlex.quote(f'{local.root}-2')}; {start}"
 
 
 async def run(
@@ -414,6 +417,8 @@ class _Runner:
                     return f"{experiment.name}: {error}"
                 if not log.recovered:
                     return f"{experiment.name}: the steady state did not return: {'; '.join(log.deviations)}"
+                if log.stopped_by is not None:
+                    return ""  # the deviation decides the verdict
         return ""
 
     # -- files -------------------------------------------------------------------------------------------------------

@@ -1,14 +1,14 @@
 """The steady state, which must hold before a fault is injected and again after it is undone. If it did not hold before,
 a trial proves nothing.
 
-The steady state is also checked while faults are active. It may be lost then, which is recorded but not judged.
+The steady state is also checked while faults are active. That is judged only if the experiment demands it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Self
@@ -18,12 +18,13 @@ from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import POLL_S, processes_of_pods
 from chaos.experiment.file import Activity
 from chaos.judge.urls import shown_url
-from chaos.run.probes import node_ready, within
-from chaos.run.providers import abridged, ask
+from chaos.run.probes import node_ready
+from chaos.run.providers import abridged, ask, is_tolerated
 from chaos.run.trial import Trial
 from chaos.workload.application import move_crowded_pod
 from chaos.workload.paths import find_paths, request
 from chaos.workload.urls import unanswered_urls
+from controlplane.base.clock import run_until_first
 from controlplane.base.errors import QuarterdeckError, StatusError
 
 __all__ = ["ActivityResult", "ClusterNotSteadyError", "NotSteadyError", "SteadyState", "SteadyStateWatch"]
@@ -183,11 +184,21 @@ class ActivityResult:
 
 class SteadyStateWatch:
     """Asks the steady-state probes repeatedly. Use it as a context manager around the method. ``samples`` has the
-    results of each round."""
+    results of each round. ``every_s`` is the pause between rounds; with None, there is only one round.
 
-    def __init__(self, trial: Trial, probes: Sequence[Activity]) -> None:
+    A watch with ``on_miss`` judges: it reports each bad answer at once, and leaves the probes their own timeouts and
+    pauses. Each fault starts a round, so that a short fault is not missed, and the last round is awaited.
+    """
+
+    def __init__(
+        self, trial: Trial, probes: Sequence[Activity], every_s: float | None = _EVERY_S,
+        on_miss: Callable[[ActivityResult], None] | None = None,
+    ) -> None:  # fmt: skip
         self._trial = replace(trial, at_once=True)
-        self._probes = probes
+        self._probes, self._every_s, self._on_miss = probes, every_s, on_miss
+        self._due, self._ending = asyncio.Event(), asyncio.Event()
+        if on_miss:
+            trial.on_fault.append(self._due.set)
         self.samples: list[list[ActivityResult]] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -198,43 +209,58 @@ class SteadyStateWatch:
 
     async def __aexit__(self, *exc_info: object) -> None:
         if self._task is not None:
-            self._task.cancel()
+            self._ending.set()
+            if exc_info[0] or not self._on_miss:
+                self._task.cancel()
             (ended,) = await asyncio.gather(self._task, return_exceptions=True)
-            # The task normally ends by cancellation. Any other exception is a bug, and is raised unless another
+            # An exception other than the cancellation is a bug, and is raised unless another
             # exception is already being handled.
             if isinstance(ended, Exception) and exc_info[0] is None:
                 raise ended
 
     async def _ask_on(self) -> None:
         while True:
-            # All probes run at the same time, so that a probe that hangs does not delay the others.
-            self.samples.append(list(await asyncio.gather(*(self._ask(probe) for probe in self._probes))))
-            await self._trial.cluster.clock.sleep(_EVERY_S)
+            self._due.clear()
+            clock = self._trial.cluster.clock
+            results = [ActivityResult(probe, clock.wall_ms()) for probe in self._probes]
+            try:
+                # All probes run at the same time, so that a probe that hangs does not delay the others.
+                await asyncio.gather(*map(self._ask, results))
+            finally:
+                if answered := [played for played in results if played.tolerated is not None]:
+                    self.samples.append(answered)
+            if self._every_s is None:
+                return
+            await run_until_first(clock.sleep(self._every_s), self._due.wait(), self._ending.wait())
+            if self._ending.is_set() and not self._due.is_set():
+                return
 
-    async def _ask(self, probe: Activity) -> ActivityResult:
-        clock = self._trial.cluster.clock
-        played = ActivityResult(probe, clock.wall_ms())
+    async def _ask(self, played: ActivityResult) -> None:
+        clock, probe, tolerated = self._trial.cluster.clock, played.activity, False
+        if self._on_miss and probe.before_s:
+            await clock.sleep(probe.before_s)
         try:
-            async with asyncio.timeout(_ANSWER_S):
+            async with asyncio.timeout(None if self._on_miss or probe.runs_commands else _ANSWER_S):
                 played.output = await ask(self._trial, probe)
+            tolerated = await is_tolerated(self._trial, probe, played.output)
         except QuarterdeckError as error:
             played.status, played.error = "failed", str(error)
         except TimeoutError:
             played.status, played.error = "failed", f"no answer within {_ANSWER_S:g} s"
-        played.end_ms = clock.wall_ms()
-        played.tolerated = played.status == "succeeded" and within(played.output, probe.tolerance)
-        played.output = abridged(played.output)
-        return played
+        played.end_ms, played.tolerated, played.output = clock.wall_ms(), tolerated, abridged(played.output)
+        if self._on_miss:
+            if not tolerated:
+                self._on_miss(played)
+            await clock.sleep(probe.after_s)
 
     def summary(self) -> dict[str, Any]:
         """Return how often each probe was asked, how often it was out of its tolerance, and the longest time from the
         first such answer to the next good one."""
-        return {
-            "samples": len(self.samples),
-            "probes": {
-                probe.name: summarize([sample[n] for sample in self.samples]) for n, probe in enumerate(self._probes)
-            },
-        }
+        probes: dict[str, Any] = {}
+        for probe in self._probes:
+            answers = [played for sample in self.samples for played in sample if played.activity is probe]
+            probes[probe.where if probe.name in probes else probe.name] = summarize(answers)
+        return {"samples": len(self.samples), "probes": probes, **({"judged": True} if self._on_miss else {})}
 
 
 def summarize(answers: Sequence[ActivityResult]) -> dict[str, Any]:

@@ -87,6 +87,8 @@ class Trial:
     at_once: bool = False
     #: The hosts of HTTP activities, resolved once so that a request does not depend on the API during a fault.
     resolved: dict[tuple[str, int], TargetUrl] = field(default_factory=dict)
+    #: These functions are called after each injection.
+    on_fault: list[Callable[[], None]] = field(default_factory=list)
 
     def mark(self, name: str, **detail: Any) -> Mark | None:
         """Write a mark to the history, if there is one."""
@@ -186,6 +188,8 @@ class Trial:
         for key, value in active.facts.items():
             old = self.observed.get(key)
             self.observed[key] = old + value if isinstance(old, int) and isinstance(value, int) else value
+        for notify in self.on_fault:
+            notify()
         return active
 
     async def undo(self, active: ActiveFault) -> None:

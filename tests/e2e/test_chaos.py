@@ -67,6 +67,8 @@ def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refu
     assert undo_list(qd) == []
     qd.wait_healthy()
     assert "nothing to undo" in qd.ok("chaos", "heal").stdout
+    qd.ok("local", "kill", victim)
+    assert f"started {victim};" in qd.ok("chaos", "heal").stdout
 
 
 def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
@@ -123,6 +125,8 @@ def test_a_real_chaos_run_that_broke_nothing_is_interrupted_not_completed(qd: Qd
 def test_our_journal_is_one_of_chaos_toolkit_with_more(qd: Qd) -> None:
     done = qd.run("chaos", "run", "minority-loss", *SLACK, "--seed", "7")
     assert done.returncode == 0, done.stdout + done.stderr
+    lines = (done.stdout + done.stderr).splitlines()
+    assert (len(lines) <= 15, max(map(len, lines)) <= 100) == (True, True), lines
     folder = max((qd.root / "chaos").glob("*-minority-loss"))
     journal = json.loads((folder / "journal.json").read_text())
     assert (journal["status"], journal["deviated"], journal["seed"]) == ("completed", False, 7)
@@ -177,7 +181,7 @@ def test_a_dry_run_names_victims_and_what_undoes_them_and_does_nothing(qd: Qd) -
 
 
 def test_one_container_is_killed_starts_again_and_nothing_else_does(qd: Qd) -> None:
-    said = qd.ok("chaos", "run", "container-kill", *SLACK, "--seed", "4").stdout
+    said = qd.ok("chaos", "run", "-v", "container-kill", *SLACK, "--seed", "4").stdout
     assert "PASS         container-kill: every killed container started again (2 checked); 2 killed, 2 restarts" in said
     assert "PASS         container-kill: no pod restarted" in said
     assert "PASS         container-kill: state hashes agree at an equal revision on all members (3 checked)" in said
@@ -199,7 +203,7 @@ def test_one_container_is_killed_starts_again_and_nothing_else_does(qd: Qd) -> N
 def test_controllers_go_on_and_no_replica_is_elected(qd: Qd, name: str, rules: list[str]) -> None:
     """A manager that hangs is replaced. Objects that the manager cannot read or process do not keep it from handling
     others."""
-    said = qd.ok("chaos", "run", name, *SLACK, "--seed", "4").stdout
+    said = qd.ok("chaos", "run", "-v", name, *SLACK, "--seed", "4").stdout
     assert [rule for rule in rules if f"PASS         {name}: {rule}" not in said] == [], said
     left = qd.ok("get", "namespaces", "-o", "name").stdout
     assert "chaos" not in left
@@ -216,7 +220,7 @@ def test_a_dry_run_refuses_a_container_that_is_not_there(qd: Qd, tmp_path: Path)
 
 
 def test_ctrl_c_in_mid_fault_heals(qd: Qd) -> None:
-    code, text = qd.interrupted("chaos", "run", "majority-loss", when=lambda said: "kill -9" in said)
+    code, text = qd.interrupted("chaos", "run", "-v", "majority-loss", when=lambda said: "kill -9" in said)
     assert code == 130, text
     assert "undoing: kill -9" in text
     assert undo_list(qd) == []

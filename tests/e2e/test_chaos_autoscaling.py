@@ -16,7 +16,7 @@ from tests.e2e.support import QD, WEB, Qd, wait_until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PORT_BASE = 23000
-RUN = ("chaos", "run", "autoscaling", "--slack", "1.5")
+RUN = ("chaos", "run", "-v", "autoscaling", "--slack", "1.5")
 ETCD = pytest.param(("--store", "etcd", "--nodes", "1"), marks=pytest.mark.needs("etcd", "etcd-server"), id="etcd")
 
 

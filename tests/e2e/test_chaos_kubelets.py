@@ -20,7 +20,7 @@ def test_the_pod_of_a_silent_kubelet_moves_while_the_agents_serve(tmp_path: Path
     try:
         qd.ok("local", "up", "--hosts", "netns", "--port-base", "20400", "--apply", str(WEB))
         for name in ("kubelet-kill", "kubelet-cut-off"):
-            said = qd.ok("chaos", "run", name, *SLACK, timeout_s=600.0).stdout
+            said = qd.ok("chaos", "run", "-v", name, *SLACK, timeout_s=600.0).stdout
             assert f"{name}: pods Ready elsewhere within" in said
             assert "verdict: PASS" in said
     finally:

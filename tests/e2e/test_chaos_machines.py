@@ -62,7 +62,7 @@ def test_a_release_without_a_movable_address_fails_even_with_the_slack_for_a_bus
 @pytest.mark.long
 @pytest.mark.parametrize("moment", ["setting up 3 machines", "pull the plug of"])
 def test_ctrl_c_removes_the_machines(qd: Qd, moment: str) -> None:
-    code, said = qd.interrupted("chaos", "run", "plug-holder", when=lambda text: moment in text, timeout_s=300)
+    code, said = qd.interrupted("chaos", "run", "-v", "plug-holder", when=lambda text: moment in text, timeout_s=300)
     assert (code, "removing the machines" in said, "Traceback" in said) == (130, True, False), said
 
 
@@ -70,7 +70,9 @@ def test_ctrl_c_removes_the_machines(qd: Qd, moment: str) -> None:
 def test_heal_removes_the_machines_of_a_killed_run(qd: Qd) -> None:
     log = qd.folder / "killed.log"
     with log.open("wb") as output:
-        run = subprocess.Popen([QD, "chaos", "run", "plug-holder"], env=qd.environment, stdout=output, stderr=output)
+        run = subprocess.Popen(
+            [QD, "chaos", "run", "-v", "plug-holder"], env=qd.environment, stdout=output, stderr=output
+        )
     try:
         wait_until(lambda: "pull the plug of" in log.read_text(), 300)
         assert "another chaos run" in qd.run("chaos", "heal").stderr

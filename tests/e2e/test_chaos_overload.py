@@ -52,6 +52,8 @@ def test_a_tenth_of_each_incident_passes_and_leaves_nothing_behind(qd: Qd, name:
 
 
 def test_ctrl_c_during_a_flood_stops_the_generator(qd: Qd) -> None:
-    code, text = qd.interrupted("chaos", "run", "list-flood", "--slack", "10", when=lambda said: "clients list" in said)
+    code, text = qd.interrupted(
+        "chaos", "run", "-v", "list-flood", "--slack", "10", when=lambda said: "clients list" in said
+    )
     assert code == 130, text
     assert list((qd.root / "chaos" / "generators").glob("*")) == []

@@ -104,7 +104,7 @@ def test_one_acknowledged_write_taken_out_of_the_read_back_is_noticed(demo: Demo
 
 def test_ctrl_c_in_the_middle_of_the_disaster_puts_the_control_plane_back(demo: Demo) -> None:
     qd, _ = demo
-    code, text = qd.interrupted("chaos", "run", "disaster", when=lambda said: "kill -9 of every replica" in said)
+    code, text = qd.interrupted("chaos", "run", "-v", "disaster", when=lambda said: "kill -9 of every replica" in said)
     assert code == 130, text
     assert "undoing: kill -9 of every replica" in text
     qd.wait_healthy()  # a busy machine answers late

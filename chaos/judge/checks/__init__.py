@@ -12,7 +12,7 @@
     stateful   never two pods with the same ordinal at the same time
 
 Start with ``fresh``. A rule is left out of the report if the history has no data for it. The rules of ``fresh`` are
-always included, unless the load only requests URLs.
+included whenever the load has the parts that they need.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def check_all(history: History) -> list[Finding]:
     workload = {part for mark in history.marks if mark.name == "begin" for part in mark.detail.get("workload") or ()}
     without_keys = only_requests_urls(workload) and not any(op.kind in KEYED for op in history.ops)
     return [
-        *([] if without_keys else check_fresh(history, lineage)),
+        *([] if without_keys else check_fresh(history, lineage, workload)),
         *check_registers(log),
         *check_by_search(history, lineage),
         *check_appends(history, lineage),

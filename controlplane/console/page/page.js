@@ -205,7 +205,7 @@ const SAYS = {
   "": ["", "So far:"],
   PASS: ["good", "PASS: every check held."],
   FAIL: ["bad", "FAIL: a check did not hold."],
-  INCONCLUSIVE: ["unsure", "INCONCLUSIVE: the run proves nothing; the report says why."],
+  INCONCLUSIVE: ["unsure", "INCONCLUSIVE: the run proves nothing; the report says why. On a busy computer, try --slack 10."],
 };
 
 /** Show the current chaos run and its result so far. */
@@ -222,7 +222,7 @@ function showRun({ machine }) {
     create: () => make("li", {}, make("b", { class: "status" }), " ", make("span")),
     update: (item, [, check]) => {
       item.dataset.state = check.state;
-      say(item.querySelector("b"), { good: "holds", bad: "broken" }[check.state] ?? "not judged");
+      say(item.querySelector("b"), { good: "holds", bad: "not met" }[check.state] ?? "not judged");
       sayMessage(item.querySelector("span"), check.says);
     },
   });

@@ -254,7 +254,7 @@ def _check_run(window: Browser, machine: FakeMachine) -> None:
     machine.run = {"trial": "leader-kill", "lost": 0, "checks": checks, "verdict": "", "report": ""}
     window.until("return document.querySelector('#run-title').textContent.endsWith('under way: leader-kill')")
     said = window.run("return [...document.querySelectorAll('#checks li')].map((item) => item.textContent)")
-    assert said == ["holds 0 writes lost, of 9", f"broken 2 failed {MARKUP}"]
+    assert said == ["holds 0 writes lost, of 9", f"not met 2 failed {MARKUP}"]
     # Regression: of several checks that differ only in a number, one was shown twice and another was missing.
     machine.run = {**machine.run, "checks": [{"state": "bad", "says": f"r{n} is away"} for n in (1, 2, 3)]}
     shown = "[...document.querySelectorAll('#checks li')].map((item) => item.textContent).join()"
@@ -262,7 +262,7 @@ def _check_run(window: Browser, machine: FakeMachine) -> None:
     machine.run = {**machine.run, "verdict": "FAIL", "report": "report.html"}
     window.until("return document.querySelector('#run .figure').textContent.startsWith('FAIL')")
     assert "report.html" in window.run("return document.querySelector('#report').textContent")
-    assert window.run(f"return {shown}") == "broken r1 is away,broken r2 is away,broken r3 is away"
+    assert window.run(f"return {shown}") == "not met r1 is away,not met r2 is away,not met r3 is away"
 
 
 def _check_curves(window: Browser) -> None:

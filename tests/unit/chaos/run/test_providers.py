@@ -140,6 +140,7 @@ def test_tolerances_of_an_http_answer(tolerance: Any, met: bool) -> None:
     ("fields", "body"),
     [
         ({"url": "http://shop.example/?a=1", "arguments": {"n": "${n}"}}, "GET shop.example/?a=1&n=2 None "),
+        ({"arguments": {"q": "a+b c"}}, "GET shop.example/?q=a%2Bb+c None "),
         ({"headers": {"Token": "Bearer ${token}"}}, "GET shop.example/ Bearer abc "),
         ({"method": "post", "arguments": {"n": [1, 2]}}, "POST shop.example/ None n=1&n=2"),
         (

@@ -1,0 +1,164 @@
+"""A user's experiment: every key is honoured, refused or reported, and probes judge and stop the faults."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.experiment.file import Experiment, names, parse, read
+from chaos.report.text import render_brief
+from chaos.run.actions import catalogue
+from controlplane.base.errors import ConfigError
+from tests.unit.chaos.run.own_support import (
+    UNTIL_SEEN,
+    action,
+    executed,
+    experiment,
+    fault,
+    play,
+    probe,
+    safeguards,
+    shell,
+)
+
+CONTINUOUS = {"strategy": "continuously", "frequency": 0.05}
+GUARD = safeguards(probe())[0]
+PROMQL = {"type": "python", "module": "chaos.ctk.probes", "func": "promql"}
+UNDONE = ["SIGKILL r2", "start r2"]
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def parsed(top: dict[str, Any]) -> Experiment:
+    return parse(experiment(fault(), **top), "mine", "mine.yaml", catalogue(), allow_commands=True)
+
+
+@pytest.mark.parametrize(
+    ("top", "message"),
+    [
+        ({"dry": "actions"}, "use the option --dry-run"),
+        ({"runtime": {"hypotesis": {}}}, "did you mean 'hypothesis'"),
+        ({"runtime": {"hypothesis": {"strategy": "continuous"}}}, "did you mean 'continuously'"),
+        ({"runtime": {"hypothesis": {"fail-fast": True}}}, "did you mean 'fail_fast'"),
+        ({"runtime": {"hypothesis": {"frequency": 0}}}, "frequency: 0: must be a number"),
+        ({"runtime": {"rollbacks": {"strategy": "allways"}}}, "did you mean 'always'"),
+        ({"runtime": {"python": {"dependencies": ["a"]}}}, "runtime.python: only"),
+        ({"controls": [{"name": "a", "provider": {"type": "python", "module": "mine"}}]}, r"controls\[0\]: only"),
+        ({"controls": [GUARD | {"scope": "after"}]}, "would turn the safeguards off"),
+        ({"controls": safeguards()}, "probes: is missing"),
+        ({"controls": safeguards(probe(frequncy=1))}, "did you mean 'frequency'"),
+        ({"steady-state-hypothesis": {"controls": [GUARD]}}, "hypothesis.controls: only"),
+        ({"rollbacks": [action("a", controls=[GUARD])]}, r"rollbacks\[0\].controls: only"),
+        ({"rollbacks": [{"ref": "kil"}]}, "did you mean 'kill'"),
+        ({"rollbacks": [{"ref": "kill", "pauses": {}}]}, "pauses: unknown field"),
+        ({"rollbacks": [fault("random_faults")]}, "belongs in the method"),
+        *(({"probes": [probe(**{key: 1})]}, f"{key}: unknown") for key in ("dry", "timeout", "secrets", "frequency")),
+        ({"probes": [fault() | {"tolerance": True}]}, "belongs in the method"),
+        ({"probes": [probe(tolerance={"type": "jsonpath", "path": "$.a", "expected": 1})]}, "did you mean 'expect'"),
+        ({"probes": [probe(tolerance="${key}")], "secrets": {"a": {"key": "b"}}}, "would show the secret key"),
+        ({"probes": [probe(provider=PROMQL | {"arguments": {"query": "up"}})]}, "url: must be a string"),
+        ({"configuration": {"a": {"type": "env", "key": "PATH", "env_var_typ": "int"}}}, "did you mean"),
+        ({"extensions": [{"name": "Quarterdek", "budgets": {}}]}, "single extension"),
+        ({"extensions": [{"name": "quarterdeck"}, {"name": "quarterdeck", "budgets": {}}]}, "single extension"),
+    ],
+)
+def test_a_key_that_could_change_the_outcome_is_refused(top: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        parsed(top)
+
+
+@pytest.mark.parametrize(
+    ("top", "place"),
+    [
+        ({"contributions": {"reliability": "high"}}, "contributions"),
+        ({"extensions": [{"name": "reliably", "store": "a"}]}, "extensions[0]"),
+        ({"runtime": {"hypothesis": {"fail_fast": True}}}, "runtime.hypothesis.fail_fast"),
+        ({"runtime": {"python": {"version": "3"}}, "probes": []}, "runtime.python"),
+        ({"secrets": {"a": {"b": {"type": "vault"}}}, "probes": []}, "secrets"),
+        ({"probes": [probe(background=True)]}, "steady-state-hypothesis.probes[0].background"),
+        ({"rollbacks": [fault("heal") | {"tolerance": 0}]}, "rollbacks[0].tolerance"),
+    ],
+)
+def test_a_key_without_an_effect_is_reported(top: dict[str, Any], place: str) -> None:
+    assert parsed(top).ignored == (place,)
+
+
+def test_included_experiments_have_no_key_without_an_effect() -> None:
+    known = catalogue()
+    assert [name for name in names() if read(name, known).ignored] == []
+
+
+async def test_a_probe_that_fails_only_during_the_fault_fails_a_continuous_experiment() -> None:
+    """Regression: ``runtime`` was ignored, so the experiment passed."""
+    method = (fault(), action("break", UNTIL_SEEN), action("repair", "rm broken"))
+    played = await play(experiment(*method, runtime={"hypothesis": CONTINUOUS}))
+    assert (played.verdict, executed()) == ("FAIL", ["break", "repair"])
+    assert "well: exit status 1: 9, but expected 0" in " ".join(render_brief(played.report).split())
+
+
+async def test_steady_gap_s_allows_a_continuous_probe_to_fail_briefly() -> None:
+    raw = experiment(fault(), action("break", f"{UNTIL_SEEN}; rm broken"), runtime={"hypothesis": CONTINUOUS})
+    raw["extensions"][0]["budgets"] = {"steady_gap_s": 600}
+    assert (await play(raw)).verdict == "PASS"
+
+
+@pytest.mark.parametrize(
+    "top",
+    [{"runtime": {"hypothesis": CONTINUOUS | {"fail_fast": True}}}, {"controls": safeguards(probe(frequency=0.05))}],
+)
+async def test_a_probe_stops_the_faults_and_the_rollbacks_still_run(top: dict[str, Any]) -> None:
+    method = (action("break", "touch broken", background=True), fault(for_s=3600), action("never"))
+    played = await play(experiment(*method, rollbacks=[action("undo", "rm broken")], **top))
+    assert (played.verdict, executed(), played.calls) == ("FAIL", ["break", "undo"], UNDONE)
+    assert played.log.stopped_by is not None
+
+
+@pytest.mark.parametrize("more", [{}, {"background": True}, {"frequency": 5}])
+async def test_a_forbidding_safeguard_prevents_every_fault(more: dict[str, Any]) -> None:
+    played = await play(experiment(fault(), controls=safeguards(probe(tolerance=1, **more))))
+    assert (played.verdict, played.calls) == ("INCONCLUSIVE", [])
+
+
+async def test_a_fault_between_two_rounds_of_probes_starts_a_round() -> None:
+    runtime = {"hypothesis": {"strategy": "during-method-only", "frequency": 3600}}
+    assert len((await play(experiment(action("first"), fault(), runtime=runtime))).log.during) == 2
+
+
+async def test_a_probe_that_still_hangs_at_the_end_of_the_method_is_judged() -> None:
+    runtime, hangs = {"hypothesis": {"strategy": "during-method-only"}}, probe(provider=shell("sleep 60", timeout=0.1))
+    assert (await play(experiment(fault(), probes=[hangs], runtime=runtime))).verdict == "FAIL"
+
+
+async def test_a_rollback_does_not_hide_a_deviation() -> None:
+    raw = experiment(fault(), action("break", "touch broken"), rollbacks=[action("undo", "rm broken")])
+    assert ((await play(raw)).verdict, executed()) == ("FAIL", ["break", "undo"])
+
+
+async def test_rollbacks_go_on_after_a_failure_and_finish_in_the_background() -> None:
+    rollbacks = [action("fails", "exit 1", tolerance=0), action("late", background=True, pauses={"before": 0.05})]
+    assert ((await play(experiment(fault(), rollbacks=rollbacks))).verdict, executed()) == ("FAIL", ["fails", "late"])
+
+
+@pytest.mark.parametrize(("strategy", "rollbacks"), [("always", ["undo"]), ("default", [])])
+async def test_only_the_strategy_always_plays_rollbacks_after_ctrl_c(strategy: str, rollbacks: list[str]) -> None:
+    method = (action("delayed", background=True, pauses={"before": 3600}), action("waits", "sleep 60"))
+    raw = experiment(*method, rollbacks=[action("undo")], runtime={"rollbacks": {"strategy": strategy}})
+    task = asyncio.create_task(play(raw))
+    while not executed() and not task.done():  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    task.cancel()
+    await asyncio.wait([task])
+    assert (task.cancelled(), executed()) == (True, ["waits", *rollbacks])
+
+
+async def test_missing_links_are_reported_before_the_first_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("QD_RUN_BY_MAKE", raising=False)
+    played = await play(experiment(fault(), fault("partition")))
+    assert (played.verdict, played.calls) == ("INCONCLUSIVE", [])
+    assert "keep the data: qd local up --hosts links" in played.log.impossible
