@@ -263,11 +263,12 @@ def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]
     yield "not possible", ", ".join(dict.fromkeys(trials[0].observed.get("left_out", ())))
     if writes := sum(one.writes_acknowledged for one in served):
         failed = sum(one.operations_failed + one.operations_unknown for one in served)
-        lost = "".join(f", {one.violated} lost" for one in report.findings if one.rule == _LOST and one.checked)
+        read_back = [one for one in report.findings if one.rule == _LOST and one.checked]
+        lost = "".join(f", {one.violated} lost" + " before the snapshot" * bool(one.note) for one in read_back)
         gap_s = max(one.longest_write_gap_s for one in served)
         pause = f"; longest pause {gap_s:.2f} s" if gap_s else ""
         yield "writes", f"{writes} acknowledged{lost}{pause}; {failed} operations failed"
-        yield "restore", "".join(one.note for one in report.findings if one.rule == _LOST and one.checked)
+        yield from (("restore", f"{one.note}, and are gone") for one in read_back if one.note)
     if any(one.http_requests for one in served):
         yield "application", f"{_failed_requests(trials)} requests failed"
     named = (*_RECOVERIES, ("recovered_s", "everything healthy {:.2f} s"))
