@@ -291,7 +291,7 @@ def _labelled(label: str, text: str, lines_max: int | None = None) -> str:
 def slack_advice(report: Report) -> str:
     """Return advice if a busy computer may have made the run inconclusive, and otherwise an empty string."""
     unsure = [one for trial in report.trials for one in trial.findings if one.verdict is Verdict.INCONCLUSIVE]
-    is_busy = any(_STALLED in one.note or one.rule.startswith("steady load") for one in unsure)
+    is_busy = any((one.checked and _STALLED in one.note) or one.rule.startswith("steady load") for one in unsure)
     return "On a busy computer, allow more time with --slack, such as --slack 10." if is_busy else ""
 
 

@@ -32,6 +32,17 @@ from chaos.judge.urls import only_requests_urls
 
 __all__ = ["Lineage", "Restore", "check_all"]
 
+#: The beginnings of the rules that may have no data without a part of the load.
+_RULES_OF = {
+    "kv": (
+        "no acknowledged write", "the snapshot holds", "every write applied", "revisions follow", "reads show",
+        "watch events", "no watch event",
+    ),
+    "watch": ("the prefix was empty", "watch events", "no watch event"),
+    "txn": ("shared keys:",),
+    "lease": ("leases:",),
+}  # fmt: skip
+
 
 def check_all(history: History) -> list[Finding]:
     """Check all rules, in the order in which they are shown."""
@@ -39,8 +50,8 @@ def check_all(history: History) -> list[Finding]:
     log = KeyLog(history, lineage)
     workload = {part for mark in history.marks if mark.name == "begin" for part in mark.detail.get("workload") or ()}
     without_keys = only_requests_urls(workload) and not any(op.kind in KEYED for op in history.ops)
-    return [
-        *([] if without_keys else check_fresh(history, lineage, workload)),
+    found = [
+        *([] if without_keys else check_fresh(history, lineage)),
         *check_registers(log),
         *check_by_search(history, lineage),
         *check_appends(history, lineage),
@@ -50,3 +61,5 @@ def check_all(history: History) -> list[Finding]:
         *check_pods(history),
         *check_stateful(history),
     ]
+    unused = tuple(rule for part, rules in _RULES_OF.items() if workload and part not in workload for rule in rules)
+    return [one for one in found if one.checked or one.violated or not one.rule.startswith(unused)]

@@ -10,7 +10,7 @@ what reads, events and the final read-back show at each revision.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from chaos.history import Event, History, Listing, Op
 from chaos.judge.checks.log import Lineage
@@ -19,17 +19,21 @@ from chaos.judge.findings import Finding, judge
 __all__ = ["check_fresh"]
 
 
-def check_fresh(history: History, lineage: Lineage, workload: Collection[str] = ()) -> list[Finding]:
-    """Check all rules, in the order in which they are shown. A rule without data is left out if ``workload`` is known,
-    and lacks a part that the rule needs."""
+def check_fresh(history: History, lineage: Lineage) -> list[Finding]:
+    """Check all rules, in the order in which they are shown."""
     book = _Book(history, lineage)
-    of_writes = (nothing_lost, recovery_point, applied_once, failures_absent, real_time_order, reads_current)
-    found = [
-        (started_empty(history), {"watch"}),
-        *((rule(book), {"kv"}) for rule in of_writes),
-        *((rule(book), {"kv", "watch"}) for rule in (watch_ordered, watch_complete, watch_told_to_relist)),
+    return [
+        started_empty(history),
+        nothing_lost(book),
+        recovery_point(book),
+        applied_once(book),
+        failures_absent(book),
+        real_time_order(book),
+        reads_current(book),
+        watch_ordered(book),
+        watch_complete(book),
+        watch_told_to_relist(book),
     ]
-    return [one for one, needs in found if one.checked or one.violated or not workload or needs.issubset(workload)]
 
 
 class _Book:
