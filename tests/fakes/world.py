@@ -21,6 +21,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler.scheduler import Scheduler
 from tests.fakes.api import FakeApi
+from tests.fakes.iterations import run_iterations
 
 __all__ = ["RecordedEvents", "World", "world"]
 
@@ -79,8 +80,7 @@ class World:
             for task in self.running:
                 if task.done():
                     task.result()
-            for _ in range(quiet_turns):
-                await asyncio.sleep(0)
+            await run_iterations(quiet_turns)
             if self.kubelet_runs:
                 self.kubelet()
             if self.api.revision == before:

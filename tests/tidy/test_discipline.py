@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.tidy.sources import modules, parsed
+from tests.tidy.sources import ROOT, modules, parsed
 
 #: Calls and references that read a clock, sleep, or generate random values.
 BANNED = {
@@ -103,5 +103,7 @@ def imports_of(tree: ast.Module) -> set[str]:
 
 def test_nothing_is_pickled() -> None:
     picklers = {"pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle"}
-    found = {n: imports_of(parsed(n)) & picklers for n in modules("controlplane", "node", "chaos", "tools", "examples")}
+    texts = {name: (ROOT / name).read_text() for name in modules("controlplane", "node", "chaos", "tools", "examples")}
+    suspects = [name for name, text in texts.items() if any(word in text for word in picklers)]  # parsing is slow
+    found = {name: imports_of(parsed(name)) & picklers for name in suspects}
     assert {name: names for name, names in found.items() if names} == {}

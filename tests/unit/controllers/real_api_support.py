@@ -20,6 +20,7 @@ from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler.scheduler import Scheduler
 from controlplane.server.custom_kinds import CustomKinds
+from tests.fakes.iterations import run_iterations
 from tests.fakes.world import RecordedEvents
 from tests.unit.api.support import Cluster
 
@@ -63,8 +64,7 @@ class Replica:
     async def live(self, seconds: float) -> None:
         """Advance the clock while the agents work."""
         for _ in range(round(seconds / 0.1)):
-            for _ in range(150):
-                await asyncio.sleep(0)
+            await run_iterations(150)
             for task in self.running:
                 if task.done():
                     task.result()

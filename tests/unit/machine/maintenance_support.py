@@ -12,12 +12,18 @@ from controlplane.machine.admin import ClusterAdmin
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from tests.fakes.api import FakeApi
+from tests.fakes.iterations import run_iterations
 from tests.unit.node.virtual import VirtualClock
+
+
+class _ClockWithoutThreads(VirtualClock):
+    async def settle(self):
+        await run_iterations(30)
 
 
 class FakeCluster:
     def __init__(self):
-        self.clock, self.rand, self.api = VirtualClock(), SeededRand(1), FakeApi()
+        self.clock, self.rand, self.api = _ClockWithoutThreads(), SeededRand(1), FakeApi()
         self.id = 1
         self.members = []
         self.timeline = []

@@ -20,6 +20,7 @@ from controlplane.server.changes import ChangeReader
 from controlplane.server.manager_link import ManagerLink
 from controlplane.server.manager_process import resource_methods, watch_method
 from controlplane.transport.socket_calls import Responder, SocketCaller
+from tests.fakes.iterations import run_iterations
 from tests.fakes.socket_pair import connect
 from tests.unit.api.support import Cluster, pod
 
@@ -85,8 +86,7 @@ class ReplicaWithManager:
     async def pass_time(self, seconds: float = 0) -> None:
         for step in range(round(seconds / 0.5) + 1):
             self.cluster.clock.advance(0.5 if step else 0)
-            for _ in range(400):
-                await asyncio.sleep(0)
+            await run_iterations(400)
 
     async def replica_set(self, replicas: int) -> ReplicaSet:
         made = ReplicaSet(metadata={"name": "web", "namespace": "default"})
