@@ -38,12 +38,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -195,19 +195,24 @@ TWO_WORKERS := -n 2 --dist loadgroup --no-loadscope-reorder
 TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 
 PYTEST = $(BIN)/python -m pytest $(if $(CI),--junitxml=reports/ci/$@.xml)
-UNIT_FOLDERS := tests/unit tests/tidy tests/sim tests/controller_diff
+UNIT_FOLDERS := tests/unit tests/tidy
+SIM_FOLDERS := tests/sim tests/controller_diff
 
 test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real cluster
 	@$(PYTEST) -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: ## Run the next four targets; about 30 minutes
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-native test-promises test-clusters
+test-all: ## Run the next five targets; about 30 minutes
+	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-sim test-native test-promises test-clusters
 
-# Each command runs even if an earlier one has failed. Many of these tests wait, so a third worker fills two cores.
-test-unit: setup-dev ## Run the slow unit tests, and more simulations
+# Many of these tests wait, so a third worker fills two cores.
+test-unit: setup-dev ## Run the slow unit tests
+	@PYTHONHASHSEED=0 $(PYTEST) -m "slow and not long" $(TWO_WORKERS) -n 3 $(UNIT_FOLDERS)
+
+# Each command runs even if an earlier one has failed. CI gives them only idle time, so a test may pause for minutes.
+test-sim: setup-dev ## Run the slow tests of simulated clusters, and more simulations
 	@trap 'exit 130' INT; failed=0; export PYTHONHASHSEED=0; \
-	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) -n 3 $(UNIT_FOLDERS) || failed=1; \
+	  $(PYTEST) -m "slow and not long" $(TWO_WORKERS) --timeout=1500 -o faulthandler_timeout=0 $(SIM_FOLDERS) || failed=1; \
 	  $(BIN)/python -m tests.sim --first 21 --seeds $(if $(call said,SEEDS,yes),$(SEEDS),60) || failed=1; \
 	  $(BIN)/python -m tests.sim.volumes --seeds $(if $(call said,SEEDS,yes),$(SEEDS),100) || failed=1; \
 	  exit $$failed
@@ -227,7 +232,7 @@ test-promises: setup-dev ## Run the README's four experiments; needs an idle mac
 	@QD_PROMISE_SLACK=$(or $(SLACK),2) $(PYTEST) -p no:randomly tests/e2e/test_promises.py
 
 test-clusters: setup-dev ## Run the tests that start processes and clusters
-	@$(PYTEST) -m "slow and not long and not promise" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS))
+	@$(PYTEST) -m "slow and not long and not promise" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS) $(SIM_FOLDERS))
 
 test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7 (needs Go)
 	@current=$$($(BIN)/python -c 'from tools.bench.go_programs import current_etcd; print(current_etcd(None, str))') && \
@@ -239,14 +244,17 @@ test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7
 
 # Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
 test-long: setup-dev ## Run all long tests; takes hours (root)
-	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
+	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0 --junitxml=reports/ci/$@.xml
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
-test-slice: setup-dev ## Run the long tests that fit into a time (root)
-## SLICE=COMMIT            chooses their order (default: HEAD)
-## SLICE_S=300             the time in seconds
+test-slice: setup-dev ## Run a few long tests, chosen by their recorded durations (root)
+## SLICE=COMMIT            chooses the tests (default: HEAD)
+## SLICE_S=300             the time limit in seconds; the tests need a quarter of it
 	@$(PYTEST) -m long -o faulthandler_timeout=0 -v -p no:randomly \
 	  --slice $(or $(SLICE),$$(git rev-parse HEAD | cut -c-8)) --slice-seconds $(or $(SLICE_S),300)
+
+durations: setup-dev ## Renew tests/durations.txt after .ci/run or make test-long
+	@$(BIN)/python -m tests.durations
 
 # Tests with a time limit may fail while they are measured, so their failures do not stop the report.
 coverage: export COVERAGE_ROOT := $(CURDIR)

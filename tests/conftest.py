@@ -1,9 +1,9 @@
 """Rules for all tests.
 
-``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, if it is in
-``slow.txt`` (see ``slow.py``), or if it is not in one of the folders ``unit``, ``tidy`` and ``sim``. The marker
-``quick`` overrules the list and the folder. ``make test-long`` runs the tests with the marker ``long``: whole
-applications, drills, and Kubernetes' own programs. CI takes a slice of them (see ``long_slice.py``).
+``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, if its
+file takes too long (see ``durations.py``), or if it is not in one of the folders ``unit``, ``tidy`` and ``sim``. The
+marker ``quick`` overrules the duration and the folder. ``make test-long`` runs the tests with the marker ``long``:
+whole applications, drills, and Kubernetes' own programs. CI takes a slice of them (see ``long_slice.py``).
 
 No test in the three quick folders may depend on the machine's speed. Only the tests with the marker ``promise`` check
 real time limits, so ``make test-promises`` runs them alone.
@@ -13,7 +13,7 @@ package has it. ``@pytest.mark.hosts`` is the same for tests that need network n
 environment variable ``CI`` is set) nothing is skipped: a missing program is a failure.
 
 ``make test`` and ``make test-all`` use two workers. Each starts with half of the tests of whole clusters, one after the
-other, which mostly wait. Then both take the rest, file by file.
+other, which mostly wait. Then both take the rest, file by file, beginning with the longest files.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import os
 import shutil
 import signal
 import threading
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 
@@ -32,21 +33,24 @@ import pytest
 from hypothesis.internal.conjecture import providers
 
 from controlplane.local.hosts import missing
-from tests import slow
+from tests.durations import ROOT, Tiers, file_of
 
 pytest_plugins = ["tests.log_check", "tests.long_slice"]
 
 #: Folders with programs that are not in an ordinary user's PATH.
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 
-_QUICK_FOLDERS = {"unit", "tidy", "sim"}
+_TIERS = Tiers(ROOT)
 _QUICK_ONLY = "not slow and not long"
+#: Files of this duration start early, so that no worker runs one alone at the end. The others keep their random order.
+_LONG_FILE_S = 20
 
 #: About half of the tests that start whole clusters. Those with the same ports are in the same half.
 _FIRST_HALF = {
     "test_bench.py",
     "test_chaos.py",
     "test_demo.py",
+    "test_grpc_examples.py",
     "test_machine_upgrade.py",
     "test_machines.py",
     "test_rolling_upgrade.py",
@@ -111,20 +115,24 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Keep ``make test`` from importing the files that have no quick test, which takes seconds."""
     if config.option.markexpr != _QUICK_ONLY or not collection_path.match("test_*.py"):
         return None
-    is_slow = _is_slow(collection_path.relative_to(config.rootpath).as_posix())
+    is_slow = not _TIERS.is_quick(collection_path.relative_to(config.rootpath).as_posix())
     return True if is_slow and "mark.quick" not in collection_path.read_text() else None
 
 
-def _is_slow(node_id: str) -> bool:
-    return _QUICK_FOLDERS.isdisjoint(node_id.split("/")[1:2]) or slow.is_listed(node_id)
+def pytest_collection_finish() -> None:
+    gc.freeze()  # modules and tests stay until the end, and each full collection would examine them for half a second
 
 
 @pytest.hookimpl(tryfirst=True)  # this runs before pytest selects tests by their markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    seconds = Counter()
+    for name, duration in _TIERS.record.items():
+        seconds[file_of(name)] += duration.seconds
+    items.sort(key=lambda item: 0 if _times_clusters(item) else -(seconds[file_of(item.nodeid)] // _LONG_FILE_S))
     # The tests of applications share a cluster, so no other test may run between them.
     items.sort(key=lambda item: (not _times_clusters(item), "apps" in item.path.parts))
     for item in items:
-        if _is_slow(item.nodeid) and item.get_closest_marker("quick") is None:
+        if not _TIERS.is_quick(item.nodeid) and item.get_closest_marker("quick") is None:
             item.add_marker(pytest.mark.slow)
         item.add_marker(pytest.mark.xdist_group(_group(item)))
 

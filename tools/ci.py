@@ -14,15 +14,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
-#: The long tests get the time until the run has lasted this long, but within the two bounds.
-_RUN_S: Final = 42 * 60
-_SLICE_MIN_S, _SLICE_MAX_S = 60, 300
+#: The time limit of the long tests ends when the run has lasted this long.
+_RUN_S: Final = 43 * 60
+_SLICE_MAX_S: Final = 210
+#: Gives a shell and its session the lowest priority, because a kernel with autogroups shares time among sessions first.
+#: Plain users may change only one session in 0.1 s.
+_BECOME_IDLE: Final = """chrt --idle --pid 0 $$
+for _ in 1 2 3; do [ ! -e /proc/$$/autogroup ] || echo 19 >/proc/$$/autogroup && break; sleep 0.2; done"""
 _FAILED_TEST: Final = re.compile(r"^(?:FAILED|ERROR) (tests/\S+?\.py(?:::\w+)*)", re.MULTILINE)
 #: The lines in which pytest gives the cause of a failure. Hosts often keep only the end of a long output.
 _CAUSE: Final = re.compile(r"^(?:E  |unexpected error in a log|tests/\S+\.py:\d+: \w).*", re.MULTILINE)
@@ -35,11 +39,17 @@ _REMARK: Final = re.compile(r"REMARK: (.+)$", re.MULTILINE)
 @dataclass(frozen=True, slots=True)
 class CiStep:
     """A shell command, in which ``{commit}`` and ``{slice_s}`` are replaced. Unless it runs ``beside_builds``, it first
-    waits for all builds."""
+    waits for all builds.
+
+    A step that ``fills_idle_time`` has no time limits. It runs at the lowest priority beside the next steps with
+    ``leaves_idle_time``, or else at the end of the run.
+    """
 
     name: str
     command: str
     beside_builds: bool = False
+    fills_idle_time: bool = False
+    leaves_idle_time: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,21 +76,23 @@ STAGES: Final[Mapping[str, Stage]] = {
             CiStep("check", "make --keep-going check", beside_builds=True),
             CiStep("test", "make test", beside_builds=True),
             CiStep("test-unit", "make test-unit", beside_builds=True),
-            CiStep("test-native", "make test-native"),
-        ],
-        builds=["native"],
+            CiStep("test-sim", "make test-sim", fills_idle_time=True),
+        ]
     ),
     "clusters": Stage(
         [
             CiStep("test-promises", "make test-promises"),
-            CiStep("test-clusters", "make test-clusters"),
-            CiStep("test-go", "make test-go"),
+            CiStep("native", "make native", fills_idle_time=True),
+            CiStep("test-clusters", "make test-clusters", leaves_idle_time=True),
+            CiStep("test-go", "make test-go", leaves_idle_time=True),
+            CiStep("test-native", "make test-native", leaves_idle_time=True),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
     ),
     "slice": Stage(
         [
-            CiStep("conformance-slice", "make conformance SLICE={commit}"),
+            CiStep("conformance-slice", "make conformance SLICE={commit}", leaves_idle_time=True),
+            CiStep("durations", ".venv/bin/python -m tests.durations --check"),
             CiStep("test-slice", "make test-slice SLICE={commit} SLICE_S={slice_s}"),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
@@ -102,7 +114,7 @@ STAGES: Final[Mapping[str, Stage]] = {
         [
             CiStep("upgrade", ".venv/bin/python -m pip install --upgrade --upgrade-strategy eager --editable ."),
             CiStep("test-newest", "make test"),
-            CiStep("test-unit-newest", "make test-unit"),
+            CiStep("test-unit-newest", "make --keep-going test-unit test-sim"),
         ]
     ),
 }
@@ -120,16 +132,36 @@ class Run:
         """Run all steps, and add their results."""
         self._logs.mkdir(parents=True, exist_ok=True)
         targets = dict.fromkeys(target for stage in stages for target in stage.builds)
-        with self._building(" ".join(targets)) as wait_for_builds:
+        command = f"make --keep-going {' '.join(targets)}"
+        with ExitStack() as running:
+
+            def start(name: str, command: str) -> Callable[[], None]:
+                return running.enter_context(self._in_background(name, command))
+
+            # The command is repeated, because a download may fail once.
+            builds = [start("builds", f"{command} || {command}")] if targets else []
+            postponed: list[CiStep] = []
+            fillers: list[Callable[[], None]] = []
             for step in (step for stage in stages for step in stage.steps):
-                if not step.beside_builds:
-                    wait_for_builds()
+                if step.fills_idle_time:
+                    postponed.append(step)
+                    continue
+                while builds and not step.beside_builds:
+                    builds.pop()()
+                while fillers and not step.leaves_idle_time:
+                    fillers.pop()()
+                if step.leaves_idle_time:
+                    fillers += [start(one.name, one.command) for one in postponed]
+                    postponed.clear()
                 self._run(step)
-            wait_for_builds()
+            for wait in (*builds, *fillers):
+                wait()
+            for step in postponed:
+                self._run(step)
 
     def _run(self, step: CiStep) -> None:
         began_s = self._elapsed_s()
-        slice_s = int(min(max(_RUN_S - began_s, _SLICE_MIN_S), _SLICE_MAX_S))
+        slice_s = int(min(max(_RUN_S - began_s, 0), _SLICE_MAX_S))
         command = step.command.format(commit=self._commit, slice_s=slice_s)
         print(f"\n== {command}", flush=True)
         log = self._logs / f"{step.name}.log"
@@ -143,29 +175,26 @@ class Run:
             self._add(step.name, command, process.returncode, began_s, log)
 
     @contextmanager
-    def _building(self, targets: str) -> Iterator[Callable[[], None]]:
-        """Build in the background, and yield a function that waits for the end. No build outlives the block."""
-        if not targets:
-            yield lambda: None
-            return
-        command, log = f"make --keep-going {targets}", self._logs / "builds.log"
-        with log.open("wb") as output:  # the command is repeated, because a download may fail once
-            builds = subprocess.Popen(
-                ("nice", "-n", "19", "bash", "-c", f"{command} || {command}"),  # noqa: S607
-                cwd=self._root, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0,
+    def _in_background(self, name: str, command: str) -> Iterator[Callable[[], None]]:
+        """Run a command in idle time, and yield a function that waits for its end. Only that wait counts as its
+        duration. The command does not outlive the block."""
+        log = self._logs / f"{name}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                ("bash", "-c", f"{_BECOME_IDLE}; {command}"),  # noqa: S607
+                cwd=self._root, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
             )  # fmt: skip
 
         def wait() -> None:
-            if builds.returncode is None:
-                began_s = self._elapsed_s()
-                print(f"\n== waiting for {command}", flush=True)
-                self._add("builds", command, builds.wait(), began_s, log)
-                print(self.results[-1].output, flush=True)
+            began_s = self._elapsed_s()
+            print(f"\n== waiting for {command}", flush=True)
+            self._add(name, command, process.wait(), began_s, log)
+            print(self.results[-1].output, flush=True)
 
         try:
             yield wait
         finally:
-            _interrupt(builds)
+            _interrupt(process)
 
     def _add(self, name: str, command: str, exit_code: int, began_s: float, log: Path) -> None:
         output = log.read_text(errors="replace")

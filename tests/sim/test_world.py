@@ -79,7 +79,7 @@ def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
     for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         command = [sys.executable, "-m", "tests.sim", "--seed", "13"]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=60)
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
         lines.append(done.stdout.splitlines()[0])
     assert lines[0] == lines[1]
     assert "trace=" in lines[0]

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.durations import RECORD
 from tests.tidy.sources import ROOT
 
 pytestmark = pytest.mark.slow
@@ -22,6 +23,12 @@ def pytest_in(folder: Path, plugin: str, *options: str) -> subprocess.CompletedP
     command = [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", plugin, "-v", *options]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+def slice_in(folder: Path, commit: str, seconds: int, recorded: dict[str, float]) -> subprocess.CompletedProcess[str]:
+    (folder / "tests").mkdir(exist_ok=True)
+    (folder / RECORD).write_text("".join(f"test_x.py::test_{name} 1 {time_s}\n" for name, time_s in recorded.items()))
+    return pytest_in(folder, "tests.long_slice", f"--slice={commit}", f"--slice-seconds={seconds}", "--slice-reserve=1")
 
 
 def outcomes(done: subprocess.CompletedProcess[str]) -> list[tuple[str, str]]:
@@ -56,14 +63,27 @@ def test_a_commit_chooses_the_order_of_a_slice_whose_failures_count(tmp_path: Pa
 def test_n(n): assert n
 @pytest.mark.needs("no-such-program", "none")
 def test_lacking(): pass
+def test_unrecorded(): pass
+def test_too_long(): pass
+@pytest.fixture(scope="module")
+def cluster(): pass
+def test_after_a_long_set_up(cluster): pass
 """)
-    first, again, other = (pytest_in(tmp_path, "tests.long_slice", "--slice", commit) for commit in "aab")
+    recorded = {"lacking": 1, "too_long": 76, "after_a_long_set_up": 1} | {f"n[{n}]": 1 for n in range(9)}
+    first, again, other = (slice_in(tmp_path, commit, 300, recorded) for commit in "aab")
     assert outcomes(first) == outcomes(again) != outcomes(other)
     assert sorted(outcomes(other)) == [("n[0]", "FAILED"), *((f"n[{n}]", "PASSED") for n in range(1, 9))]
     assert first.returncode == 1
 
 
-def test_a_slice_interrupts_its_last_test_and_cleans_up(tmp_path: Path) -> None:
+def test_a_slice_without_time_starts_no_test_and_says_so(tmp_path: Path) -> None:
+    (tmp_path / "test_x.py").write_text("def test_a(): pass")
+    done = slice_in(tmp_path, "a", 0, {"a": 1})
+    assert (outcomes(done), done.returncode) == ([], 0)
+    assert "REMARK: no long test ran" in done.stdout
+
+
+def test_a_hang_fails_the_slice_which_cleans_up(tmp_path: Path) -> None:
     (tmp_path / "test_x.py").write_text(f"""{HEAD}
 @pytest.fixture(scope="module")
 def cluster():
@@ -72,9 +92,9 @@ def cluster():
 @pytest.mark.parametrize("n", range(2))
 def test_endless(cluster, n): subprocess.run(["sleep", "600"], check=True)
 """)
-    done = pytest_in(tmp_path, "tests.long_slice", "--slice", "a", "--slice-seconds", "3")
-    assert ([outcome for _, outcome in outcomes(done)], done.returncode) == (["INTERRUPTED"], 0)
-    assert "REMARK: the slice's time ended in test_x.py::test_endless" in done.stdout
+    done = slice_in(tmp_path, "a", 3, {"endless[0]": 0.1, "endless[1]": 0.1})
+    assert ([outcome for _, outcome in outcomes(done)], done.returncode) == (["FAILED"], 1)
+    assert "the test hangs" in done.stdout
     assert (tmp_path / "cleaned").exists()
 
 
@@ -85,6 +105,6 @@ from controlplane.local.programs import environment
 def test_endless():
     subprocess.check_call("setsid sleep 60 >&- 2>&- & echo $! >pid; exec sleep 600", shell=True, env=environment())
 """)
-    pytest_in(tmp_path, "tests.long_slice", "--slice", "a", "--slice-seconds", "3")
+    slice_in(tmp_path, "a", 3, {"endless": 0.1})
     pid = int((tmp_path / "pid").read_text())
     assert not psutil.pid_exists(pid) or psutil.Process(pid).status() == psutil.STATUS_ZOMBIE

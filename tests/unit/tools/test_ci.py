@@ -44,12 +44,29 @@ def test_builds_run_beside_the_first_steps_and_end_before_the_others(tmp_path: P
     assert [(result.name, result.exit_code) for result in run.results] == [("beside", 0), ("builds", 0), ("alone", 0)]
 
 
+def test_a_step_fills_only_the_idle_time_of_steps_that_leave_some(tmp_path: Path) -> None:
+    steps = [
+        CiStep("filler", "chrt --pid $$; echo >pipe; touch ended; false", fills_idle_time=True),
+        CiStep("before", "mkfifo pipe; test ! -e reports/ci/filler.log"),
+        CiStep("beside", "cat pipe", leaves_idle_time=True),
+        CiStep("after", "test -e ended"),
+    ]
+    results = played(tmp_path, Stage(steps)).results
+    assert [(one.name, one.exit_code) for one in results] == [("before", 0), ("beside", 0), ("filler", 1), ("after", 0)]
+    assert "SCHED_IDLE" in results[2].output
+
+
+def test_a_step_that_finds_no_idle_time_runs_last(tmp_path: Path) -> None:
+    run = played(tmp_path, Stage([CiStep("filler", "true", fills_idle_time=True), CiStep("other", "true")]))
+    assert [result.name for result in run.results] == ["other", "filler"]
+
+
 def test_a_failed_build_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "Makefile").write_text("built:\n\tfalse\n")
     assert [result.exit_code for result in played(tmp_path, Stage([], builds=["built"])).results] == [2]
 
 
-@pytest.mark.parametrize(("minutes", "seconds"), [(0, 300), (40, 120), (50, 60)])
+@pytest.mark.parametrize(("minutes", "seconds"), [(0, 210), (41, 120), (50, 0)])
 def test_the_slice_gets_the_time_that_is_left(tmp_path: Path, minutes: int, seconds: int) -> None:
     run = played(tmp_path, Stage([CiStep("slice", "echo {commit} {slice_s}")]), elapsed=lambda: 60 * minutes)
     assert run.results[0].output == f"c0ffee {seconds}\n"
