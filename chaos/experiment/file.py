@@ -206,6 +206,8 @@ def parse(
     activities = (*found.hypothesis, *method, *found.rollbacks, *found.safeguards)
     if not any(one.call or one.tolerance_call for one in activities):
         reader.ignore(top, "", "secrets")
+    if not found.hypothesis:
+        reader.ignore(found.settings.budgets, "", "steady_gap_s")
     for probe in found.hypothesis:
         reader.ignore(probe.raw, probe.where, "background")
     strategies = read_runtime(reader, top.get("runtime"), runs_commands=any(one.runs_commands for one in activities))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import statistics
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -270,7 +271,10 @@ def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]
         yield "writes", f"{writes} acknowledged{lost}{pause}; {failed} operations failed"
         yield from (("restore", f"{one.note}, and are gone") for one in read_back if one.note)
     if any(one.http_requests for one in served):
-        yield "application", f"{_failed_requests(trials)} requests failed"
+        notes = [one.note for trial in trials for one in trial.findings if "every published address" in one.rule]
+        gaps_s = [float(gap) for gap in re.findall(r"longest gap ([\d.]+) s", " ".join(notes))]
+        pause = f"; longest pause of a published address {max(gaps_s):.2f} s" if gaps_s else ""
+        yield "application", f"{_failed_requests(trials)} requests failed{pause}"
     named = (*_RECOVERIES, ("recovered_s", "everything healthy {:.2f} s"))
     slowest = ((text, max(trial.observed.get(key) or 0 for trial in trials)) for key, text in named)
     yield "recovery", ", ".join(text.format(took_s) for text, took_s in slowest if took_s)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -111,6 +111,8 @@ class _Play:
                 with keep_cancellation():
                     await self._guarded(trial.undo_all(), "undone")
                     await self._rollbacks()
+        if self._log.recovered and trial.active:  # a late rollback has injected a fault
+            self._log.recovered = await self._undo()
         return self._log
 
     async def _may_begin(self) -> bool:
@@ -134,12 +136,12 @@ class _Play:
     async def _under_faults(self) -> None:
         trial, probes, moments = self._trial, self._experiment.hypothesis, self._strategies.moments
         judged = probes if "during" in moments else ()
-        if self._budgets.steady_gap_s is None:
+        if is_patient := self._budgets.steady_gap_s is None:
             probes = tuple(probe for probe in probes if moments == ("before", "after") and not probe.runs_commands)
-        judging = SteadyStateWatch(trial, judged, self._strategies.every_s, self._on_miss)
+        judging = SteadyStateWatch(trial, judged, self._strategies.every_s, self._on_miss, is_patient=is_patient)
         async with observing_strain(trial, self._budgets), SteadyStateWatch(trial, () if judged else probes) as watch:
             await self._guarded(run_until_first(self._method(judging), self._stop.wait()), "the method")
-            if self._stop.is_set():
+            if self._stop.is_set() or self._experiment.safeguards:  # no fault may outlast the safeguards
                 await self._guarded(trial.undo_all(), "undone")
             await self._rollbacks()
             recovered = await self._undo()
@@ -214,7 +216,8 @@ class _Play:
             await self._play_all(experiment.method, self._log.run)
             if guards or asks_first or "during" in self._strategies.moments:
                 await trial.undo_all()
-                with suppress(NotSteadyError):  # a rollback may be needed first, so only the wait after them judges
+                may_need_rollbacks = any(activity.func != "heal" for activity in experiment.rollbacks)
+                with suppress(NotSteadyError) if may_need_rollbacks else nullcontext():
                     await self._converge()
                 await self._steady()
         if asks_first:

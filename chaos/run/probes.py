@@ -144,10 +144,10 @@ async def _service_answers(trial: Trial) -> bool:
 async def _write_acknowledged(trial: Trial) -> bool:
     value = trial.cluster.rand.token(8).hex().encode()
     key = trial.cluster.key_root + PROBE_KEYS[trial.at_once]
-    if not isinstance(await trial.cluster.kv.put(key, value), Acknowledged):
+    if not isinstance(written := await trial.cluster.kv.put(key, value), Acknowledged):
         return False
-    found = await trial.cluster.kv.get(key)
-    return found is not None and found.value == value
+    found = await trial.cluster.kv.get(key)  # a concurrent probe may have overwritten it
+    return found is not None and (found.value == value or found.mod_revision > written.revision)
 
 
 async def states_of(trial: Trial) -> dict[str, JSON]:

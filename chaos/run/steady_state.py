@@ -186,16 +186,17 @@ class SteadyStateWatch:
     """Asks the steady-state probes repeatedly. Use it as a context manager around the method. ``samples`` has the
     results of each round. ``every_s`` is the pause between rounds; with None, there is only one round.
 
-    A watch with ``on_miss`` judges: it reports each bad answer at once, and leaves the probes their own timeouts and
-    pauses. Each fault starts a round, so that a short fault is not missed, and the last round is awaited.
+    A watch with ``on_miss`` judges: it reports each bad answer at once. Probes keep their pauses, and with
+    ``is_patient`` their timeouts. Each fault starts a round, so that none is missed. The last round is awaited.
     """
 
     def __init__(
         self, trial: Trial, probes: Sequence[Activity], every_s: float | None = _EVERY_S,
-        on_miss: Callable[[ActivityResult], None] | None = None,
+        on_miss: Callable[[ActivityResult], None] | None = None, *, is_patient: bool = True,
     ) -> None:  # fmt: skip
         self._trial = replace(trial, at_once=True)
         self._probes, self._every_s, self._on_miss = probes, every_s, on_miss
+        self._answer_s = None if on_miss and is_patient else _ANSWER_S
         self._due, self._ending = asyncio.Event(), asyncio.Event()
         if on_miss:
             trial.on_fault.append(self._due.set)
@@ -240,7 +241,7 @@ class SteadyStateWatch:
         if self._on_miss and probe.before_s:
             await clock.sleep(probe.before_s)
         try:
-            async with asyncio.timeout(None if self._on_miss or probe.runs_commands else _ANSWER_S):
+            async with asyncio.timeout(None if probe.runs_commands else self._answer_s):
                 played.output = await ask(self._trial, probe)
             tolerated = await is_tolerated(self._trial, probe, played.output)
         except QuarterdeckError as error:

@@ -25,7 +25,9 @@ from chaos.judge.paths import (
     without_lost_clients,
 )
 from chaos.judge.verdict import judge_history
+from chaos.report.text import render_brief
 from tests.unit.chaos.cli_support import write
+from tests.unit.chaos.judge.verdict_support import tried
 from tests.unit.chaos.stories import Story
 
 PASS, FAIL, INCONCLUSIVE = Verdict.PASS, Verdict.FAIL, Verdict.INCONCLUSIVE
@@ -83,6 +85,12 @@ def test_the_gap_at_an_address_counts_from_the_fault_until_after_the_return(
     failing: Sequence[tuple[float, float]], verdict: Verdict
 ) -> None:
     assert verdicts(judged(requests(PUBLISHED, failing=failing), address_gap_s=1.5)) == [verdict]
+
+
+def test_the_short_report_shows_a_gap_within_the_budget() -> None:
+    report = judge_history(tried().history())
+    trial = replace(report.trials[0], findings=judged(requests(PUBLISHED, failing=[(10.1, 11.2)]), address_gap_s=1.5))
+    assert "longest pause of a published address 1.20 s" in render_brief(replace(report, trials=[trial]))
 
 
 def test_an_address_that_answers_does_not_hide_a_dead_one() -> None:

@@ -118,11 +118,11 @@ class Played:
         return self.report.trials[0].verdict.value
 
 
-async def play(raw: dict[str, Any]) -> Played:
+async def play(raw: dict[str, Any], steady_state: Any = None, kv: Any = None) -> Played:
     """Play and judge an experiment in the current folder."""
     on, local = cluster(Path.cwd())
     Path("kubeconfig").touch()  # noqa: ASYNC240
-    on.clock = _ClockWithoutSteadyTime()
+    on.clock, on.kv = _ClockWithoutSteadyTime(), kv or on.kv
     states = dict.fromkeys(("r1", "r2"), Mock(revision=7, state_hash="a"))
     on.replicas = Mock(names=list(states), statuses=AsyncMock(return_value=states))
     read = parse(raw, "mine", "mine.yaml", catalogue(), allow_commands=True)
@@ -131,5 +131,5 @@ async def play(raw: dict[str, Any]) -> Played:
         patch.object(TestCluster, "look", AsyncMock(return_value=on.seen)),
     ):
         trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run", recorder=recorder)
-        log = await play_trial(trial, read, AsyncMock(), 1)
+        log = await play_trial(trial, read, steady_state or AsyncMock(), 1)
     return Played(judge_history(load(recorder.path)), log, local.calls)

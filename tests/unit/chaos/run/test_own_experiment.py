@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from chaos.experiment.file import Experiment, names, parse, read
 from chaos.report.text import render_brief
 from chaos.run.actions import catalogue
+from chaos.run.steady_state import NotSteadyError
 from controlplane.base.errors import ConfigError
+from controlplane.client.etcd_client import Acknowledged
 from tests.unit.chaos.run.own_support import (
     UNTIL_SEEN,
     action,
@@ -27,6 +30,7 @@ from tests.unit.chaos.run.own_support import (
 CONTINUOUS = {"strategy": "continuously", "frequency": 0.05}
 GUARD = safeguards(probe())[0]
 PROMQL = {"type": "python", "module": "chaos.ctk.probes", "func": "promql"}
+WRITE = PROMQL | {"func": "write_acknowledged"}
 UNDONE = ["SIGKILL r2", "start r2"]
 
 
@@ -83,6 +87,7 @@ def test_a_key_that_could_change_the_outcome_is_refused(top: dict[str, Any], mes
         ({"secrets": {"a": {"b": {"type": "vault"}}}, "probes": []}, "secrets"),
         ({"probes": [probe(background=True)]}, "steady-state-hypothesis.probes[0].background"),
         ({"rollbacks": [fault("heal") | {"tolerance": 0}]}, "rollbacks[0].tolerance"),
+        ({"probes": [], "extensions": [{"name": "quarterdeck", "budgets": {"steady_gap_s": 1}}]}, "steady_gap_s"),
     ],
 )
 def test_a_key_without_an_effect_is_reported(top: dict[str, Any], place: str) -> None:
@@ -162,3 +167,44 @@ async def test_missing_links_are_reported_before_the_first_fault(monkeypatch: py
     played = await play(experiment(fault(), fault("partition")))
     assert (played.verdict, played.calls) == ("INCONCLUSIVE", [])
     assert "keep the data: qd local up --hosts links" in played.log.impossible
+
+
+async def test_steady_gap_s_counts_a_continuous_probe_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: a continuous probe waited until the outage was over, so the stricter strategy passed."""
+    monkeypatch.setattr("chaos.run.steady_state._ANSWER_S", 0.02)
+    monkeypatch.setattr("chaos.run.steady_state.ask", lambda *_: asyncio.sleep(1, True))
+    monkeypatch.setattr("chaos.run.play.ask", AsyncMock(return_value=True))
+    raw = experiment(fault(), probes=[probe(provider=WRITE, tolerance=True)], runtime={"hypothesis": CONTINUOUS})
+    raw["extensions"][0]["budgets"] = {"steady_gap_s": 0.01}
+    assert (await play(raw)).verdict == "FAIL"
+
+
+@pytest.mark.parametrize(("rollback", "verdict"), [(fault("heal"), "FAIL"), (action("repair"), "PASS")])
+async def test_only_a_repairing_rollback_extends_the_time_to_recover(rollback: dict[str, Any], verdict: str) -> None:
+    """Regression: continuous probes and safeguards doubled the time limit."""
+    late = Mock(wait=AsyncMock(side_effect=[NotSteadyError("after 45 s, no pod is Ready"), None]))
+    raw = experiment(fault(), rollbacks=[rollback], runtime={"hypothesis": CONTINUOUS})
+    assert (await play(raw, late)).verdict == verdict
+
+
+async def test_no_fault_outlasts_the_safeguards_after_a_failed_method() -> None:
+    method, guards = (fault(), action("fails", "exit 1", tolerance=0)), safeguards(probe(frequency=1))
+    rollback = action("looks", "! grep -rq r2 chaos", tolerance=0)  # the folder has the undo list
+    played = await play(experiment(*method, controls=guards, rollbacks=[rollback]))
+    assert [one.status for one in played.log.rollbacks] == ["succeeded"]
+
+
+@pytest.mark.parametrize(("strategy", "tolerance"), [("always", 1), ("deviated", 0)])
+async def test_the_fault_of_a_late_rollback_is_undone(strategy: str, tolerance: int) -> None:
+    top = {"rollbacks": [fault()], "runtime": {"rollbacks": {"strategy": strategy}}}
+    played = await play(experiment(action("break", "touch broken"), probes=[probe(tolerance=tolerance)], **top))
+    assert played.calls == UNDONE
+
+
+@pytest.mark.parametrize(("revision", "verdict"), [(8, "PASS"), (7, "INCONCLUSIVE"), (6, "INCONCLUSIVE")])
+async def test_write_acknowledged_accepts_another_value_only_if_it_is_newer(revision: int, verdict: str) -> None:
+    """Regression: a safeguard and a steady-state probe overwrote each other's key, which stopped the run."""
+    kv = AsyncMock()
+    kv.put.return_value, kv.get.return_value = Acknowledged(7, None), Mock(value=b"other", mod_revision=revision)
+    raw = experiment(fault(), controls=safeguards(probe(provider=WRITE, tolerance=True, frequency=1)))
+    assert (await play(raw, kv=kv)).verdict == verdict
