@@ -12,6 +12,7 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 | find what operators create, and what pods write | ``operated``, ``evidence`` |
 | find the URLs, and let the user's check reach them | ``discovery``, ``answers``, ``gateway`` |
 | choose the trials, and fit them into the time | ``plan`` |
+| send the requests without a fault, and find the pods that they need | ``control`` |
 | keep the trials independent of each other | ``conductor``, ``placement`` |
 | apply the advice, and repeat the failed trials | ``proof``, ``patches`` |
 """

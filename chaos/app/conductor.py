@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from chaos.app.control import find_idle, play_control, repeat_control
 from chaos.app.placement import Placement, move_address_from, placement_of, restore_placement
 from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, aimed, experiment_of, left_out
 from chaos.cluster.cluster import TestCluster
@@ -63,7 +64,7 @@ class AppConductor:
         recorder: Recorder,
         play: Callable[[Experiment], Awaitable[TrialLog]],
     ) -> str:
-        """Play the trials. Return why some were not played, or an empty string."""
+        """Play the control and the trials. Return why some were not played, or an empty string."""
         clock, first = cluster.clock, placement_of(cluster.pods.views())
         schedule, why = Schedule(self._ordered(first)), _NO_TIME
         unchecked: list[PlannedTrial] = []
@@ -71,14 +72,19 @@ class AppConductor:
         has_hit = False
         try:
             async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
+                await play_control(cluster, recorder)
+                # The user's check may depend on any pod, such as a worker.
+                idle = [] if self.given.check else await cluster.patiently(lambda: find_idle(cluster))
+                recorder.mark("run", 1, "idle", workloads=idle)
                 while (step := schedule.next(self.deadline_s - clock.monotonic())) is not None:
                     began_s = clock.monotonic()
                     given = await self._prepare(cluster, steady_state, step, first)
                     unchecked += [step] if given.check != self.given.check else []
                     cluster.say(f"{len(self.steps) - len(schedule.pending) + 1} of {len(self.steps)}: {step}")
                     playing = step
-                    has_hit |= step.fault not in NODE_FAULTS or any(
-                        p.node == step.subject for p in cluster.pods.views()
+                    has_hit |= step.fault not in ("kill", "rollout", *NODE_FAULTS) or any(
+                        step.subject in (pod.node, pod.workload) and pod.workload not in idle
+                        for pod in cluster.pods.views()
                     )
                     log = await play(experiment_of(step, given))
                     schedule.played(step, clock.monotonic() - began_s)
@@ -87,6 +93,8 @@ class AppConductor:
                     if not log.recovered and not (schedule.pending and await _recover(cluster, steady_state, step)):
                         why = f"the application did not recover from {step.fault}:{step.subject}"
                         break
+                else:
+                    await repeat_control(cluster, recorder, self.deadline_s - clock.monotonic())
         except TimeoutError:
             cluster.say(_NO_TIME)
         except QuarterdeckError as error:
@@ -98,7 +106,7 @@ class AppConductor:
             names = ", ".join(f"{step.fault}:{step.subject}" for step in unchecked)
             notes.append(f"Judged without --check, because it already failed before the fault: {names}.")
         if not (notes or has_hit):
-            notes.append("No fault hit a pod of the application; choose other trials with --only.")
+            notes.append("No fault hit a pod that the requests need; change --only or --url, or give --check.")
         recorder.mark("run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes))
         return why if schedule.pending else " ".join(notes)
 

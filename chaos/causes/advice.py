@@ -21,7 +21,7 @@ LOSES_DATA: Final = ("empty-dir", "host-path", "container-data")
 _UNSURE: Final = "; but only if it keeps no data of its own in memory or files, which this run cannot tell"
 _HARM: Final = "split or damage the data"
 _MAY_BE_CACHE: Final = f". This run cannot tell whether that is only a cache; if not, a second pod would {_HARM}"
-_REPLICATE: Final = "run it with an operator or a chart that replicates its data"
+_REPLICATE: Final = "let it replicate its data, through its chart's values, its settings or an operator"
 
 
 def own_data(name: str, facts: RecordedWorkload) -> str:
@@ -78,6 +78,8 @@ def _for_the_only_copy(name: str, facts: RecordedWorkload, why: str) -> str:
     """Return the one change for all causes of a single pod with data."""
     if facts.store.endswith("memcached"):  # it can neither save nor replicate its data
         return f"do not just raise spec.replicas: {why}. Let its clients work without it, or shard their keys"
+    if facts.store.endswith(("nats", "nats-server")) and not (facts.claims or facts.open_file or _data_dirs(facts)):
+        return "do not just raise spec.replicas, which would split its clients. Turn on its clustering, with 3 pods"
     instead = "".join(f" instead of the volume {one}" for one in (*_data_dirs(facts), *facts.host_paths)[:1])
     needs = [] if facts.claims else [f"a persistentVolumeClaim{instead}"]
     needs += ["spec.strategy.type: Recreate"] if "/deployment/" in name and facts.strategy != "Recreate" else []

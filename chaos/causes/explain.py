@@ -15,6 +15,7 @@ from chaos.causes.scene import SECOND, Scene
 from chaos.causes.timers import kubernetes_notes
 from chaos.history import History, Op
 from chaos.judge.availability import Timeline
+from chaos.judge.control import against_control, background_errors
 from chaos.judge.findings import Finding, Verdict
 from chaos.judge.objects import Objects, RecordedWorkload
 from chaos.judge.urls import URL_PARTS, UrlResult, shown_url, url_results
@@ -39,6 +40,7 @@ class AppTrial:
         doubt: why the trial is INCONCLUSIVE.
         hit: the workloads of the application whose pods the fault hit.
         is_checked, failed_check: the user's check followed the fault, and it failed.
+        is_idle: no request depends on the pods that the fault hit.
     """
 
     fault: str
@@ -53,11 +55,18 @@ class AppTrial:
     hit: Sequence[str] = ()
     is_checked: bool = False
     failed_check: bool = False
+    is_idle: bool = False
 
     @property
     def hit_no_pod(self) -> bool:
         """Whether the trial passed without touching the application, and so shows nothing."""
         return self.verdict is Verdict.PASS and not self.hit
+
+    @property
+    def result(self) -> str:
+        """The verdict, or the reason why a trial that passed does not count as survived."""
+        is_void = self.verdict is Verdict.PASS and self.is_idle
+        return "no pod hit" if self.hit_no_pod else "idle pod" if is_void else self.verdict.value
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +82,8 @@ class JudgedUrl:
 @dataclass(frozen=True, slots=True)
 class AppResult:
     """The result of an application's run. ``problems`` are the findings about the whole history that did not pass, and
-    ``kubernetes`` the differences to Kubernetes. ``warnings`` name data that several pods may split or damage."""
+    ``kubernetes`` the differences to Kubernetes. ``warnings`` name data that several pods may split or damage,
+    and requests that fail without a fault."""
 
     verdict: Verdict
     trials: Sequence[AppTrial]
@@ -91,7 +101,9 @@ def is_app_run(history: History) -> bool:
 
 def explain(report: Report, history: History) -> AppResult:
     """Explain each trial of a report. Raises ConfigError if the history is damaged."""
-    objects, timeline = Objects(history.objects), Timeline(op for op in history.ops if op.part in URL_PARTS)
+    objects = Objects(history.objects)
+    timeline = Timeline(op for op in against_control(history) if op.part in URL_PARTS)
+    idle = {str(name) for mark in history.marks if mark.name == "idle" for name in mark.detail.get("workloads") or ()}
     played = [(trial, _scene(trial, history, timeline.touching(trial.window), objects)) for trial in report.trials]
     scenes = [scene for _, scene in played if scene.mark("fault")]
     cleared = _cleared(scenes)
@@ -115,6 +127,7 @@ def explain(report: Report, history: History) -> AppResult:
                 hit=[name for name, one in scene.workloads().items() if not (one.is_prerequisite or "/job/" in name)],
                 is_checked=scene.is_checked,
                 failed_check=any(str(mark.detail.get("text")).startswith(_CHECK) for mark in scene.marks),
+                is_idle=bool(scene.workloads()) and scene.workloads().keys() <= idle,
             )
         )  # fmt: skip
     left_out = [
@@ -136,7 +149,7 @@ def explain(report: Report, history: History) -> AppResult:
     workloads = {name: facts for name in names if (facts := objects.workload(name, first_ns))}
     return AppResult(
         report.verdict, _with_advice(trials, workloads, cleared), left_out, kubernetes_notes(scenes), problems, urls,
-        _warnings(workloads),
+        [*_background_warnings(history), *_warnings(workloads)],
     )  # fmt: skip
 
 
@@ -154,6 +167,14 @@ def _with_advice(
         return advised(cause, facts, lost_data=cause.subject in lost) if facts else cause
 
     return [replace(trial, causes=tuple(map(safe, trial.causes))) for trial in trials]
+
+
+def _background_warnings(history: History) -> list[str]:
+    return [
+        f"Without a fault, {len(one.failures)} of {one.requests} requests to {shown_url(one.failures[0].key)} failed "
+        f"({commonest_error(one.failures)}). No fault is blamed for such failures at this rate."
+        for one in background_errors(history)
+    ]
 
 
 def _warnings(workloads: Mapping[str, RecordedWorkload]) -> list[str]:
@@ -202,7 +223,7 @@ def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Obj
     failures = [
         op
         for op in ops
-        if op.outcome != "ok" and trial.window.holds(op.call_ns) and since_ns <= op.return_ns <= trial.window.end_ns
+        if op.outcome == "fail" and trial.window.holds(op.call_ns) and since_ns <= op.return_ns <= trial.window.end_ns
     ]
     failures.sort(key=lambda op: op.call_ns)
     return Scene(

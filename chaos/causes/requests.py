@@ -16,6 +16,7 @@ from chaos.causes.scene import SECOND, PodEnd, Scene
 from chaos.history import Op
 from chaos.judge.availability import Window
 from chaos.judge.objects import POD_LABELS, RecordedWorkload
+from chaos.judge.urls import only_client
 
 __all__ = ["commonest_error", "is_dispensable", "probe_kills", "request_causes"]
 
@@ -78,8 +79,8 @@ def is_dispensable(scene: Scene, workload: str) -> bool:
 
 
 def commonest_error(failures: Sequence[Op]) -> str:
-    """Return the most frequent error of some failed requests."""
-    return Counter(op.error for op in failures).most_common(1)[0][0]
+    """Return the most frequent error of some failed requests, and their client if it is always the same."""
+    return Counter(op.error for op in failures).most_common(1)[0][0] + only_client(op.part for op in failures)
 
 
 def _bursts(failures: Sequence[Op]) -> list[list[Op]]:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
@@ -16,8 +17,8 @@ from chaos.judge.findings import Finding, Verdict, judge
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = [
-    "KEPT", "NEW", "SLOW", "URL_PARTS", "UrlResult", "only_requests_urls", "shown_url", "steady_urls",
-    "url_findings", "url_results",
+    "KEPT", "NEW", "OUTAGE_REQUESTS_MIN", "SLOW", "URL_PARTS", "UrlResult", "is_answer", "only_client",
+    "only_requests_urls", "shown_url", "steady_urls", "url_findings", "url_results",
 ]  # fmt: skip
 
 #: The parts of requests: on a new connection, on a kept connection, and sent slowly on a new connection.
@@ -25,7 +26,7 @@ NEW, KEPT, SLOW = "url-new", "url-kept", "url-slow"
 URL_PARTS: Final = (NEW, KEPT, SLOW)
 #: An outage has at least this many failed requests without a good answer between them. Shorter series are common while
 #: only one of several pods fails.
-_OUTAGE_REQUESTS_MIN: Final = 5
+OUTAGE_REQUESTS_MIN: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +63,17 @@ def shown_url(url: str) -> str:
     return f"{base}?…" if query else base
 
 
+def is_answer(error: str) -> bool:
+    """Report whether the error of a request is a server's answer, as opposed to a lost or silent connection."""
+    return error.startswith(("status ", "gRPC status "))
+
+
+def only_client(parts: Iterable[str]) -> str:
+    """Return words that name the client if only the slow or only the kept one had failures, or an empty string."""
+    names = {SLOW: ", only for the slow client", KEPT: ", only on kept connections"}
+    return names.get("".join(set(parts)), "")
+
+
 def url_results(ops: Iterable[Op], window: Window) -> dict[str, UrlResult]:
     """Return URL -> result, for the requests that began and ended in the window. Pass the window of a whole trial, so
     that the requests in progress at its fault count, and those that another trial broke do not."""
@@ -82,7 +94,7 @@ def _result(url: str, ops: Sequence[Op], window: Window) -> UrlResult:
     outages_s = [
         max(0.0, (end_ns - begin_ns) / 1e9 - spacing_s)
         for begin_ns, end_ns in pairwise([window.begin_ns, *answers_ns, window.end_ns])
-        if bisect_left(failed_ns, end_ns) - bisect_left(failed_ns, begin_ns) >= _OUTAGE_REQUESTS_MIN
+        if bisect_left(failed_ns, end_ns) - bisect_left(failed_ns, begin_ns) >= OUTAGE_REQUESTS_MIN
     ]
     return UrlResult(
         url,
@@ -99,7 +111,6 @@ def url_findings(ops: Sequence[Op], window: Window, budgets: TrialBudgets, stall
     """Check the budgets for URLs in the window of a trial. The worst URL decides."""
     results = url_results(ops, window).values()
     requests = sum(result.requests for result in results)
-    unspoiled = url_results((replace(op, outcome="ok") if spoiled_by_stall(op, stalls) else op for op in ops), window)
     note = "; ".join(_described(result) for result in results if result.failed)
     findings = []
     for measure, most, strict, lenient in (
@@ -112,8 +123,25 @@ def url_findings(ops: Sequence[Op], window: Window, budgets: TrialBudgets, stall
         broken = [_described(result) for result in results if getattr(result, measure) > most]
         rule = strict if strict and not most else lenient.format(most)
         finding = judge(rule, requests, broken, note="" if broken else note)
-        findings.append(doubted(finding, all(getattr(result, measure) <= most for result in unspoiled.values())))
+        findings.append(_unless_doubtful(finding, ops, stalls, partial(_is_within, window, measure, most)))
     return findings or [judge("the URLs were requested", requests, [], note=note)]
+
+
+def _is_within(window: Window, measure: str, most: float, ops: Iterable[Op]) -> bool:
+    return all(getattr(result, measure) <= most for result in url_results(ops, window).values())
+
+
+def _unless_doubtful(
+    finding: Finding, ops: Sequence[Op], stalls: Sequence[Stalled], holds: Callable[[Iterable[Op]], bool]
+) -> Finding:
+    """Make a finding INCONCLUSIVE if its rule holds without the failures that stalls or the control may explain."""
+    unspoiled = [replace(op, outcome="ok") if spoiled_by_stall(op, stalls) else op for op in ops]
+    finding = doubted(finding, holds(unspoiled))
+    certain = (replace(op, outcome="ok") if op.outcome == "info" else op for op in unspoiled)
+    if finding.verdict is Verdict.FAIL and holds(certain):
+        note = f"{'; '.join(finding.violations)}, but such requests also fail without a fault"
+        return Finding(finding.rule, Verdict.INCONCLUSIVE, finding.checked, note=note)
+    return finding
 
 
 def steady_urls(
@@ -132,7 +160,7 @@ def steady_urls(
         for url, result in url_results(failed, window).items()
     ]
     if broken and when == "after":
-        return doubted(judge(rule, len(own), broken), all(spoiled_by_stall(op, stalls) for op in failed))
+        return _unless_doubtful(judge(rule, len(own), broken), failed, stalls, partial(_is_within, window, "failed", 0))
     silent = sorted(set(urls) - {op.key for op in own if op.outcome == "ok"})
     if doubts := broken or [f"{shown_url(url)}: no answer in {window.seconds:.1f} s" for url in silent]:
         return Finding(rule, Verdict.INCONCLUSIVE, len(own), note="; ".join(doubts))
@@ -144,5 +172,5 @@ def _described(result: UrlResult) -> str:
     down = f", down for {result.downtime_s:.1f} s" if result.downtime_s else ""
     return (
         f"{shown_url(result.url)}: {result.failed} of {result.requests} failed{during}{down} "
-        f"({next(iter(result.errors))})"
+        f"({next(iter(result.errors))}){only_client(result.failed_by_part)}"
     )

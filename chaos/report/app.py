@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
@@ -72,10 +73,10 @@ class AppSummary:
         for n, trial in enumerate(self.result.trials):
             alone = fold == 0 or (fold == 1 and trial.verdict is not Verdict.PASS)
             detail = n if alone else tuple(self._causes_of([trial])) if fold == 2 else None
-            groups.setdefault((trial.fault, trial.verdict, trial.hit_no_pod, detail), []).append(trial)
+            groups.setdefault((trial.fault, trial.result, detail), []).append(trial)
         faults = list(dict.fromkeys(trial.fault for trial in self.result.trials))
         ordered = sorted(groups.values(), key=lambda same: faults.index(same[0].fault))
-        return [("no pod hit" if same[0].hit_no_pod else same[0].verdict.value, self._row(same)) for same in ordered]
+        return [(same[0].result, self._row(same)) for same in ordered]
 
     def _causes_of(self, trials: Sequence[AppTrial]) -> list[int]:
         return sorted({self._numbers[cause.key] for trial in trials for cause in trial.causes})
@@ -110,12 +111,13 @@ class AppSummary:
 
     def verdict(self) -> str:
         """Return the sentence that follows the verdict."""
-        trials = [trial for trial in self.result.trials if not trial.hit_no_pod]
-        passed, void = sum(trial.verdict is Verdict.PASS for trial in trials), len(self.result.trials) - len(trials)
+        results = Counter(trial.result for trial in self.result.trials)
+        void = {"no pod": results.pop("no pod hit", 0), "idle pods": results.pop("idle pod", 0)}
+        others = "".join(f"; {count} more hit {what}" for what, count in void.items() if count)
         has_answers = any(not one.url.startswith("tcp:") for one in self.result.urls)
         is_known = has_answers or any(trial.is_checked for trial in self.result.trials)
         claim = "the application survived" if is_known else "by open ports alone, it survived"
-        return f"{claim} {passed} of {len(trials)} faults" + f"; {void} more hit no pod" * bool(void)
+        return f"{claim} {results[Verdict.PASS.value]} of {results.total()} faults{others}"
 
     def judged(self) -> list[str]:
         """Return a phrase for each kind of evidence on which the verdict rests."""

@@ -3,7 +3,9 @@ network of a pod."""
 
 from __future__ import annotations
 
+import asyncio
 import struct
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -17,10 +19,13 @@ __all__ = ["HealthConnection"]
 
 #: PERMISSION_DENIED, UNIMPLEMENTED and UNAUTHENTICATED: the server works, but does not tell us its health.
 _ANSWERED: Final = ("7", "12", "16")
+_GOAWAY: Final = 7
 
 
 class HealthConnection(H2Client):
     """A connection to a server that may not speak gRPC."""
+
+    _delay_s = 0.0
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -28,8 +33,18 @@ class HealthConnection(H2Client):
         except (ValueError, HPACKError, struct.error):
             self.close()  # the call fails
 
-    async def check(self, service: str) -> None:
-        """Ask once, and close the connection. Raises RequestError unless the server can serve."""
+    def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if kind != _GOAWAY:  # a server that shuts down gracefully still answers the call in progress
+            super()._frame(kind, flags, stream_id, payload)
+
+    def _write_data(self, stream_id: int, message: bytes, *, end: bool) -> None:
+        self._flush_soon()
+        asyncio.get_running_loop().call_later(self._delay_s, partial(super()._write_data, stream_id, message, end=end))
+
+    async def check(self, service: str, delay_s: float = 0.0) -> None:
+        """Ask once, and close the connection. The message follows the headers after ``delay_s``. Raises RequestError
+        unless the server can serve."""
+        self._delay_s = delay_s
         request = health_pb2.HealthCheckRequest(service=service).SerializeToString()
         try:
             answer = health_pb2.HealthCheckResponse.FromString(

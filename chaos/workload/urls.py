@@ -3,7 +3,7 @@
 - ``url-new``: on a new connection, without a retry.
 - ``url-kept``: on kept connections. Like a browser, the client tries once more if a reused connection ends before the
   first byte of the answer.
-- ``url-slow``: on a new connection, and the request takes two seconds to send. So some requests are always in progress,
+- ``url-slow``: on a new connection, and the request takes 2.5 seconds to send. So some requests are always in progress,
   and a server that drops requests at SIGTERM is found.
 
 Requests are sent on schedule, whether or not the earlier ones have ended. ``chaos.judge.urls`` judges the records.
@@ -21,7 +21,7 @@ from typing import Any, Final
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
 from chaos.history import Op, Recorder
-from chaos.judge.urls import KEPT, NEW, SLOW, shown_url
+from chaos.judge.urls import KEPT, NEW, SLOW, is_answer, shown_url
 from chaos.workload.grpc_health import HealthConnection
 from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
@@ -34,21 +34,28 @@ __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 
 URLS_MAX: Final = 60
 #: Requests a second to each URL. More URLs than ``_URLS_AT_FULL_RATE`` share the requests of that many.
-_RATES_PER_S: Final = {NEW: 10.0, KEPT: 5.0, SLOW: 4.0}
+_RATES_PER_S: Final = {NEW: 10.0, KEPT: 5.0}
+#: This many slow requests to each URL are in progress.
+_SLOW_AT_ONCE: Final = 10
 _URLS_AT_FULL_RATE: Final = 6
 #: A pod gets SIGTERM about a second after its last new request. A slow request must outlast that second.
-_SLOW_S: Final = 2.0
+#: The time limits of servers are whole seconds, so these times race none. The second is for a limit of 2 s.
+_SLOW_S: Final = (2.5, 1.5)
+#: If a stall delays the end of a slow request by more than this, the server may rightly have given up.
+_OVERDUE_S: Final = 0.25
 #: A proxy without a backend accepts a connection and then closes it, so a ``tcp://`` connection must last this long.
 _ACCEPTED_S: Final = 0.1
 #: The kept connections to each URL. There are several, so that they reach several pods.
 _KEPT_CONNECTIONS: Final = 3
-#: The test of a server's concurrency holds this many connections, which is more than the load holds. It sends a request
-#: after each, because a burst of connections would overflow a short listen queue.
+#: The test of a server's concurrency holds this many connections, which is more than the load holds. It opens them one
+#: after the other, because a burst of connections would overflow a short listen queue.
 _HELD_CONNECTIONS: Final = 12
+#: That test sends a request this often before it believes a failure, because some requests may fail anyway.
+_ATTEMPTS: Final = 3
 
 
-class _NoClientPodError(RequestError):
-    """A request could not be sent. That says nothing about the application."""
+class _NotSentError(RequestError):
+    """A request could not be sent, or not in time. That says nothing about the application."""
 
 
 class UrlUser:
@@ -64,16 +71,17 @@ class UrlUser:
         self._clock = clock
         self._timeout_s = timeout_s
         self._turns = count()
+        self.slow_s = _SLOW_S[0]
         #: Number of a kept connection -> the machine of its client, and the connection while it is idle.
         self._idle: dict[int, tuple[str, UrlConnection]] = {}
 
     async def request(self, part: str = NEW, number: int = 0) -> tuple[str, str] | None:
         """Send a request. Return the machine of its client and its error, which both may be empty. Return None if the
-        client's own pod or machine was missing."""
+        client's own pod or machine was missing, or if the client was late."""
         via, why = "", ""
         place = number % _KEPT_CONNECTIONS
         try:
-            async with _limited(self._timeout_s, _SLOW_S if part == SLOW else 0.0):
+            async with _limited(self._timeout_s, self.slow_s * (part == SLOW)):
                 if part == KEPT and (idle := self._take(place)):
                     via, connection = idle
                     with suppress(ClosedEarlyError):  # the retry follows
@@ -82,10 +90,10 @@ class UrlUser:
                 via, sock = self._socket(via)
                 if (url := self.client.url).scheme == "grpc":
                     health = await self.client.open(lambda: HealthConnection(url.raw_authority, "http"), sock)
-                    await health.check(url.path.removeprefix("/"))
+                    await health.check(url.path.removeprefix("/"), self.slow_s * (part == SLOW))
                 else:
                     await self._exchange(part, place, via, await self.client.connect(sock))
-        except _NoClientPodError:
+        except _NotSentError:
             return None
         except RequestError as error:
             why = str(error)
@@ -98,26 +106,44 @@ class UrlUser:
 
     async def tolerates(self, part: str) -> bool:
         """Report whether the server answers other requests while it has kept or slow connections, and whether it
-        waits for a slow request."""
+        waits for slow requests. This also chooses ``slow_s``."""
+        return await (self._tolerates_slow() if part == SLOW else self._tolerates_kept())
+
+    async def _tolerates_kept(self) -> bool:
         began_s = self._clock.monotonic()
-        if await self.failure():
-            return False
+        await self.failure()
         patience_s = 2 * (self._clock.monotonic() - began_s) + self._timeout_s / 4
+        bad_answers = 0
         with ExitStack() as stack:
-            try:
-                for _ in range(_HELD_CONNECTIONS):
+            for _ in range(_HELD_CONNECTIONS + 1):
+                try:
                     async with _limited(patience_s):
                         connection = await self.client.connect(self._socket()[1])
                         stack.callback(connection.drop)
-                        self.client.begin(connection, keep=part == KEPT)
-                        if part == KEPT:
-                            await self.client.finish(connection)
-                    async with _limited(patience_s):
-                        if await self.failure():
-                            return False
-            except RequestError:
-                return False
-        return part != SLOW or not (await self.request(SLOW) or ("", ""))[1]
+                        self.client.begin(connection, keep=True)
+                        await self.client.finish(connection)
+                except RequestError as error:
+                    if not is_answer(str(error)):
+                        return False
+                    bad_answers += 1
+        return bad_answers < _ATTEMPTS
+
+    async def _tolerates_slow(self) -> bool:
+        """Other requests must overtake all slow ones. Unlike a time limit, that order also holds on a busy host."""
+        for slow_s in _SLOW_S:
+            self.slow_s, slow = slow_s, []
+            async with TaskGroup() as group:
+                due_s = self._clock.monotonic() + slow_s
+                for _ in range(3 * _HELD_CONNECTIONS):  # after a fault, one of three pods may get all requests
+                    slow.append(group.create_task(self.request(SLOW)))
+                    await self._clock.sleep(0.01)
+                others = await asyncio.gather(*(self.failure() for _ in range(_ATTEMPTS)))
+                if all(others) or self._clock.monotonic() >= due_s:
+                    return False
+            errors = [why for task in slow if (why := (task.result() or ("", "not sent"))[1])]
+            if 4 * len(errors) <= len(slow) and all(map(is_answer, errors)):
+                return True
+        return False
 
     def close(self) -> None:
         """Close the idle connections."""
@@ -134,7 +160,10 @@ class UrlUser:
             else:
                 self.client.begin(connection, keep=part == KEPT)
                 if part == SLOW:
-                    await connection.ends_within(_SLOW_S)
+                    overdue_s = self._clock.monotonic() + self.slow_s + _OVERDUE_S
+                    await connection.ends_within(self.slow_s)
+                    if self._clock.monotonic() > overdue_s:
+                        raise _NotSentError("the client was late")
                 reusable = await self.client.finish(connection)
         finally:
             if reusable and part == KEPT and place not in self._idle:
@@ -164,7 +193,7 @@ class UrlUser:
         for name in (*present[first:], *present[:first]):
             with suppress(OSError):  # the pod is missing for a moment, so the next machine sends the request
                 return name, self._machines.socket_in_pod(name)
-        raise _NoClientPodError("no client pod runs")
+        raise _NotSentError("no client pod runs")
 
 
 @asynccontextmanager
@@ -220,8 +249,8 @@ class UrlClients:
     async def start(self, stopping: asyncio.Event) -> list[Coroutine[Any, Any, None]]:
         """Find out which clients each server tolerates, and return them. They run until ``stopping`` is set."""
         clients = [(user, NEW) for user in self._users]
-        speakers = [user for user in self._users if user.client.url.scheme in ("http", "https")]
-        for part in (KEPT, SLOW):
+        for part, schemes in ((KEPT, ("http", "https")), (SLOW, ("http", "https", "grpc"))):
+            speakers = [user for user in self._users if user.client.url.scheme in schemes]
             tolerated = await asyncio.gather(*(user.tolerates(part) for user in speakers))
             for user, at_once in zip(speakers, tolerated, strict=True):
                 # The test of another URL may have blocked this one, so a second test runs alone.
@@ -230,10 +259,7 @@ class UrlClients:
                 else:
                     self._leave_out(self.names[user.client.target.url], part)
         share = min(1.0, _URLS_AT_FULL_RATE / len(self._users))
-        return [
-            self._repeat(user, part, share * _RATES_PER_S[part], n / len(clients), stopping)
-            for n, (user, part) in enumerate(clients)
-        ]
+        return [self._repeat(user, part, share, n / len(clients), stopping) for n, (user, part) in enumerate(clients)]
 
     def close(self) -> None:
         """Close the kept connections."""
@@ -243,9 +269,11 @@ class UrlClients:
     def _leave_out(self, url: str, part: str) -> None:
         kind = "kept connections" if part == KEPT else "slow requests"
         text = f"{shown_url(url)} got no {kind}, because its server ended them, or answered nobody else meanwhile."
+        text += " So requests that it drops at SIGTERM may go unnoticed." * (part == SLOW)
         self._recorder.mark("run", 1, "clients-left-out", url=url, part=part, text=text)
 
-    async def _repeat(self, user: UrlUser, part: str, rate_per_s: float, phase: float, stopping: asyncio.Event) -> None:
+    async def _repeat(self, user: UrlUser, part: str, share: float, phase: float, stopping: asyncio.Event) -> None:
+        rate_per_s = share * (_SLOW_AT_ONCE / user.slow_s if part == SLOW else _RATES_PER_S[part])
         recorder, url = self._recorder, self.names[user.client.target.url]
         endpoint = "{}:{}".format(*user.client.address)
 

@@ -164,3 +164,8 @@ def test_a_damaged_mark_is_refused_with_its_detail(name: str, detail: str) -> No
     run.history.marks.append(Mark("run", 1, name, 0, {detail: 5}))
     with pytest.raises(ConfigError, match=f"damaged: {detail} is 5"):
         run.result()
+
+
+def test_a_broker_without_files_is_advised_to_cluster_and_needs_no_claim() -> None:
+    change = Run().workload("web", "m1", store="nats").trial("kill", WEB, "web-0").fail(0, 4).change()
+    assert ("clustering" in change, "Claim" in change) == (True, False)

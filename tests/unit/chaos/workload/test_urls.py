@@ -223,7 +223,7 @@ def python_server(kind: type[HTTPServer], version: str) -> Iterator[tuple[str, i
 async def test_clients_that_would_block_a_single_threaded_server_are_left_out(
     kind: type[HTTPServer], version: str, parts: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(urls, "_SLOW_S", 0.1)
+    monkeypatch.setattr(urls, "_SLOW_S", (1.5,))
     clock, stopping = SystemClock(), asyncio.Event()
     with python_server(kind, version) as address, Recorder(tmp_path / "h", Header("r", "/", "", []), clock) as recorder:
         clients = UrlClients([TargetUrl("http://shop/", address)], None, recorder, clock, 2)
@@ -243,7 +243,7 @@ async def test_clients_that_would_block_a_single_threaded_server_are_left_out(
 
 async def test_a_server_with_a_short_time_limit_for_headers_gets_no_slow_requests(monkeypatch) -> None:
     """Regression: its slow requests failed without any fault, and so did every drain."""
-    monkeypatch.setattr(urls, "_SLOW_S", 30.0)
+    monkeypatch.setattr(urls, "_SLOW_S", (30.0,))
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async with asyncio.timeout(0.2):
@@ -251,3 +251,26 @@ async def test_a_server_with_a_short_time_limit_for_headers_gets_no_slow_request
 
     async with serving(handle) as address:
         assert not await user_of(address).tolerates(SLOW)
+
+
+@pytest.mark.slow
+async def test_the_slow_client_hurries_if_the_server_drops_some_of_its_requests(monkeypatch) -> None:
+    """Regression: one lucky request admitted a client that raced the server's time limit."""
+    monkeypatch.setattr(urls, "_OVERDUE_S", 60.0)
+    accepted = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        accepted.append(writer)
+        if len(accepted) != 5:
+            await answering(OK)(reader, writer)
+
+    async with serving(handle) as address:
+        user = user_of(address)
+        assert (await user.tolerates(SLOW), user.slow_s) == (True, 1.5)
+
+
+async def test_a_slow_request_that_the_client_ends_too_late_does_not_count(monkeypatch) -> None:
+    monkeypatch.setattr(urls, "_SLOW_S", (0.01,))
+    monkeypatch.setattr(urls, "_OVERDUE_S", -1.0)
+    async with serving(answering(OK)) as address:
+        assert await user_of(address).request(SLOW) is None

@@ -1,0 +1,108 @@
+"""Plays the control: the load of the trials without a fault. ``chaos.judge.control`` compares the trials with it."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import os
+import struct
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from chaos.cluster.cluster import TestCluster
+from chaos.cluster.observe import processes_of_pods
+from chaos.cluster.workloads import list_messages, workload_of
+from chaos.history import History, Recorder, load
+from chaos.judge.control import RARE_SHARE, background_errors
+from chaos.judge.findings import Verdict
+from chaos.judge.urls import SLOW, url_results
+from chaos.judge.verdict import judge_history
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+
+__all__ = ["connections_of", "find_idle", "idle_workloads", "play_control", "repeat_control"]
+
+#: The short period includes whole slow requests. The long one measures the rate of errors.
+_SHORT_S, _LONG_S = 3.0, 20.0
+
+
+async def play_control(cluster: TestCluster, recorder: Recorder) -> None:
+    """Play a short period before the faults, and a long one if a request fails."""
+    if cluster.target.urls:
+        await _period(cluster, recorder, _SHORT_S, "the same requests without a fault")
+        if background_errors(await asyncio.to_thread(load, recorder.path)):
+            await _period(cluster, recorder, _LONG_S, "some requests fail; measuring how many")
+
+
+async def repeat_control(cluster: TestCluster, recorder: Recorder, left_s: float) -> None:
+    """Play a long period after the faults, if a trial failed by errors that are too rare for a short period."""
+    if left_s > _LONG_S and await asyncio.to_thread(lambda: _failed_narrowly(load(recorder.path))):
+        await _period(cluster, recorder, _LONG_S, "few requests failed; looking for such errors without a fault")
+
+
+async def _period(cluster: TestCluster, recorder: Recorder, seconds: float, purpose: str) -> None:
+    cluster.say(f"control: {purpose}")
+    recorder.mark("run", 1, "control-began")
+    await cluster.clock.sleep(seconds)
+    recorder.mark("run", 1, "control-ended")
+
+
+def _failed_narrowly(history: History) -> bool:
+    """Several failures of only the slow client are no rare error: a server has dropped its requests in progress."""
+    return any(
+        0 < one.failed <= RARE_SHARE * one.requests and not 1 < one.failed == one.failed_by_part.get(SLOW)
+        for trial in judge_history(history).trials
+        if trial.verdict is Verdict.FAIL
+        for one in url_results(history.ops, trial.window).values()
+    )
+
+
+async def find_idle(cluster: TestCluster) -> list[str]:
+    """Return the workloads that the control's requests did not reach. Raises ApiError."""
+    pods, services = await list_messages(cluster.client, Pod), await list_messages(cluster.client, Service)
+    groups = await asyncio.to_thread(processes_of_pods, cluster.local)
+    connections = await asyncio.to_thread(connections_of, [pid for own in groups.values() for pid in own])
+    return idle_workloads(pods, services, {url.service for url in cluster.target.urls}, connections)
+
+
+def idle_workloads(
+    pods: Sequence[Pod], services: Sequence[Service], requested: Collection[str], connections: set[tuple[str, str]]
+) -> list[str]:
+    """Return the workloads behind no Service that is requested or called. Calls without a cluster IP or without TCP may
+    leave no trace in ``connections``, so such Services count as called."""
+    owners = {pod.status.podIP: workload_of(pod) for pod in pods}
+    called = {address for pair in connections for address in pair} - owners.keys()
+    called |= {near for near, far in connections if far in owners and owners[far] != owners.get(near)}
+    needed = {
+        workload_of(pod)
+        for one in services
+        for pod in pods
+        if one.spec.selector and one.metadata.namespace == pod.metadata.namespace
+        if set(one.spec.selector.items()) <= set(pod.metadata.labels.items())
+        if f"{one.metadata.namespace}/{one.metadata.name}" in requested
+        or {one.spec.clusterIP, pod.status.podIP} & called
+        or one.spec.clusterIP == "None"
+        or any(port.protocol != "TCP" for port in one.spec.ports)
+    }
+    return sorted(map(str, set(map(workload_of, pods)) - needed))
+
+
+def connections_of(leaders: Iterable[int]) -> set[tuple[str, str]]:
+    """Return the local and remote IPv4 address of each TCP connection in the networks of this process, of the leaders
+    and of their descendants. The kernel also lists the connections that were closed in the last minute."""
+    pids, tables = [os.getpid()], {}
+    for leader in leaders:
+        with suppress(psutil.Error):  # the process has ended
+            pids += [leader, *(child.pid for child in psutil.Process(leader).children(recursive=True))]
+    for path in (Path(f"/proc/{pid}/net/{name}") for pid in pids for name in ("tcp", "tcp6")):
+        with suppress(OSError):  # the process has ended, or the kernel has no IPv6
+            if (inode := path.stat().st_ino) not in tables:
+                tables[inode] = path.read_text().splitlines()[1:]
+    rows = (line.split()[1:3] for lines in tables.values() for line in lines)
+    return {(_address(near), _address(far)) for near, far in rows if not far.endswith(":0000")}
+
+
+def _address(endpoint: str) -> str:
+    return str(ipaddress.IPv4Address(struct.pack("=I", int(endpoint.partition(":")[0][-8:], 16))))
