@@ -43,7 +43,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -366,6 +366,9 @@ controller-diff: setup-dev ## Compare controllers and scheduler with Kubernetes'
 kubelet-diff: setup-dev ## Compare our agent with a real kubelet (root, Go); takes HISTORIES
 ## FAULTS=restarts|upgrade meanwhile kill and stop the agents, or upgrade them
 	@$(BIN)/python -m tests.kubelet_diff $(or $(HISTORIES),0-200) $(FAULTS:%=--faults %)
+
+calibrate: setup-dev ## Count the wrong verdicts of qd chaos app (root, Go); takes SEEDS=A-B, JOBS
+	@$(BIN)/python -m tests.calibration $(if $(call said,SEEDS,yes),$(SEEDS)) $(JOBS:%=--jobs %)
 
 ageing: setup-dev ## Age a replica by a year in virtual time, and report what keeps growing
 	@$(BIN)/python -m tests.ageing

@@ -153,6 +153,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "agent-upgrade": partial(_make, "kubelet-diff", "FAULTS=upgrade"),
     "test-etcd": partial(_make, "test-etcd"),
     "searches": _searches,
+    "calibration": partial(_make, "calibrate"),
     "dr-drill": partial(_make, "dr-drill"),
     "test-long": _long_tests,
 }
