@@ -16,7 +16,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import processes_of_pods
 from chaos.cluster.workloads import list_messages, workload_of
 from chaos.history import History, Recorder, load
-from chaos.judge.control import RARE_SHARE, background_errors
+from chaos.judge.control import background_errors
 from chaos.judge.findings import Verdict
 from chaos.judge.urls import SLOW, url_results
 from chaos.judge.verdict import judge_history
@@ -50,9 +50,9 @@ async def _period(cluster: TestCluster, recorder: Recorder, seconds: float, purp
 
 
 def _failed_narrowly(history: History) -> bool:
-    """Several failures of only the slow client are no rare error: a server has dropped its requests in progress."""
+    """Rare errors come about once a second at most. Several failures of only the slow client are dropped requests."""
     return any(
-        0 < one.failed <= RARE_SHARE * one.requests and not 1 < one.failed == one.failed_by_part.get(SLOW)
+        0 < one.failed <= 2 + one.failing_s and not 1 < one.failed == one.failed_by_part.get(SLOW)
         for trial in judge_history(history).trials
         if trial.verdict is Verdict.FAIL
         for one in url_results(history.ops, trial.window).values()

@@ -243,9 +243,9 @@ def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> Tr
 
 def _broke_at(op: Op, end: PodEnd, facts: RecordedWorkload) -> bool:
     """A pod with a grace period of 0 leaves the API before its process ends. A server may also close its connections
-    at SIGTERM, and exit seconds later."""
-    was_accepted = op.call_ns <= end.deleted_ns + _LAG_NS < op.return_ns and op.return_ns - op.call_ns > _LAG_NS
-    if was_accepted and op.return_ns <= end.ended_ns and op.error.startswith("the connection closed"):
+    at SIGTERM, and exit seconds later, and a busy node reports the exit late."""
+    was_accepted = op.return_ns - op.call_ns > _LAG_NS and op.error.startswith(("the connection closed", "no gRPC"))
+    if was_accepted and end.deleted_ns <= op.return_ns <= end.ended_ns:
         return True
     ended_ns = end.ended_ns + (2 * SECOND if end.exit_code is None and facts.grace_s <= 1 else 0)
     noticed = Window(max(end.deleted_ns, end.ended_ns - _LAG_NS), ended_ns + _LAG_NS)

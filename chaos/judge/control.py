@@ -20,9 +20,9 @@ from chaos.history import History, Op, Outcome
 from chaos.judge.availability import Window
 from chaos.judge.urls import OUTAGE_REQUESTS_MIN, SLOW, URL_PARTS, is_answer
 
-__all__ = ["RARE_SHARE", "BackgroundError", "against_control", "background_errors"]
+__all__ = ["BackgroundError", "against_control", "background_errors"]
 
-RARE_SHARE: Final = 0.05
+_RARE_SHARE: Final = 0.05
 #: If a larger share of the requests fails anyway, the effect of a fault could hide among them.
 _EXCUSED_SHARE: Final = 0.2
 #: Failures are counted in these spans around each failure, to find bursts and lasting increases.
@@ -54,7 +54,7 @@ def background_errors(history: History) -> list[BackgroundError]:
         ops = [op for op in history.ops if op.part in URL_PARTS and period.holds(op.return_ns)]
         requests = Counter(op.key for op in ops)
         for (url, error, is_slow), own in _failures_by_kind(ops).items():
-            if (share := len(own) / requests[url]) <= RARE_SHARE or period in main:
+            if (share := len(own) / requests[url]) <= _RARE_SHARE or period in main:
                 is_excusable = period in main and share <= _EXCUSED_SHARE and is_answer(error)
                 found[url, error, is_slow] = BackgroundError(own, requests[url], period.seconds, is_excusable)
     return list(found.values())

@@ -8,6 +8,7 @@ Start with ``load``, which runs all parts. ``pace`` decides when a client acts.
 - Pods: ``deploy``, ``stateful``, ``stateful_pod``.
 - Test machines: ``application`` runs on them, and ``paths`` and ``fleet`` have its users.
 - A user's application: ``urls`` has its users, and ``url_client`` and ``grpc_health`` send their requests.
+  ``url_pods`` requests new pods directly.
 - The autoscaled application: ``demand`` has its users, ``demand_app`` its manifests, and ``demand_pod`` its program.
 - ``objects`` records the state of an application, from which ``chaos.causes`` explains failures. ``stores``
   recognizes programs that keep data.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol, Self
 
 from chaos.cluster.machine_cluster import MachineCluster
@@ -24,6 +25,7 @@ from chaos.workload.pace import Pace
 from chaos.workload.paths import PATH_PARTS, PathClients
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
 from chaos.workload.stateful import StatefulPods
+from chaos.workload.url_pods import request_new_pods
 from chaos.workload.urls import UrlClients
 from chaos.workload.watchers import Compactor, LongWatch, ShortWatches, WatchKind
 from controlplane.base.cancellation import keep_cancellation
@@ -178,6 +180,9 @@ class Load:
                 raise ConfigError("the workload objects needs a cluster")
             namespaces = {one.namespace for one in target.workloads}
             self._objects = ObjectRecorder(api, namespaces, recorder, clock, rand, target.facts)
+        self._new_pods = None
+        if self.urls is not None and api is not None and self._objects and not isinstance(cluster, MachineCluster):
+            self._new_pods = partial(request_new_pods, self.urls, api, recorder, clock, rand)
         self.demand: Demand | None = None
         if "demand" in self._parts:
             if api is None:
@@ -195,6 +200,7 @@ class Load:
         """Start all parts, and the watcher before the first write. Raises ApiError."""
         if self._objects is not None:
             await self._objects.start()
+            self._objects.tasks += [asyncio.create_task(self._new_pods())] if self._new_pods else []
         if "watch" in self._parts:
             await self._watcher.begin()
             self._watching = asyncio.create_task(self._watcher.run())

@@ -35,8 +35,8 @@ __all__ = ["URLS_MAX", "UrlClients", "UrlUser", "unanswered_urls"]
 URLS_MAX: Final = 60
 #: Requests a second to each URL. More URLs than ``_URLS_AT_FULL_RATE`` share the requests of that many.
 _RATES_PER_S: Final = {NEW: 10.0, KEPT: 5.0}
-#: This many slow requests to each URL are in progress.
-_SLOW_AT_ONCE: Final = 10
+#: This many slow requests to each URL have been in progress for more than a second.
+_SLOW_AT_ONCE: Final = 6
 _URLS_AT_FULL_RATE: Final = 6
 #: A pod gets SIGTERM about a second after its last new request. A slow request must outlast that second.
 #: The time limits of servers are whole seconds, so these times race none. The second is for a limit of 2 s.
@@ -273,7 +273,7 @@ class UrlClients:
         self._recorder.mark("run", 1, "clients-left-out", url=url, part=part, text=text)
 
     async def _repeat(self, user: UrlUser, part: str, share: float, phase: float, stopping: asyncio.Event) -> None:
-        rate_per_s = share * (_SLOW_AT_ONCE / user.slow_s if part == SLOW else _RATES_PER_S[part])
+        rate_per_s = share * (_SLOW_AT_ONCE / (user.slow_s - 1) if part == SLOW else _RATES_PER_S[part])
         recorder, url = self._recorder, self.names[user.client.target.url]
         endpoint = "{}:{}".format(*user.client.address)
 

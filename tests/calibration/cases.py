@@ -122,12 +122,12 @@ def manifests_of(case: Case) -> list[dict[str, Any]]:
         case "no-recovery":
             settings["RECONNECTS"] = 0
     if case.fault != "dependency":
-        return [web, service, budget]
+        return [web, service, *[budget] * (case.defect == "blocking-budget")]
     container["env"] = [{"name": name, "value": str(value)} for name, value in settings.items()]
     container.update(livenessProbe=liveness, startupProbe={**container["readinessProbe"], "failureThreshold": 120})
     wait = "until busybox wget -qO- http://db:8080/; do sleep 1; done"
     pod["initContainers"] = [{"name": "wait", "image": container["image"], "command": ["sh", "-c", wait]}]
-    return [*_workload(case, "db", 1), web, service, budget]
+    return [*_workload(case, "db", 1), web, service]
 
 
 def _workload(case: Case, name: str, replicas: int) -> list[dict[str, Any]]:

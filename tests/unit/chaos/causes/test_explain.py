@@ -267,3 +267,8 @@ def test_downtime_excludes_the_time_before_the_fault() -> None:
 def test_requests_that_break_at_sigterm_are_blamed_on_it_although_the_server_exits_later() -> None:
     run = Run().workload("web", "m1", "m2").trial("drain", "m1").end("web-0", 0.1, 5)
     assert run.drop(1.8).causes() == [("dropped-at-sigterm", "web")]
+
+
+def test_dropped_requests_are_explained_although_a_busy_node_reports_the_exit_late() -> None:
+    run = Run().workload("web", "m1", "m2").trial("rollout", WEB).end("web-0", 1, 8).drop(4)
+    assert run.causes() == [("dropped-at-sigterm", "web")]

@@ -20,6 +20,7 @@ from chaos.history import Header, Recorder, load
 from chaos.judge.urls import KEPT, NEW, SLOW
 from chaos.workload import urls
 from chaos.workload.url_client import BODY_BYTES_MAX
+from chaos.workload.url_pods import NewPodClient
 from chaos.workload.urls import UrlClients, UrlUser
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
@@ -274,3 +275,17 @@ async def test_a_slow_request_that_the_client_ends_too_late_does_not_count(monke
     monkeypatch.setattr(urls, "_OVERDUE_S", -1.0)
     async with serving(answering(OK)) as address:
         assert await user_of(address).request(SLOW) is None
+
+
+@pytest.mark.slow
+async def test_a_new_ready_pod_fails_requests_only_until_it_has_answered(tmp_path: Path) -> None:
+    """Regression: the proxy tried another pod, so a slow start without a readiness probe passed."""
+    clock, url, backends = SystemClock(), TargetUrl("http://shop/"), set()
+    with Recorder(tmp_path / "h", Header("r", "/", "", []), clock) as recorder:
+        client = NewPodClient(url, UrlClients([url], None, recorder, clock, 10), backends.copy, recorder, clock)
+        async with serving(answering(OK)) as address:
+            backends.add(("answers and is killed", address))
+            await client.request()
+        backends.add(("does not listen", address))
+        await client.request()
+    assert [(op.key, op.error) for op in load(recorder.path).ops] == [(url.url, "Connection refused")]
