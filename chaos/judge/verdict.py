@@ -20,6 +20,7 @@ from chaos.judge.budgets import TrialBudgets, budgets_of_old
 from chaos.judge.checks import check_all
 from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
+from chaos.judge.control import against_control
 from chaos.judge.findings import Finding, Verdict, judge, worst
 from chaos.judge.fleet import FLEET, fleet_findings
 from chaos.judge.limits import check_history, check_trials
@@ -105,7 +106,7 @@ def judge_history(history: History) -> Report:
     by_trial: dict[tuple[str, int], list[Mark]] = {}
     for mark in history.marks:
         by_trial.setdefault((mark.act, mark.n), []).append(mark)
-    timeline = Timeline(without_lost_clients(history.ops, history.marks))
+    timeline = Timeline(without_lost_clients(against_control(history), history.marks))
     found = [
         _Trial(history, timeline, trial, n, marks)
         for (trial, n), marks in by_trial.items()

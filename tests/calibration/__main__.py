@@ -164,6 +164,7 @@ def main() -> int:
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each run would compile the product seven times
     try:
         sys.exit(main())
     except (BuildError, ConfigError) as error:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 import pytest
 
 from chaos.history import Header, History, Mark, Op
-from chaos.judge.control import against_control
 from chaos.judge.findings import Verdict
 from chaos.judge.urls import NEW, SLOW
 from chaos.judge.verdict import judge_history
@@ -32,7 +31,6 @@ def verdict_of(error_at: Callable[[float], str]) -> Verdict:
     for at_s, name in MARKS:
         detail = {"workload": ["urls"], "budgets": {"urls_failed": 0}} if name == "begin" else {}
         history.marks.append(Mark("run" if "-" in name else "rollout", 1, name, at_s * 10**9, detail))
-    history.ops = against_control(history)
     return judge_history(history).verdict
 
 
