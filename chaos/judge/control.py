@@ -64,11 +64,27 @@ def against_control(history: History) -> list[Op]:
     """Return the operations as the trials are judged. An excused failure has the outcome ``ok``. A failure that may or
     may not be due to a fault has the outcome ``info``, which makes a broken limit INCONCLUSIVE."""
     failures = _failures_by_kind(history.ops)
-    outcomes: dict[int, Outcome] = {}
+    stalls = list(_node_stalls(history)) if any(mark.name == "control-began" for mark in history.marks) else []
+    timeouts = (op for own in failures.values() for op in own if op.error.startswith("no answer"))
+    outcomes: dict[int, Outcome] = {op.id: "info" for op in timeouts if any(one.touches(op) for one in stalls)}
     for usual in background_errors(history):
         alike = failures[_kind(usual.failures[0])]
         outcomes.update(_outcomes(alike, usual, _in_outages(history.ops, alike[0].key)))
     return [replace(op, outcome=outcomes[op.id]) if op.id in outcomes else op for op in history.ops]
+
+
+def _node_stalls(history: History) -> Iterator[Window]:
+    """Yield the periods in which an agent did not answer, although no fault had hit it. The agents of a local cluster
+    relay the requests, so a timeout in such a period may be due to the host."""
+    faults = [(mark.at_ns, mark.detail.get("victims") or ()) for mark in history.marks if mark.name == "fault"]
+    since_ns: dict[str, int] = {}
+    for seen in history.nodes:
+        if not seen.heard:
+            since_ns.setdefault(seen.node, seen.since_ns)
+        elif seen.node in since_ns:
+            period = Window(since_ns.pop(seen.node), seen.at_ns)
+            if not any(period.begin_ns - 10**9 <= at_ns <= period.end_ns and seen.node in hit for at_ns, hit in faults):
+                yield period
 
 
 def _outcomes(alike: Sequence[Op], usual: BackgroundError, in_outages: set[int]) -> Iterator[tuple[int, Outcome]]:

@@ -139,7 +139,7 @@ def _unless_doubtful(
     finding = doubted(finding, holds(unspoiled))
     certain = (replace(op, outcome="ok") if op.outcome == "info" else op for op in unspoiled)
     if finding.verdict is Verdict.FAIL and holds(certain):
-        note = f"{'; '.join(finding.violations)}, but such requests also fail without a fault"
+        note = f"{'; '.join(finding.violations)}, but such requests also fail without a fault, or a node stalled"
         return Finding(finding.rule, Verdict.INCONCLUSIVE, finding.checked, note=note)
     return finding
 

@@ -8,10 +8,11 @@ from collections.abc import Callable
 
 import pytest
 
-from chaos.history import Header, History, Mark, Op
+from chaos.history import Header, History, Mark, NodeSeen, Op
 from chaos.judge.findings import Verdict
 from chaos.judge.urls import NEW, SLOW
 from chaos.judge.verdict import judge_history
+from tests.unit.chaos.causes.support import TIMEOUT, Run
 
 STATUS, CLOSED = "status 500", "the connection closed before an answer"
 #: The periods of the control are the seconds 0 to 3, 3 to 23 and 40 to 60.
@@ -69,3 +70,13 @@ def test_only_failures_like_those_of_the_control_are_doubted(
     error_at: Callable[[float], str], verdict: Verdict
 ) -> None:
     assert verdict_of(error_at) is verdict
+
+
+@pytest.mark.parametrize(
+    ("node", "error", "verdict"),
+    [("m2", TIMEOUT, Verdict.INCONCLUSIVE), ("m1", TIMEOUT, Verdict.FAIL), ("m2", CLOSED, Verdict.FAIL)],
+)
+def test_timeouts_are_doubted_while_a_node_without_a_fault_stalls(node: str, error: str, verdict: Verdict) -> None:
+    run = Run().workload("web", "m1", "m2").trial("unplug", "m1").mark(-1, "control-began").fail(1, 5, error)
+    run.history.nodes += [NodeSeen(11 * 10**9, node, since_ns=10 * 10**9), NodeSeen(16 * 10**9, node, heard=True)]
+    assert run.result().verdict is verdict
