@@ -12,7 +12,7 @@
     stateful   never two pods with the same ordinal at the same time
 
 Start with ``fresh``. A rule is left out of the report if the history has no data for it. The rules of ``fresh`` are
-always included, unless the load only requests URLs.
+included whenever the load has the parts that they need.
 """
 
 from __future__ import annotations
@@ -32,6 +32,17 @@ from chaos.judge.urls import only_requests_urls
 
 __all__ = ["Lineage", "Restore", "check_all"]
 
+#: The beginnings of the rules that may have no data without a part of the load.
+_RULES_OF = {
+    "kv": (
+        "no acknowledged write", "the snapshot holds", "every write applied", "revisions follow", "reads show",
+        "watch events", "no watch event",
+    ),
+    "watch": ("the prefix was empty", "watch events", "no watch event"),
+    "txn": ("shared keys:",),
+    "lease": ("leases:",),
+}  # fmt: skip
+
 
 def check_all(history: History) -> list[Finding]:
     """Check all rules, in the order in which they are shown."""
@@ -39,7 +50,7 @@ def check_all(history: History) -> list[Finding]:
     log = KeyLog(history, lineage)
     workload = {part for mark in history.marks if mark.name == "begin" for part in mark.detail.get("workload") or ()}
     without_keys = only_requests_urls(workload) and not any(op.kind in KEYED for op in history.ops)
-    return [
+    found = [
         *([] if without_keys else check_fresh(history, lineage)),
         *check_registers(log),
         *check_by_search(history, lineage),
@@ -50,3 +61,5 @@ def check_all(history: History) -> list[Finding]:
         *check_pods(history),
         *check_stateful(history),
     ]
+    unused = tuple(rule for part, rules in _RULES_OF.items() if workload and part not in workload for rule in rules)
+    return [one for one in found if one.checked or one.violated or not one.rule.startswith(unused)]
