@@ -157,7 +157,7 @@ def main() -> int:
     for loops in sorted({0, given.loops}):
         asyncio.run(calibration.play([one for one in pending if given.loops * one.is_busy == loops], given.jobs, loops))
     text, is_within = summary((case, calibration.scores()[case.seed]) for case in cases)
-    print(text)
+    print(text + "\nthe busy runs had no busy loops" * (not given.loops))
     return 0 if is_within else 1
 
 

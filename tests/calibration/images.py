@@ -31,7 +31,7 @@ SERVERS = {
     "go": Server("./web"),
     "grpc": Server("python3 health.py", ("python3-grpcio",)),
 }
-_PROGRAMS = sorted(Path(__file__).with_name("programs").glob("*.*"))
+_PROGRAMS = sorted(Path(__file__).with_name("programs").glob("[a-z]*.*"))
 _LEFT_OUT = (
     "debconf", "dpkg", "iproute2", "libdb5.3", "libjs-sphinxdoc", "libncursesw6", "libnsl2", "libreadline8",
     "libsqlite3-0", "libtirpc3", "python3-setuptools",
