@@ -16,6 +16,7 @@ from chaos.causes.scene import SECOND, PodEnd, Scene
 from chaos.history import Op
 from chaos.judge.availability import Window
 from chaos.judge.objects import POD_LABELS, RecordedWorkload
+from chaos.judge.urls import only_client
 
 __all__ = ["commonest_error", "is_dispensable", "probe_kills", "request_causes"]
 
@@ -78,8 +79,8 @@ def is_dispensable(scene: Scene, workload: str) -> bool:
 
 
 def commonest_error(failures: Sequence[Op]) -> str:
-    """Return the most frequent error of some failed requests."""
-    return Counter(op.error for op in failures).most_common(1)[0][0]
+    """Return the most frequent error of some failed requests, and their client if it is always the same."""
+    return Counter(op.error for op in failures).most_common(1)[0][0] + only_client(op.part for op in failures)
 
 
 def _bursts(failures: Sequence[Op]) -> list[list[Op]]:
@@ -242,9 +243,9 @@ def _end_cause(name: str, facts: RecordedWorkload, ends: Sequence[PodEnd]) -> Tr
 
 def _broke_at(op: Op, end: PodEnd, facts: RecordedWorkload) -> bool:
     """A pod with a grace period of 0 leaves the API before its process ends. A server may also close its connections
-    at SIGTERM, and exit seconds later."""
-    was_accepted = op.call_ns <= end.deleted_ns + _LAG_NS < op.return_ns and op.return_ns - op.call_ns > _LAG_NS
-    if was_accepted and op.return_ns <= end.ended_ns and op.error.startswith("the connection closed"):
+    at SIGTERM, and exit seconds later, and a busy node reports the exit late."""
+    was_accepted = op.return_ns - op.call_ns > _LAG_NS and op.error.startswith(("the connection closed", "no gRPC"))
+    if was_accepted and end.deleted_ns <= op.return_ns <= end.ended_ns:
         return True
     ended_ns = end.ended_ns + (2 * SECOND if end.exit_code is None and facts.grace_s <= 1 else 0)
     noticed = Window(max(end.deleted_ns, end.ended_ns - _LAG_NS), ended_ns + _LAG_NS)
