@@ -7,6 +7,7 @@
 * ``storage``, ``backup``: volumes and their backups
 * ``network``, ``dns``, ``proxy``, ``policy``, ``ingress``: addresses, names, Services, NetworkPolicies and Ingresses.
   ``agent_network`` connects them, and ``address_report`` says how well they serve the movable addresses.
+* ``faults``: faults of Services and DNS, for chaos runs on a local cluster
 * ``serving``: the agent's own port, for logs, commands and metrics
 * ``stats``: the usage of containers and volumes
 

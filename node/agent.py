@@ -37,7 +37,7 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
 from controlplane.kube.objects import AGENT_HTTP_PORT, SLOW_DISK
-from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Assignments,
     Goodbye,
@@ -161,6 +161,8 @@ class Agent:
         self._names = PodNames(
             self._layout, self._network.resolver, services=self._network.known_services, own_network=self._images
         )
+        if self._network.faults is not None:
+            self._network.faults.hide_services = lambda uids: self._names.hide_services(self._pods_with_ips(), uids)
         host_ip = _resolved(config.host_ip)
         configs = ContainerConfigs(
             self._layout,
@@ -472,6 +474,9 @@ class Agent:
         if not self.session.goodbye_confirmed:
             log.warning("event=goodbye_not_confirmed: the cluster may treat this stop as a failure of the node")
 
+    def _pods_with_ips(self) -> list[tuple[Pod, str]]:
+        return [(worker.pod, worker.ip) for worker in self.pods.workers.values()]
+
     async def _housekeep(self) -> None:
         last_s = self._clock.monotonic()
         while True:
@@ -480,7 +485,7 @@ class Agent:
             last_s = began_s
             await self.pods.housekeep()
             await self._network.open_dns()
-            self._names.follow([(worker.pod, worker.ip) for worker in self.pods.workers.values()])
+            self._names.follow(self._pods_with_ips())
             await self.runtime.rotate_logs(self._config.log_bytes_max, self._config.log_files_max)
             metrics.SESSION_CONNECTED.set(1 if self.session.connected else 0)
             metrics.RELIST_SECONDS.observe(self._clock.monotonic() - began_s)

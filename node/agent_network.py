@@ -30,6 +30,7 @@ from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer, address_for
 from node.dns.pod_names import host_resolver
+from node.faults.server import FaultServer
 from node.ingress.process import IngressProcess, server_argv
 from node.layout import Layout
 from node.network.pod_routes import make_local, pod_network_of
@@ -82,6 +83,7 @@ class AgentNetwork:
         self._dns: DnsServer | None = None
         self._policies: PolicyEnforcer | None = None
         self._addresses: AddressReporter | None = None
+        self.faults: FaultServer | None = None
         self._warned = False
         if not config.proxy:
             return
@@ -94,6 +96,8 @@ class AgentNetwork:
             handover=config.state_dir / "dns.sock",
             survives_kill=self._machines is not None,  # nothing restarts the agents of a local cluster
         )
+        if isinstance(proxy, UserspaceProxy):
+            self.faults = FaultServer(proxy, clock, self._dns)
         if self._machines is not None:
             proxy.on_sync(self._follow_zone)
             self._addresses = AddressReporter(
@@ -208,6 +212,8 @@ class AgentNetwork:
 
     async def start(self) -> None:
         """Start to serve Services."""
+        if self.faults is not None:
+            await self.faults.start()
         if self._proxy is not None:
             await self._proxy.start()
         if self._policies is None:
@@ -268,6 +274,8 @@ class AgentNetwork:
         takes_dns = _is_installed("agent_network.py") or (keep_tables and self._policies is not None)
         if self._addresses is not None and not leave_pods and self._proxy is not None and self._proxy.is_serving:
             self._addresses.withdraw()
+        if self.faults is not None:
+            await self.faults.stop()
         await self._ingress.stop(leave=replaced)
         if self._dns is not None:
             await self._dns.stop(hand_over=replaced and takes_dns)

@@ -32,6 +32,7 @@ from controlplane.client.endpoints import parse_endpoints
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.transport.tls import Reloader, TlsFiles
+from node.faults.server import FaultServer
 from node.proxy.table import ProxyLocation
 from node.proxy.userspace import DRAIN_S, UserspaceProxy
 
@@ -48,12 +49,15 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, place: ProxyLocat
     async with GrpcClient(endpoints, field_manager="edge", credentials=tls, clock=clock, rand=rand) as client:
         proxy = UserspaceProxy(client, clock=clock, rand=rand, report=_report, place=place, drain_s=drain_s)
         renewal = asyncio.create_task(tls.run()) if tls is not None else None
+        faults = FaultServer(proxy, clock)
+        await faults.start()
         await proxy.start()
         log.info("edge started endpoints=%s", ",".join(endpoints))
         try:
             await stop.wait()
         finally:
             with keep_cancellation():
+                await faults.stop()
                 await proxy.stop()
             if renewal is not None:
                 renewal.cancel()

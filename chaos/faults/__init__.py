@@ -3,6 +3,7 @@
 Start with ``fault``, which has their base class.
 
 - Processes and machines: ``process``, ``managers``, ``kubelets``, ``resources``, ``clocks``, ``network``.
+- Calls between pods: ``services``, ``dependency``.
 - Test machines: ``machines``, ``machine_pods``, ``half_dead``, ``owner``.
 - Disks and state: ``disks``, ``small_disk``, ``moments``, ``state``, ``namespaces``, ``etcd``.
 - The cluster and its clients: ``members``, ``objects``, ``poison``, ``floods``, ``autoscaling``.
@@ -22,6 +23,7 @@ from chaos.cluster.remote import RemoteCluster
 from chaos.faults import (
     autoscaling,
     clocks,
+    dependency,
     disks,
     etcd,
     floods,
@@ -39,6 +41,7 @@ from chaos.faults import (
     poison,
     process,
     resources,
+    services,
     state,
 )
 from chaos.faults.fault import Fault
@@ -51,6 +54,8 @@ REGISTRY: Final[Mapping[str, Fault]] = {
     for module in (
         process,
         network,
+        services,
+        dependency,
         disks,
         clocks,
         resources,

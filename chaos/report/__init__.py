@@ -4,6 +4,7 @@ Start with ``write``. ``text`` has the text and the JSON, and ``page`` the HTML,
 ``autoscaling`` has the charts of load, latency, pods and nodes.
 ``story`` has the screen of the demo.
 For a run of ``qd chaos app``, ``app`` has the text and the JSON, and ``app_page`` the top of the page.
+``dependencies`` draws the calls between its services.
 """
 
 from chaos.report.app import render_app

@@ -384,6 +384,8 @@ class LocalCluster:
             # variables.
             environment["QUARTERDECK_CLOUD_PROVIDER"] = "local"
             environment["QUARTERDECK_CLOUD_CONFIG"] = str(self._cloud_config().resolve())
+        else:
+            environment["QUARTERDECK_FAULT_SOCKET"] = str(self.fault_socket(name).resolve())
         return environment | dict(self.clocks.environment(name))
 
     def _cloud_config(self) -> Path:
@@ -436,6 +438,10 @@ class LocalCluster:
         pid = self.processes.pid(name)
         # The signal would kill a process without a handler for it.
         return pid is not None and catches(pid, signal.SIGUSR2) and self.processes.signal(name, signal.SIGUSR2)
+
+    def fault_socket(self, name: str) -> Path:
+        """Return the socket at which the proxy of a node takes faults of Services."""
+        return self.root / "run" / f"{name}.faults"
 
     def _failpoints(self, name: str) -> Path:
         return self.root / "run" / f"{name}.failpoints"

@@ -115,6 +115,9 @@ class DnsServer:
         self._knows_services = False
         #: The reason why the server does not listen.
         self._refused = ""
+        #: The hooks of ``node.faults``: whether a client's lookups fail, and the record that it gets for a real one.
+        self.fails: Callable[[Upstream, Upstream, int], bool] | None = None
+        self.rewrite: Callable[[dns.DnsRecord, str], Awaitable[dns.DnsRecord]] | None = None
 
     @property
     def address(self) -> str:
@@ -218,7 +221,7 @@ class DnsServer:
         task.add_done_callback(end)
 
     async def _answer_datagram(self, udp: socket.socket, data: bytes, client: tuple[str, int]) -> None:
-        answer = await self.answer(data, tcp=False)
+        answer = await self.answer(data, tcp=False, client=client)
         if answer:
             try:
                 udp.sendto(answer, client)
@@ -238,7 +241,7 @@ class DnsServer:
                 async with asyncio.timeout(_IDLE_S):
                     (length,) = struct.unpack("!H", await reader.readexactly(2))
                     data = await reader.readexactly(length)
-                answer = await self.answer(data, tcp=True)
+                answer = await self.answer(data, tcp=True, client=writer.get_extra_info("peername"))
                 if not answer:
                     return
                 writer.write(struct.pack("!H", len(answer)) + answer)
@@ -253,7 +256,7 @@ class DnsServer:
 
     # -- answers -------------------------------------------------------------------------------------------------
 
-    async def answer(self, data: bytes, *, tcp: bool) -> bytes:
+    async def answer(self, data: bytes, *, tcp: bool, client: Upstream | None = None) -> bytes:
         """Return the answer to a message. Empty if the message must not be answered."""
         await self._wait_for_turn()
         try:
@@ -264,6 +267,9 @@ class DnsServer:
         if question.edns_version:
             return dns.reply(question, dns.BAD_VERSION, bytes_max=bytes_max)
         try:
+            protocol = socket.IPPROTO_TCP if tcp else socket.IPPROTO_UDP
+            if self.fails is not None and client and self.fails(client, self._place, protocol):
+                return dns.reply(question, dns.SERVER_FAILURE, bytes_max=bytes_max)
             found = await self._find(question)
             if found is None:
                 return await self._forward(data, tcp=tcp) or dns.reply(
@@ -271,8 +277,10 @@ class DnsServer:
                 )
             is_denial = not found.records and question.name[-len(DOMAIN) :] == DOMAIN
             records, authority = _rotated(found.records, question.id), [zone()] if is_denial else []
+            if self.rewrite is not None and client:
+                records = [await self.rewrite(one, client[0]) for one in records]
             return dns.reply(question, found.code, records, authority, found.additional, bytes_max=bytes_max)
-        except (TimeoutError, ValueError, struct.error) as error:  # a Service may contain invalid data
+        except (OSError, ValueError, struct.error) as error:  # a Service may contain invalid data
             log.debug("event=dns-failure name=%s why=%s", ".".join(question.name), error)
             return dns.reply(question, dns.SERVER_FAILURE, bytes_max=bytes_max)
 

@@ -13,11 +13,14 @@ resolvers at once, and accepts the first answer, even if it says that the name d
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import os
 import platform
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -45,6 +48,7 @@ log = logging.getLogger("quarterdeck.dns")
 #: The C library ignores further resolvers.
 _NAMESERVERS_MAX: Final = 3
 _FILE_BYTES_MAX: Final = 1 << 20
+_IN_OPEN: Final = 0x20
 _HOSTNAME_MAX: Final = 63
 #: The kernel's limit for a host name.
 _FQDN_MAX: Final = 64
@@ -242,6 +246,9 @@ class PodNames:
         self._warned = False
         #: Whether ``hosts`` files of pods may contain Services. At first, files of an earlier agent may.
         self._listed = True
+        #: The pods whose ``hosts`` files a fault has emptied, each with its inotify watch, and the inotify instance.
+        self._hidden: dict[str, int] = {}
+        self._inotify = -1
 
     def make(self, pod: Pod, ip: str, volumes: Sequence[Mount], *, has_image: bool = False) -> list[Mount]:
         """Write the files, and return their mounts. ``volumes`` are the mounts of the container. Raises OSError."""
@@ -268,11 +275,33 @@ class PodNames:
         for pod, ip in pods:
             path = self._layout.etc(pod.metadata.uid) / "hosts"
             try:
-                if path.exists():
+                if path.exists() and pod.metadata.uid not in self._hidden:
                     _write(path, self._hosts(pod, ip).encode(errors="replace"))
             except OSError as error:
                 self._listed = True  # the next call tries again
                 log.warning("event=hosts-not-written pod=%s why=%r", pod.metadata.name, str(error))
+
+    def hide_services(self, pods: Iterable[tuple[Pod, str]], uids: Collection[str]) -> list[str]:
+        """Keep the Services out of the ``hosts`` files of exactly the pods with these UIDs, as a failure of DNS for
+        pods without a DNS server. Return those that have read their file since the last call."""
+        libc, events = ctypes.CDLL(None), b""
+        if uids and self._inotify < 0:
+            self._inotify = libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+        with suppress(OSError):  # there is no event, or no instance
+            events = os.read(self._inotify, _FILE_BYTES_MAX)
+        opened = {watch for watch, *_ in struct.iter_unpack("iIII", events)}
+        before, self._hidden = self._hidden, {uid: watch for uid, watch in self._hidden.items() if uid in uids}
+        for pod, ip in pods:
+            uid, path = pod.metadata.uid, self._layout.etc(pod.metadata.uid) / "hosts"
+            if uid in uids and uid not in before and path.exists() and not self._reached(pod):
+                self._hidden[uid] = -1
+                _write(path, self._hosts(pod, ip).encode(errors="replace"))
+                self._hidden[uid] = libc.inotify_add_watch(self._inotify, os.fsencode(path), _IN_OPEN)
+            elif uid in before and uid not in uids:
+                libc.inotify_rm_watch(self._inotify, before[uid])
+                self._listed = True
+                self.follow([(pod, ip)])
+        return [uid for uid, watch in self._hidden.items() if watch in opened]
 
     def _hosts(self, pod: Pod, ip: str) -> str:
         spec = pod.spec
@@ -287,7 +316,8 @@ class PodNames:
         if self._reached(pod) or not (asks_cluster or spec.dnsPolicy == "ClusterFirstWithHostNet"):
             return text
         self._listed = True
-        return f"{text.rstrip()}\n{service_lines(self._services() or (), pod.metadata.namespace)}"
+        services = None if pod.metadata.uid in self._hidden else self._services()
+        return f"{text.rstrip()}\n{service_lines(services or (), pod.metadata.namespace)}"
 
     def _reached(self, pod: Pod) -> str:
         """Return the address of the node's DNS server if the pod can connect to it. A pod with its own network cannot

@@ -12,14 +12,14 @@ import logging
 import socket
 import struct
 from collections.abc import Callable
-from typing import cast
+from typing import Protocol, cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 
-__all__ = ["TcpFrontend", "bound_socket"]
+__all__ = ["Interceptor", "RelaySide", "TcpFrontend", "bound_socket"]
 
 log = logging.getLogger("quarterdeck.proxy")
 
@@ -55,6 +55,16 @@ def bound_socket(kind: socket.SocketKind, ip: str, port: int, *, shared: bool, a
     return sock
 
 
+class Interceptor(Protocol):
+    """Sees the connections while a chaos run has ordered a fault."""
+
+    async def admit(self, service: str, sock: socket.socket) -> bool:
+        """Return whether an accepted connection may go on to an endpoint."""
+
+    def attach(self, service: str, client: RelaySide, server: RelaySide) -> None:
+        """Take note of a connection that has reached its endpoint."""
+
+
 class TcpFrontend:
     """Forwards TCP connections from one address. Connections to a removed endpoint are not closed, because a pod that
     stops gracefully still answers them, and connections to an ended pod break anyway. For dead machines, see
@@ -64,6 +74,8 @@ class TcpFrontend:
         self, ip: str, port: int, balancer: Balancer, clock: Clock, *, shared: bool = True, anywhere: bool = False
     ) -> None:
         self.balancer = balancer
+        self.service = ""
+        self.interceptor: Interceptor | None = None
         self._anywhere = anywhere
         self._shared = shared
         self._address = (ip, port)
@@ -71,7 +83,7 @@ class TcpFrontend:
         self._listener: socket.socket | None = None
         #: Accepted connections that have no transport yet.
         self._accepted: set[socket.socket] = set()
-        self._sides: set[_Side] = set()
+        self._sides: set[RelaySide] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -126,6 +138,10 @@ class TcpFrontend:
             metrics.LOST.inc()
             side.reset()
 
+    def connections(self) -> list[tuple[str, RelaySide, RelaySide]]:
+        """Return the Service, the client's side and the endpoint's side of each relayed connection."""
+        return [(self.service, one, other) for one in self._sides if not one.endpoint_ip and (other := one.partner)]
+
     def _accept(self, listener: socket.socket) -> None:
         # asyncio's own server is not used, because it loses a connection that is accepted while the server closes.
         for _ in range(_ACCEPTS_PER_TURN):
@@ -141,7 +157,7 @@ class TcpFrontend:
                 loop.remove_reader(listener)
                 loop.call_later(_ACCEPT_RETRY_S, self._resume_accepting)
                 return
-            if len(self._sides) >= 2 * CONNECTIONS_MAX:
+            if len(self._sides) + len(self._accepted) >= 2 * CONNECTIONS_MAX:
                 metrics.FAILED.labels("too-many").inc()
                 _reset(connection)
                 continue
@@ -156,19 +172,24 @@ class TcpFrontend:
             asyncio.get_running_loop().add_reader(self._listener, self._accept, self._listener)
 
     async def _relay(self, connection: socket.socket, client_ip: str) -> None:
-        backend = await self._connect(client_ip)
+        is_admitted = self.interceptor is None or await self.interceptor.admit(self.service, connection)
+        backend = await self._connect(client_ip) if is_admitted else None
         if backend is None:
-            metrics.FAILED.labels("no-endpoint").inc()
+            metrics.FAILED.labels("no-endpoint" if is_admitted else "fault").inc()
             self._accepted.discard(connection)
             _reset(connection)
             return
         loop = asyncio.get_running_loop()
         self._accepted.discard(connection)
-        _, client = await loop.connect_accepted_socket(lambda: _Side(self._sides), sock=connection)
+        _, client = await loop.connect_accepted_socket(lambda: RelaySide(self._sides), sock=connection)
         metrics.CONNECTIONS.labels("TCP").inc()
         client.glue(backend)
+        if self.interceptor is not None and client.partner is not None:
+            self.interceptor.attach(self.service, client, backend)
+        client.forward_early()
+        backend.forward_early()
 
-    async def _connect(self, client_ip: str) -> _Side | None:
+    async def _connect(self, client_ip: str) -> RelaySide | None:
         for endpoint in self.balancer.candidates(client_ip, self._clock.monotonic()):
             backend = await self._try(endpoint)
             if backend is not None:
@@ -178,11 +199,13 @@ class TcpFrontend:
             metrics.CONNECT_RETRIES.inc()
         return None
 
-    async def _try(self, endpoint: Endpoint) -> _Side | None:
+    async def _try(self, endpoint: Endpoint) -> RelaySide | None:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                _, backend = await loop.create_connection(lambda: _Side(self._sides, endpoint[0]), *on_host(*endpoint))
+                _, backend = await loop.create_connection(
+                    lambda: RelaySide(self._sides, endpoint[0]), *on_host(*endpoint)
+                )
         except (OSError, TimeoutError) as error:
             log.debug("event=connect-failed endpoint=%s:%d reason=%s", *endpoint, error)
             return None
@@ -195,20 +218,21 @@ def _reset(connection: socket.socket) -> None:
     connection.close()
 
 
-class _Side(asyncio.Protocol):
+class RelaySide(asyncio.Protocol):
     """One end of a relayed connection. ``endpoint_ip`` is empty on the client's side."""
 
-    def __init__(self, sides: set[_Side], endpoint_ip: str = "") -> None:
+    def __init__(self, sides: set[RelaySide], endpoint_ip: str = "") -> None:
         self.endpoint_ip = endpoint_ip
         self._sides = sides
-        self._other: _Side | None = None
+        self._other: RelaySide | None = None
         self._transport: asyncio.Transport | None = None
         self._ended = False
+        self._holds = 0
         #: The data that has arrived before :meth:`glue`, and None afterwards. Before Python 3.11.4, as on Debian 12,
         #: asyncio ignores a pause that begins in ``connection_made``.
         self._early: bytes | None = b""
 
-    def glue(self, other: _Side) -> None:
+    def glue(self, other: RelaySide) -> None:
         """Link this side with the other side, so that data is forwarded in both directions."""
         self._other, other._other = other, self
         for side in (self, other):
@@ -218,10 +242,30 @@ class _Side(asyncio.Protocol):
                 return
         self.resume_reading()
         other.resume_reading()
-        for side in (self, other):
-            early, side._early = side._early, None
-            if early:
-                side.data_received(early)
+
+    def forward_early(self) -> None:
+        """Forward the data that has arrived before :meth:`glue`."""
+        early, self._early = self._early, None
+        if early and self.partner is not None:
+            cast(asyncio.Protocol, self.transport.get_protocol()).data_received(early)
+
+    @property
+    def transport(self) -> asyncio.Transport:
+        assert self._transport is not None, "a side is used only after its connection is made"
+        return self._transport
+
+    @property
+    def partner(self) -> RelaySide | None:
+        """The other side, while both are open."""
+        other = self._other
+        return None if other is None or self.transport.is_closing() or other.transport.is_closing() else other
+
+    def hold(self, change: int, *, both: bool = False) -> None:
+        """Add (1) or remove (-1) a reason not to read from this side, or from both."""
+        self._holds += change
+        (self.pause_reading if self._holds else self.resume_reading)()
+        if both and self._other is not None:
+            self._other.hold(change)
 
     def abort(self) -> None:
         """Close this side immediately."""
@@ -232,7 +276,8 @@ class _Side(asyncio.Protocol):
         """Reset both sides, so that a partial answer does not look complete."""
         for side in (self, self._other):
             if side is not None and side._transport is not None and side in self._sides:
-                side._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                if (sock := side._transport.get_extra_info("socket")) and sock.fileno() >= 0:  # a delay hides its end
+                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
                 side.abort()
 
     def pause_reading(self) -> None:
@@ -259,7 +304,7 @@ class _Side(asyncio.Protocol):
             self._early += data
             self.resume_reading()  # asyncio would ignore a second pause
             self.pause_reading()
-        elif self._other is not None and self._other._transport is not None:
+        elif self._other is not None and self._other._transport is not None and not self._other._transport.is_closing():
             self._other._transport.write(data)
 
     def eof_received(self) -> bool:
@@ -269,7 +314,7 @@ class _Side(asyncio.Protocol):
         other = self._other
         if other is None or other._transport is None or other._ended:
             return False
-        if other._transport.can_write_eof():
+        if other._transport.can_write_eof() and not other._transport.is_closing():
             other._transport.write_eof()
         return True  # keep the sending direction open, because the answer may still follow
 
@@ -285,8 +330,8 @@ class _Side(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         if self._other is not None:
-            self._other.pause_reading()
+            self._other.hold(1)
 
     def resume_writing(self) -> None:
         if self._other is not None:
-            self._other.resume_reading()
+            self._other.hold(-1)

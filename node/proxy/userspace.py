@@ -20,11 +20,11 @@ from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.interface import ApiClient
 from node.proxy import metrics
-from node.proxy.balancer import Balancer
+from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.follower import Reporter, ServiceProxy
 from node.proxy.silence import SilentMachines
 from node.proxy.table import Frontend, ProxyLocation, ServicePort
-from node.proxy.tcp import TcpFrontend
+from node.proxy.tcp import Interceptor, RelaySide, TcpFrontend
 from node.proxy.udp import UdpFrontend
 
 __all__ = ["UserspaceProxy"]
@@ -53,6 +53,7 @@ class UserspaceProxy(ServiceProxy):
         super().__init__(client, clock=clock, rand=rand, report=report, place=place, silence=silence)
         self._frontends: dict[Frontend, TcpFrontend | UdpFrontend] = {}
         self._refused: dict[Frontend, str] = {}
+        self._interceptor: Interceptor | None = None
         self._silence.on_change(self._reset_dead)
 
     async def sync(self, frontends: set[Frontend]) -> bool:
@@ -71,6 +72,8 @@ class UserspaceProxy(ServiceProxy):
                 await self._open(frontend, wanted)
             else:
                 running.balancer.update(wanted.endpoints, wanted.affinity_s, wanted.sources, wanted.ending)
+            if wanted is not None and isinstance(running := self._frontends.get(frontend), TcpFrontend):
+                running.service, running.interceptor = f"{wanted.namespace}/{wanted.service}", self._interceptor
         return not self._refused
 
     async def close(self) -> None:
@@ -80,12 +83,34 @@ class UserspaceProxy(ServiceProxy):
     def has_failed_at(self, ip: str) -> bool:
         return any(frontend.ip == ip for frontend in self._refused)
 
+    def intercept(self, interceptor: Interceptor | None) -> None:
+        """Show all new TCP connections to an interceptor, or to none."""
+        self._interceptor = interceptor
+        for running in self._tcp_frontends():
+            running.interceptor = interceptor
+
+    def connections(self) -> list[tuple[str, RelaySide, RelaySide]]:
+        """Return :meth:`TcpFrontend.connections` of all frontends."""
+        return [one for running in self._tcp_frontends() for one in running.connections()]
+
+    async def relay(self, service: str, ip: str, endpoint: Endpoint) -> None:
+        """Serve an endpoint's port at another address until the proxy stops. Raises OSError."""
+        if (frontend := Frontend(ip, endpoint[1], "TCP")) not in self._frontends:
+            running = TcpFrontend(ip, endpoint[1], Balancer(0), self._clock)
+            running.service, running.interceptor = service, self._interceptor
+            running.balancer.update((endpoint,), 0)
+            await running.start()
+            self._frontends[frontend] = running
+            metrics.FRONTENDS.labels("TCP").inc()
+
     # -- inside --------------------------------------------------------------------------------------------------------
 
+    def _tcp_frontends(self) -> list[TcpFrontend]:
+        return [running for running in self._frontends.values() if isinstance(running, TcpFrontend)]
+
     def _reset_dead(self) -> None:
-        for running in self._frontends.values():
-            if isinstance(running, TcpFrontend):
-                running.reset(self._silence.is_dead)
+        for running in self._tcp_frontends():
+            running.reset(self._silence.is_dead)
 
     async def _close(self, frontend: Frontend, drain_s: float = 0.0) -> None:
         running = self._frontends.pop(frontend, None)

@@ -1,0 +1,59 @@
+"""Finds out which workload calls which Service, from the connections that the proxies see."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from chaos.app.manifests import some
+from chaos.cluster.cluster import TestCluster
+from chaos.cluster.proxies import FaultLease
+from chaos.cluster.target import Target
+from chaos.cluster.workloads import MESSAGES, list_messages, workload_of
+from chaos.faults.services import why_not_proxied
+from chaos.judge.dependencies import Dependency
+from chaos.workload.urls import unanswered_urls
+from controlplane.base.clock import SystemClock
+from controlplane.client import ApiClient
+from controlplane.local.cluster import LocalCluster
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+
+__all__ = ["find_dependencies", "replace_restarted"]
+
+_ROUNDS, _PAUSE_S = 20, 0.2
+_GONE_S: Final = 30.0
+
+
+async def find_dependencies(
+    local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str]
+) -> list[Dependency]:
+    """Request the URLs, and return the calls that ``watch`` has seen. Add the Services that it may miss to ``notes``."""
+    for _ in range(_ROUNDS):
+        await unanswered_urls(target.urls, local)
+        await SystemClock().sleep(_PAUSE_S)
+    await watch.renew()
+    calls = {(caller, service) for _, caller, service in watch.tallies if caller in map(str, target.workloads)}
+    pods, found, unseen = await list_messages(client, Pod), [], []
+    for service in await list_messages(client, Service):
+        meta, selector = service.metadata, set(service.spec.selector.items())
+        name, near = f"{meta.namespace}/{meta.name}", [pod for pod in pods if pod.metadata.namespace == meta.namespace]
+        backends = {str(workload_of(pod)) for pod in near if selector and selector <= set(pod.metadata.labels.items())}
+        found += (own := [Dependency(caller, name, sorted(backends)) for caller, called in calls if called == name])
+        unseen += [name] if why_not_proxied(service) and not own else []
+    if unseen:
+        notes.append(f"Not tried: {some(unseen)}. Calls by UDP, to an ExternalName or straight to pods are not seen.")
+    return sorted(found, key=lambda one: one.subject)
+
+
+async def replace_restarted(cluster: TestCluster, workloads: Collection[str]) -> bool:
+    """Replace the pods that have restarted, because their back-off would prolong a later recovery. Return whether there
+    were any. Invariant: only pods that their controller creates again are deleted."""
+    uids = {pod.uid for pod in cluster.pods.views() if pod.workload in workloads and pod.restarts}
+    pods = await list_messages(cluster.client, Pod)
+    old = {
+        pod.metadata.uid: pod.metadata for pod in pods if pod.metadata.uid in uids and workload_of(pod).kind in MESSAGES
+    }
+    for meta in old.values():
+        await cluster.client.delete(Pod, meta.name, namespace=meta.namespace, grace_period_s=1)
+    await cluster.pods.until(lambda: not any(pod.uid in old for pod in cluster.pods.views()), _GONE_S)
+    return bool(old)

@@ -1,0 +1,122 @@
+"""Gives orders to the proxies of a local cluster (``node.faults``), and renews them. It does not need the API."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+from contextlib import closing, suppress
+from dataclasses import asdict, replace
+from typing import Final, Self
+
+from chaos.cluster.undo import FaultError
+from chaos.cluster.workloads import workload_of
+from controlplane.base.clock import Clock
+from controlplane.base.directories import socket_address
+from controlplane.local.cluster import LocalCluster
+from controlplane.local.spec import EDGE
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.faults.orders import LEASE_S, LINE_BYTES_MAX, CallerPod, CallTally, FaultOrder
+from node.layout import Layout, read_json
+
+__all__ = ["ALL_PODS", "FaultLease", "caller_pods", "why_no_orders"]
+
+ALL_PODS: Final = "*"
+_RENEW_S: Final = 0.4
+#: A frozen agent must not delay the renewals of the others beyond their lease.
+_ANSWER_S: Final = LEASE_S / 2
+
+
+def _proxies(local: LocalCluster) -> list[str]:
+    spec = LocalCluster.open(local.root).spec  # nodes may have been added
+    return [name for name in (EDGE, *(node.name for node in spec.nodes)) if local.processes.pid(name) is not None]
+
+
+def why_no_orders(local: LocalCluster) -> str | None:
+    """Return why a proxy would let connections pass a fault, or None if all take orders."""
+    for name in _proxies(local):
+        with socket.socket(socket.AF_UNIX) as sock, socket_address(local.fault_socket(name)) as path:
+            sock.setblocking(False)
+            if sock.connect_ex(path):
+                return (
+                    f"{name} runs an older release, or not the userspace proxy; restart it with "
+                    "`qd local down && qd local up`, which keeps the data"
+                )
+    return None
+
+
+def caller_pods(local: LocalCluster, caller: str) -> list[CallerPod]:
+    """Return the pods of a workload, or :data:`ALL_PODS`. A node writes their files before it starts them."""
+    found = []
+    for layout in (Layout(local.node_dir(node.name).resolve()) for node in local.spec.nodes):
+        for uid in layout.pod_uids():
+            with suppress(FileNotFoundError):  # the pod is being created or removed
+                workload = str(workload_of(Pod.FromString(layout.pod_manifest(uid).read_bytes())))
+                ip = (read_json(layout.pod_facts(uid)) or {}).get("ip", "")
+                records = "" if layout.pod_network(uid).exists() else str(layout.records(uid))
+                found += [CallerPod(uid, workload, ip, records)] if caller in (ALL_PODS, workload) else []
+    return found
+
+
+class FaultLease:
+    """Keeps an order in force as a context manager. ``caller`` is a workload, :data:`ALL_PODS`, or empty for all
+    clients. ``tallies`` has the latest counts of each proxy, workload and Service."""
+
+    def __init__(self, local: LocalCluster, clock: Clock, order: FaultOrder, caller: str = "") -> None:
+        self._local, self._clock, self._order, self._caller = local, clock, order, caller
+        self._task: asyncio.Task[None] | None = None
+        self._renewed_s = clock.monotonic()
+        self._has_lapsed = False
+        self.tallies: dict[tuple[str, str, str], CallTally] = {}
+
+    async def __aenter__(self) -> Self:
+        if silent := await self.renew():
+            await self.__aexit__()
+            raise FaultError(f"the proxy of {silent[0]} did not take the fault within {_ANSWER_S:g} s; see: qd status")
+        self._task = asyncio.create_task(self._keep())
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        """End the order. At a proxy that does not answer, it ends with its lease."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        await asyncio.gather(*(self._send(name, FaultOrder(self._order.id, "end")) for name in _proxies(self._local)))
+
+    async def renew(self) -> list[str]:
+        """Repeat the order with the present pods. Return the proxies that did not answer."""
+        local, now_s = LocalCluster.open(self._local.root), self._clock.monotonic()
+        self._has_lapsed, self._renewed_s = self._has_lapsed or now_s - self._renewed_s > LEASE_S, now_s
+        order = replace(self._order, pods=caller_pods(local, self._caller) if self._caller else None)
+        return [name for name in await asyncio.gather(*(self._send(name, order) for name in _proxies(local))) if name]
+
+    async def total(self) -> CallTally:
+        """Return the present counts of all proxies. Raises FaultError if the fault was interrupted."""
+        await self.renew()
+        if self._has_lapsed:
+            raise FaultError(f"the fault ended early, because this process did not renew it for {LEASE_S:g} s")
+        each = [CallTally(), *self.tallies.values()]
+        return CallTally(
+            sum(one.opened for one in each), sum(one.kept for one in each), sum(one.sent for one in each),
+            max(one.waiting_s for one in each), max(one.gave_up_s for one in each),
+        )  # fmt: skip
+
+    async def _keep(self) -> None:
+        while True:
+            await self._clock.sleep(_RENEW_S)
+            if self._clock.monotonic() - self._renewed_s >= _RENEW_S:
+                await self.renew()
+
+    async def _send(self, name: str, order: FaultOrder) -> str:
+        """Return the proxy's name if it does not answer, for example because another fault has hit its node."""
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                with socket_address(self._local.fault_socket(name)) as path:
+                    reader, writer = await asyncio.open_unix_connection(path, limit=LINE_BYTES_MAX)
+                with closing(writer):
+                    writer.write(json.dumps(asdict(order)).encode() + b"\n")
+                    answer = json.loads(await reader.readline())
+        except (OSError, ValueError):
+            return name
+        self.tallies |= {(name, caller, service): CallTally(**counts) for caller, service, counts in answer}
+        return ""

@@ -1,0 +1,76 @@
+"""Finds the workload of a client. A pod with its own network has its own address. Other pods connect from the host's
+address, so the kernel names the client's socket, and ``/proc`` shows the process that holds it."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from node.faults.orders import CallerPod
+from node.layout import read_json
+from node.proxy.balancer import Endpoint
+from node.runtime import procs
+
+__all__ = ["Callers"]
+
+_NETLINK_SOCK_DIAG, _BY_FAMILY, _REQUEST = 4, 20, 1
+_INODE_OFFSET: Final = 84
+
+
+class Callers:
+    """The pods of an order. An instance remembers the pods of processes, so it must not live long."""
+
+    def __init__(self, pods: Sequence[CallerPod] | None) -> None:
+        self._pods = pods
+        self._by_ip = {pod.ip: pod.workload for pod in pods or () if not pod.records}
+        self._on_host = [pod for pod in pods or () if pod.records]
+        self._by_pid: dict[int, str | None] = {}
+
+    def find(self, client: Endpoint, server: Endpoint, protocol: int = socket.IPPROTO_TCP) -> str | None:
+        """Return the client's workload, or None if it is not a caller. If all clients are, the name is empty."""
+        if self._pods is None:
+            return ""
+        if client[0] in self._by_ip or not self._on_host:
+            return self._by_ip.get(client[0])
+        link = f"socket:[{_inode(client, server, protocol)}]"
+        if new := {int(name) for name in os.listdir("/proc") if name.isdigit()} - self._by_pid.keys():
+            self._learn(new)
+        return next((name for pid, name in self._by_pid.items() if name and _holds(pid, link)), None)
+
+    def _learn(self, pids: set[int]) -> None:
+        """Servers may overwrite their environment, and probes have their own process group, so both signs count."""
+        known: dict[object, str] = {}
+        for pod in self._on_host:
+            with suppress(FileNotFoundError):  # the pod has gone
+                for path in Path(pod.records).glob("*.json"):
+                    if (record := read_json(path)) and not record.get("finished_at_ms"):
+                        known[path.stem] = known[record.get("pgid") or path.stem] = pod.workload
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                self._by_pid[pid] = known.get(os.getpgid(pid)) or known.get(procs.environment_of(pid).get(procs.MARKER))
+
+
+def _inode(client: Endpoint, server: Endpoint, protocol: int) -> int:
+    """Return the inode of a client's socket, or 0 if it is closed. See sock_diag(7), whose UDP part swaps the ends."""
+    near, far = (client, server) if protocol == socket.IPPROTO_TCP else (server, client)
+    ends = struct.pack("!HH16s16s", near[1], far[1], socket.inet_aton(near[0]), socket.inet_aton(far[0]))
+    body = struct.pack("=BBxxi36sIq", socket.AF_INET, protocol, -1, ends, 0, -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as link:
+        link.send(struct.pack("=IHHII", 16 + len(body), _BY_FAMILY, _REQUEST, 1, 0) + body)
+        answer = link.recv(4096)
+    is_found = struct.unpack_from("=H", answer, 4)[0] == _BY_FAMILY
+    return int(struct.unpack_from("=I", answer, _INODE_OFFSET)[0]) if is_found else 0
+
+
+def _holds(pid: int, link: str) -> bool:
+    with suppress(OSError):  # the process has ended, or belongs to another user
+        for descriptor in reversed(os.listdir(f"/proc/{pid}/fd")):
+            with suppress(FileNotFoundError):
+                if os.readlink(f"/proc/{pid}/fd/{descriptor}") == link:
+                    return True
+    return False
