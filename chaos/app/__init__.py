@@ -11,6 +11,7 @@ The trials are ordinary experiments, which ``chaos.run.runner`` plays. Start wit
 | apply the manifests, and say why pods do not start | ``startup``, ``obstacles``, ``pod_reports`` |
 | find what operators create, and what pods write | ``operated``, ``evidence`` |
 | find the URLs, and let the user's check reach them | ``discovery``, ``answers``, ``gateway`` |
+| find which workload calls which Service | ``dependencies`` |
 | choose the trials, and fit them into the time | ``plan`` |
 | send the requests without a fault, and find the pods that they need | ``control`` |
 | keep the trials independent of each other | ``conductor``, ``placement`` |

@@ -26,6 +26,7 @@ from chaos.app.session import PATCH_FILE, AppRequest, run_session
 from chaos.app.sources import ChartOptions, read_application
 from chaos.cluster.machine_cluster import MACHINES_MAX
 from chaos.history import load
+from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.findings import Verdict
 from chaos.report import render_app
 from chaos.run.display import timed_printer
@@ -63,6 +64,10 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
     "--prove", is_flag=True, help="Apply the advice, repeat the failed trials, and write what helped as a patch."
 )
 @click.option(
+    "--dependencies", is_flag=True,
+    help="Find which workload calls which Service, and interrupt these calls instead. Implies --no-machines.",
+)  # fmt: skip
+@click.option(
     "--install", multiple=True, metavar="MANIFESTS",
     help="Install this first, such as an operator, and do not judge it; repeatable.",
 )  # fmt: skip
@@ -76,7 +81,7 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
 @click.option("--namespace", "-n", help="Namespace, if not the one named default.")
 @click.option(
     "--only", multiple=True, metavar="FAULT[:SUBJECT]",
-    help="Play only these trials: kill, drain, unplug, rollout or restore; repeatable.",
+    help="Play only these trials: kill, drain, unplug, rollout, restore or dependency; repeatable.",
 )  # fmt: skip
 @click.option("--budget", "budget_s", type=Seconds(), help="Time limit of the whole run, such as 90s or 5m.")
 @click.option(
@@ -130,6 +135,7 @@ async def app(
     seed: int | None,
     slack: float,
     output: str,
+    dependencies: bool = False,
 ) -> None:
     """Find out whether your application survives faults, on a temporary cluster.
 
@@ -151,6 +157,8 @@ async def app(
         urls=list(dict.fromkeys(urls)), check=check, only=only, nodes=ClusterSize(nodes, node_cpu, node_memory),
         images=images, wait_s=wait_s, deadline_s=deadline_s, slack=slack, may_use_machines=not no_machines,
     )  # fmt: skip
+    if dependencies and not request.tries_dependencies:
+        request = replace(request, only=(*only, DEPENDENCY))
     try:
         found = await _run_or_ask(request, say)
     except ConfigError:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from chaos.app.control import find_idle, play_control, repeat_control
+from chaos.app.dependencies import replace_restarted
 from chaos.app.placement import Placement, move_address_from, placement_of, restore_placement
 from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, aimed, experiment_of, left_out
 from chaos.cluster.cluster import TestCluster
@@ -17,6 +18,7 @@ from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_w
 from chaos.experiment.file import Experiment
 from chaos.faults.objects import workload_in
 from chaos.history import Recorder
+from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.objects import POD_LABELS
 from chaos.run.app_probes import run_check
 from chaos.run.play import TrialLog
@@ -70,6 +72,8 @@ class AppConductor:
         unchecked: list[PlannedTrial] = []
         playing: PlannedTrial | None = None
         has_hit = False
+        for dependency in self.given.dependencies:
+            recorder.mark("run", 1, DEPENDENCY, **asdict(dependency))
         try:
             async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
                 await play_control(cluster, recorder)
@@ -125,6 +129,9 @@ class AppConductor:
     ) -> Conditions:
         """Undo what earlier trials have changed, and return the conditions of this one."""
         given = self.given
+        if given.dependencies and await replace_restarted(cluster, {one.caller for one in given.dependencies}):
+            self._is_check_doubted = True
+            await steady_state.wait()
         if step.fault in NODE_FAULTS and await restore_placement(cluster, steady_state, first):
             self._is_check_doubted = True
         if step.fault == "drain":
@@ -186,7 +193,10 @@ async def _rollout_limit_s(cluster: TestCluster, step: PlannedTrial, given: Cond
 
 
 async def _recover(cluster: TestCluster, steady_state: SteadyState, step: PlannedTrial) -> bool:
-    """Take back a rollout that hangs. Return whether the steady state is back."""
+    """Take back a rollout that hangs, or replace crashed callers. Return whether the steady state is back."""
+    if step.fault == DEPENDENCY and await replace_restarted(cluster, set(map(str, cluster.target.workloads))):
+        await steady_state.wait()
+        return True
     if step.fault != "rollout":
         return False
     name = workload_in({"workload": step.subject})

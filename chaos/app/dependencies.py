@@ -14,6 +14,7 @@ from chaos.faults.services import why_not_proxied
 from chaos.judge.dependencies import Dependency
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.clock import SystemClock
+from controlplane.base.errors import QuarterdeckError
 from controlplane.client import ApiClient
 from controlplane.local.cluster import LocalCluster
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
@@ -27,11 +28,12 @@ _GONE_S: Final = 30.0
 async def find_dependencies(
     local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str]
 ) -> list[Dependency]:
-    """Request the URLs, and return the calls that ``watch`` has seen. Add the Services that it may miss to ``notes``."""
+    """Request the URLs, and return the calls that ``watch`` has seen. Add what it may miss to ``notes``."""
     for _ in range(_ROUNDS):
         await unanswered_urls(target.urls, local)
         await SystemClock().sleep(_PAUSE_S)
     await watch.renew()
+    await watch.end()
     calls = {(caller, service) for _, caller, service in watch.tallies if caller in map(str, target.workloads)}
     pods, found, unseen = await list_messages(client, Pod), [], []
     for service in await list_messages(client, Service):
@@ -40,8 +42,14 @@ async def find_dependencies(
         backends = {str(workload_of(pod)) for pod in near if selector and selector <= set(pod.metadata.labels.items())}
         found += (own := [Dependency(caller, name, sorted(backends)) for caller, called in calls if called == name])
         unseen += [name] if why_not_proxied(service) and not own else []
-    if unseen:
-        notes.append(f"Not tried: {some(unseen)}. Calls by UDP, to an ExternalName or straight to pods are not seen.")
+    missed = [f"Not tried: {some(unseen)}. Calls by UDP, to an ExternalName or to a pod's IP are not seen."] * bool(
+        unseen
+    )
+    if not found:
+        raise QuarterdeckError(
+            " ".join(["No workload called a Service; name a URL that causes a call with --url.", *missed])
+        )
+    notes += missed
     return sorted(found, key=lambda one: one.subject)
 
 

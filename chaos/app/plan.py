@@ -6,12 +6,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any, Final
 
 from chaos.app.manifests import Application, Manifest
 from chaos.cluster.observe import ObservedPod
 from chaos.experiment.file import Experiment, parse
 from chaos.experiment.slack import eased
+from chaos.judge.dependencies import DEPENDENCY, Dependency, dependents
 from chaos.run.actions import catalogue
 from controlplane.base.errors import ConfigError
 from controlplane.kube.encoding.values import at
@@ -29,7 +31,7 @@ __all__ = [
 ]
 
 #: The kinds of faults, in the order of their trials. A rollout that hangs may end the run, so rollouts come late.
-FAULTS: Final = ("kill", "drain", "unplug", "rollout", "restore")
+FAULTS: Final = (DEPENDENCY, "kill", "drain", "unplug", "rollout", "restore")
 NODE_FAULTS: Final = ("drain", "unplug")
 #: After an abrupt fault, requests fail until the other nodes have noticed it, whatever the manifests say.
 _KILL_FAILING_S: Final = 2.0
@@ -46,16 +48,17 @@ _WITHIN_S_MAX: Final = 3600.0
 #: A replacement may take this much longer to start than the whole application did.
 _REPLACED_S: Final = 3.0
 #: The expected duration of a trial, until one of its kind has been played.
-_USUAL_S: Final = {"kill": 6.0, "drain": 10.0, "unplug": 22.0, "rollout": 10.0, "restore": 25.0}
+_USUAL_S: Final = {"kill": 6.0, "drain": 10.0, "unplug": 22.0, "rollout": 10.0, "restore": 25.0, DEPENDENCY: 20.0}
 _TITLES: Final = {
     "kill": "kill a pod of {}", "drain": "drain {}", "unplug": "unplug {}", "rollout": "roll out {}",
-    "restore": "restore the namespace {}",
+    "restore": "restore the namespace {}", DEPENDENCY: "interrupt the calls {}",
 }  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedTrial:
-    """A fault and its subject. ``subject`` is a workload as ``NAMESPACE/KIND/NAME``, a node or a namespace."""
+    """A fault and its subject. ``subject`` is a workload as ``NAMESPACE/KIND/NAME``, a node, a namespace, or a
+    dependency as ``WORKLOAD:NAMESPACE/SERVICE``."""
 
     fault: str
     subject: str
@@ -64,16 +67,12 @@ class PlannedTrial:
         return _TITLES[self.fault].format(self.subject)
 
     def is_named(self, choice: str) -> bool:
-        """Whether ``FAULT[:SUBJECT]`` names this trial. A workload may be named without its namespace and its kind."""
+        """Whether ``FAULT[:SUBJECT]`` names this trial. A workload may be named without its namespace and its kind,
+        and a dependency by one of its ends."""
         fault, _, subject = choice.lower().partition(":")
-        parts = self.subject.split("/")
-        return fault == self.fault and subject in (
-            "",
-            self.subject,
-            parts[-1],
-            "/".join(parts[1:]),
-            "/".join(parts[::2]),
-        )
+        ends = [end.split("/") for end in self.subject.split(":")]
+        names = [{"", "/".join(parts), parts[-1], "/".join(parts[1:]), "/".join(parts[::2])} for parts in ends]
+        return fault == self.fault and subject in set(map(":".join, product(*names))).union(*names)
 
 
 def plan_steps(
@@ -83,6 +82,7 @@ def plan_steps(
     *,
     has_restic: bool,
     shared: Collection[str] = (),
+    dependencies: Sequence[Dependency] = (),
 ) -> tuple[list[PlannedTrial], list[str]]:
     """Return the trials that ``only`` names, or all of them, and a sentence for each trial that is impossible.
     ``shared`` are the namespaces in which prerequisites run.
@@ -94,6 +94,7 @@ def plan_steps(
     workloads |= {str(name): {} for name in sorted(application.generated)}
     subjects = {fault: list(nodes if fault in NODE_FAULTS else workloads) for fault in FAULTS}
     subjects["restore"] = sorted({name.partition("/")[0] for name in workloads})
+    subjects[DEPENDENCY] = [one.subject for one in dependencies]
     steps = [PlannedTrial(fault, subject) for fault in FAULTS for subject in subjects[fault]]
     for choice in only:
         if (fault := choice.lower().partition(":")[0]) not in FAULTS:
@@ -155,6 +156,7 @@ class Conditions:
     may_split_data: bool = False
     leaves_no_pod: bool = False
     victim: str = ""
+    dependencies: Sequence[Dependency] = ()
 
 
 def aimed(
@@ -185,7 +187,7 @@ def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
         "budgets": {"downtime": True, "pods_restarted": None, **budgets},
     }  # fmt: skip
     raw = {"title": str(step), "description": "A trial of qd chaos app.", "method": method, "extensions": [settings]}
-    name = f"{step.fault}-{step.subject.replace('/', '.')}"
+    name = f"{step.fault}-{step.subject.replace('/', '.').replace(':', '-')}"
     found = parse(raw, name, name, catalogue(), allow_commands=True)
     about = {"fault": step.fault, "subject": step.subject} | ({"checked": "yes"} if given.check else {})
     found = replace(found, settings=replace(found.settings, app=about))
@@ -218,6 +220,10 @@ def _method_of(step: PlannedTrial, given: Conditions) -> tuple[list[dict[str, An
             return method, {**unjudged, "urls_failing_s": _UNPLUG_FAILING_S, **no_outage}
         case "rollout":
             return [_action("rollout", workload=subject, within_s=within_s)], graceful
+        case "dependency":
+            caller, _, service = subject.partition(":")
+            callers = dependents(caller, given.dependencies)
+            return [_action("dependency_loss", service=service, callers=callers, slack=given.slack)], unjudged
         case _:
             return [_action("restore_namespace", namespace=subject)], unjudged
 

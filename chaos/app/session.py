@@ -18,6 +18,7 @@ from chaos.app.certificates import with_certificates
 from chaos.app.cluster import FOLDER, ClusterSize, node_names, own_folder, temporary_cluster
 from chaos.app.conductor import AppConductor, check_without_fault
 from chaos.app.confinement import ProvideImages, check_confinable, run_confined, work_for_parent
+from chaos.app.dependencies import find_dependencies
 from chaos.app.discovery import UrlRoute, guess_routes, route_of, with_probe_services
 from chaos.app.evidence import observed_facts
 from chaos.app.gateway import gateway, qd_environment
@@ -34,10 +35,12 @@ from chaos.app.volumes import with_own_volumes
 from chaos.causes import AppResult, TrialCause, explain
 from chaos.causes.advice import split_evidence
 from chaos.causes.cause import short
+from chaos.cluster.proxies import ALL_PODS, FaultLease
 from chaos.cluster.target import Target
 from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, workload_of
 from chaos.faults.objects import rollout_progress
 from chaos.history import load
+from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.urls import shown_url
 from chaos.judge.verdict import judge_history
 from chaos.report import write_all
@@ -55,6 +58,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.hosts import missing as hosts_missing
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.faults.orders import RELAY_HEADLESS, FaultOrder
 
 __all__ = ["PATCH_FILE", "AppRequest", "run_session"]
 
@@ -91,6 +95,14 @@ class AppRequest:
     proves: bool = False
     allows_egress: bool = False
 
+    @property
+    def tries_dependencies(self) -> bool:
+        return any(map(_names_dependency, self.only))
+
+
+def _names_dependency(choice: str) -> bool:
+    return choice.lower().partition(":")[0] == DEPENDENCY
+
 
 async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner.RunResult:
     """Start the application on a temporary cluster, play the trials, and remove the cluster.
@@ -111,6 +123,8 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
     no_machines = hosts_missing() if request.may_use_machines else "--no-machines was given"
     if request.allows_egress:  # machines have no route out
         no_machines = "--allow-egress was given"
+    if request.tries_dependencies:
+        no_machines = "--dependencies needs the userspace proxy"
     on_machines = no_machines is None
     if not application.may_generate:  # refuse wrong options before a cluster starts
         _plan(request, application, on_machines=on_machines)
@@ -127,6 +141,9 @@ async def run_session(request: AppRequest, say: Callable[[str], None]) -> runner
         say(note)
     with own_folder(root, say):
         host_paths.mkdir(mode=0o711)
+        if request.tries_dependencies:
+            (root / "run").mkdir(mode=0o700)
+            (root / "run" / RELAY_HEADLESS).touch()
         images = ImageSupply(root, request.images or request.folder / "images", request.folder / "registries.yaml", say)
         images.link_archives()
         if not needs_private_network:
@@ -177,12 +194,17 @@ async def _start_and_play(
                 http = await stack.enter_async_context(HttpClient(endpoints, credentials))
                 startup = Startup(local, client, http, provide, request.wait_s, say)
                 await startup.prepare_cluster()
+                watch = FaultLease(local, SystemClock(), FaultOrder("discovery", "watch"), ALL_PODS)
+                if request.tries_dependencies:
+                    await stack.enter_async_context(watch)
                 hints += [] if request.allows_egress else [_CONFINED]
                 for one in prerequisites:
                     await startup.install(one, is_prerequisite=True)
                 given = Conditions(on_machines, await startup.install(application), slack=request.slack)
                 running = _RunningApp(request, local, client, startup, application, given, say)
                 steps = await running.examine(stack, notes)
+                if request.tries_dependencies:
+                    steps = [*await running.plan_dependencies(watch, notes), *steps]
         except (TimeoutError, NotWorkingError) as error:
             why = (
                 error if isinstance(error, NotWorkingError) else "--budget was used up before the application was ready"
@@ -238,6 +260,16 @@ class _RunningApp:
             if split_evidence(str(name), own):
                 self._given = replace(self._given, may_split_data=True)
         return steps
+
+    async def plan_dependencies(self, watch: FaultLease, notes: list[str]) -> list[PlannedTrial]:
+        """Return the chosen trials of dependencies. Raises ConfigError, or QuarterdeckError if there is none."""
+        self._say("watching which workload calls which Service")
+        found = await find_dependencies(self._local, self._client, self._target, watch, notes)
+        self._given, only = (
+            replace(self._given, dependencies=found),
+            list(filter(_names_dependency, self._request.only)),
+        )
+        return plan_steps(self._original, (), only, has_restic=False, dependencies=found)[0]
 
     async def play(self, steps: Sequence[PlannedTrial], name: str, notes: list[str]) -> runner.RunResult:
         """Play trials as one run with its own reports."""
@@ -310,8 +342,9 @@ def _plan(
     routes = [route_of(application, url) for url in request.urls] or guess_routes(application)
     if not routes and not request.check:
         raise ConfigError("no request can be judged; give a workload a Service with a TCP port, or use --check")
-    steps, notes = plan_steps(
-        application, node_names(request.nodes, on_machines=on_machines), request.only,
+    only = [one for one in request.only if not _names_dependency(one)]  # dependencies are not known yet
+    steps, notes = ([], []) if request.only and not only else plan_steps(
+        application, node_names(request.nodes, on_machines=on_machines), only,
         has_restic=shutil.which("restic") is not None,
         shared={name.namespace for one in request.prerequisites for name in one.workloads},
     )  # fmt: skip

@@ -6,7 +6,8 @@ failure coincides with the recorded effect of that property. Any other failure h
 Start with ``explain``. ``scene`` has the evidence of one trial, and ``cause`` the result. There is one module for each
 symptom: ``requests`` that failed, ``placement`` for pods that fit nowhere and drains that were blocked, and ``data``
 for a failed check. ``advice`` makes their changes safe for data.
-``timers`` says where Kubernetes would give another result.
+``dependencies`` has the causes in calls between services. ``timers`` says where Kubernetes would give
+another result.
 """
 
 from chaos.causes.cause import TrialCause

@@ -35,6 +35,10 @@ TITLES: Final[Mapping[str, str]] = {
     "host-path": "Data in a hostPath",
     "container-data": "Data in the container",
     "overwritten-data": "Data is overwritten at a start",
+    "no-recovery": "No recovery after a dependency is back",
+    "no-timeout": "Requests hang while a dependency is silent",
+    "liveness-needs-dependency": "A liveness probe needs a dependency",
+    "retry-storm": "Retries multiply the connections",
     "unknown": "Unknown cause",
 }
 
@@ -79,5 +83,7 @@ def flow(value: Mapping[str, Any]) -> str:
 
 
 def short(name: str) -> str:
-    """Return ``KIND/NAME`` for ``NAMESPACE/KIND/NAME``. Other names are unchanged."""
+    """Return ``KIND/NAME`` for ``NAMESPACE/KIND/NAME``. A dependency loses its namespaces and its kind."""
+    if ":" in name:
+        return ":".join(end.rpartition("/")[2] for end in name.split(":"))
     return name.partition("/")[2] if name.count("/") == 2 else name

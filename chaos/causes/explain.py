@@ -9,6 +9,7 @@ from typing import Final
 from chaos.causes.advice import LOSES_DATA, advised, split_evidence
 from chaos.causes.cause import TrialCause, short
 from chaos.causes.data import data_causes, lost_all_pods
+from chaos.causes.dependencies import dependencies_in, dependency_causes
 from chaos.causes.placement import budget_causes, pending_causes
 from chaos.causes.requests import commonest_error, is_dispensable, probe_kills, request_causes
 from chaos.causes.scene import SECOND, Scene
@@ -16,6 +17,7 @@ from chaos.causes.timers import kubernetes_notes
 from chaos.history import History, Op
 from chaos.judge.availability import Timeline
 from chaos.judge.control import against_control, background_errors
+from chaos.judge.dependencies import Dependency
 from chaos.judge.findings import Finding, Verdict
 from chaos.judge.objects import Objects, RecordedWorkload
 from chaos.judge.urls import URL_PARTS, UrlResult, shown_url, url_results
@@ -92,6 +94,7 @@ class AppResult:
     problems: Sequence[str] = ()
     urls: Sequence[JudgedUrl] = ()
     warnings: Sequence[str] = ()
+    dependencies: Sequence[Dependency] = ()
 
 
 def is_app_run(history: History) -> bool:
@@ -124,7 +127,8 @@ def explain(report: Report, history: History) -> AppResult:
                 duration_s=trial.duration_s,
                 causes=_causes(trial, scene, cleared) if trial.verdict is Verdict.FAIL else (),
                 doubt=doubts[0] if doubts and trial.verdict is Verdict.INCONCLUSIVE else "",
-                hit=[name for name, one in scene.workloads().items() if not (one.is_prerequisite or "/job/" in name)],
+                hit=[name for name, one in scene.workloads().items() if not (one.is_prerequisite or "/job/" in name)]
+                + [one.caller for one in dependencies_in(scene.marks) if one.hit],
                 is_checked=scene.is_checked,
                 failed_check=any(str(mark.detail.get("text")).startswith(_CHECK) for mark in scene.marks),
                 is_idle=bool(scene.workloads()) and scene.workloads().keys() <= idle,
@@ -149,7 +153,7 @@ def explain(report: Report, history: History) -> AppResult:
     workloads = {name: facts for name in names if (facts := objects.workload(name, first_ns))}
     return AppResult(
         report.verdict, _with_advice(trials, workloads, cleared), left_out, kubernetes_notes(scenes), problems, urls,
-        [*_background_warnings(history), *_warnings(workloads)],
+        [*_background_warnings(history), *_warnings(workloads)], dependencies_in(history.marks),
     )  # fmt: skip
 
 
@@ -236,7 +240,7 @@ def _causes(trial: TrialReport, scene: Scene, cleared: _Cleared) -> list[TrialCa
     broken = [finding for finding in trial.findings if finding.verdict is Verdict.FAIL]
     deviations = [mark for mark in scene.marks if mark.name == "deviated"]
     texts = [str(mark.detail.get("text", "")) for mark in deviations]
-    causes = [*budget_causes(scene), *pending_causes(scene, scene.healed_ns, is_stuck=False)]
+    causes = [*dependency_causes(scene), *budget_causes(scene), *pending_causes(scene, scene.healed_ns, is_stuck=False)]
     if deviations and scene.fault == "rollout":
         causes += pending_causes(scene, deviations[0].at_ns, is_stuck=True)
     if deviations:
@@ -272,7 +276,7 @@ def _where_to_look(scene: Scene) -> str:
         for _, _, old, new in scene.changes(name):
             if old.ready and not (new.ready or new.deleting or new.ended or new.node == scene.subject):
                 return f"at {short(new.workload)}, whose pods lost their readiness by themselves, as under overload"
-    if not scene.workloads():
+    if not (scene.workloads() or dependencies_in(scene.marks)):
         return "at the load of this machine, and at failures without faults, because the fault hit no pod"
     callers = "the timeouts and retries of the callers of the pods that the fault hit"
     return f"at {callers}, and at the charts and logs in report.html"

@@ -11,6 +11,7 @@ from typing import Final, Self
 
 from chaos.cluster.undo import FaultError
 from chaos.cluster.workloads import workload_of
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock
 from controlplane.base.directories import socket_address
 from controlplane.local.cluster import LocalCluster
@@ -59,7 +60,7 @@ def caller_pods(local: LocalCluster, caller: str) -> list[CallerPod]:
 
 
 class FaultLease:
-    """Keeps an order in force as a context manager. ``caller`` is a workload, :data:`ALL_PODS`, or empty for all
+    """Keeps an order in force. ``caller`` is a workload, :data:`ALL_PODS`, or empty for all
     clients. ``tallies`` has the latest counts of each proxy, workload and Service."""
 
     def __init__(self, local: LocalCluster, clock: Clock, order: FaultOrder, caller: str = "") -> None:
@@ -70,13 +71,21 @@ class FaultLease:
         self.tallies: dict[tuple[str, str, str], CallTally] = {}
 
     async def __aenter__(self) -> Self:
+        return await self.begin()
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, *_: object) -> None:
+        with keep_cancellation(error):
+            await self.end()
+
+    async def begin(self) -> Self:
+        """Give the order, and renew it until :meth:`end`. Raises FaultError."""
         if silent := await self.renew():
-            await self.__aexit__()
+            await self.end()
             raise FaultError(f"the proxy of {silent[0]} did not take the fault within {_ANSWER_S:g} s; see: qd status")
         self._task = asyncio.create_task(self._keep())
         return self
 
-    async def __aexit__(self, *exc_info: object) -> None:
+    async def end(self) -> None:
         """End the order. At a proxy that does not answer, it ends with its lease."""
         if self._task is not None:
             self._task.cancel()

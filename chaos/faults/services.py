@@ -86,7 +86,7 @@ class ServiceFault(Fault):
         args = injection.args
         order = FaultOrder(args["id"], self._effect, args["service"], args["delay_s"])
         caller = args["caller"] or ("" if args["service"] else ALL_PODS)
-        self._leases[order.id] = await FaultLease(cluster.local, cluster.clock, order, caller).__aenter__()
+        self._leases[order.id] = await FaultLease(cluster.local, cluster.clock, order, caller).begin()
         return {}
 
     async def proof(self, cluster: TestCluster, injection: Injection) -> Mapping[str, JSON]:
@@ -98,7 +98,7 @@ class ServiceFault(Fault):
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         of_killed_run = FaultLease(cluster.local, cluster.clock, FaultOrder(undo.args["id"], self._effect))
-        await self._leases.pop(undo.args["id"], of_killed_run).__aexit__()
+        await self._leases.pop(undo.args["id"], of_killed_run).end()
 
 
 FAULTS: Final[tuple[Fault, ...]] = (

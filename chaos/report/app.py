@@ -13,6 +13,7 @@ from chaos.causes.cause import short
 from chaos.history import History
 from chaos.judge.findings import Verdict
 from chaos.judge.verdict import Report
+from chaos.report.dependencies import graph_lines
 from controlplane.base.text import printable
 from controlplane.cli.tables import table
 
@@ -44,7 +45,7 @@ class AppSummary:
         self.result = result
         causes = [cause for trial in result.trials for cause in trial.causes]
         names = [*(trial.subject for trial in result.trials), *(cause.subject for cause in causes)]
-        one_namespace = len({name.partition("/")[0] for name in names if name.count("/") == 2}) < 2
+        one_namespace = len({name.partition("/")[0] for name in names if name.count("/") >= 2}) < 2
         self._name: Callable[[str], str] = short if one_namespace else str
         # The first trial that shows a cause of an object gives its change.
         first: dict[tuple[str, str], TrialCause] = {}
@@ -138,10 +139,12 @@ def _some(names: Sequence[str], most: int) -> str:
 
 def render_app(report: Report, history: History) -> str:
     """Return the result of an application's run in at most :data:`LINES` lines of :data:`COLUMNS` columns. A long
-    result first folds its rows, then leaves out the evidence, and then the last causes and notes."""
+    result first folds its rows, then leaves out the evidence, and then the last causes and notes. The graph of
+    dependencies comes on top."""
     summary = AppSummary(explain(report, history))
     verdict = [line for phrase in summary.judged() for line in _wrapped("Judged: ", phrase, 2)]
     verdict.append(f"verdict: {summary.result.verdict.value}, {summary.verdict()}")
+    graph = _cut(graph_lines(summary.result, COLUMNS), 2 * LINES)
     room = LINES - 3 - len(verdict)
     for fold, brief in ((0, False), (1, False), (2, False), (3, False), (3, True)):
         rows, causes, notes = _table(summary, fold), _causes(summary, brief=brief), _notes(summary, brief=brief)
@@ -149,7 +152,7 @@ def render_app(report: Report, history: History) -> str:
             break
     notes = _cut(notes, max(6, room - len(rows) - len(causes)))
     causes = _cut(causes, room - len(rows) - len(notes))
-    return "\n\n".join("\n".join(part) for part in (rows, causes, notes, verdict) if part)
+    return "\n\n".join("\n".join(part) for part in (graph, rows, causes, notes, verdict) if part)
 
 
 def _table(summary: AppSummary, fold: int) -> list[str]:

@@ -8,6 +8,7 @@ from xml.etree.ElementTree import Element
 from chaos.causes import AppResult
 from chaos.judge.findings import Verdict
 from chaos.report.app import HEADINGS, AppSummary, NumberedCause
+from chaos.report.dependencies import dependency_facts, graph_picture
 from controlplane.base.markup import element
 
 __all__ = ["app_parts"]
@@ -30,6 +31,12 @@ def app_parts(result: AppResult, proof: str = "") -> list[Element]:
     judged = element("p", f"Judged: {'; '.join(summary.judged())}.")
     parts = [element("dl", *(tiles if requests else tiles[:1]), class_="tiles"), judged]
     parts += [element("h2", "Your requests"), _requests(result)] if requests else []
+    if result.dependencies:
+        legend = element("p", "Services have round ends. A dashed arrow failed its trial.", class_="quiet")
+        parts += [element("h2", "Dependencies"), element("div", graph_picture(result), class_="scroll"), legend]
+    for one in result.dependencies:
+        name = element("summary", f"{one.caller} → {one.service}")
+        parts.append(element("details", name, _facts(dependency_facts(one)), open=""))
     parts += [element("h2", "Faults"), _faults(summary)]
     if summary.causes:
         parts += [element("h2", "Causes"), element("ol", *map(_cause, summary.causes), class_="causes")]

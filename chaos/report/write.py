@@ -36,7 +36,8 @@ def write_all(folder: Path, report: Report | None = None, history: History | Non
     history = history or load(folder / "history.jsonl")
     report = report or judge_history(history)
     # This module is slow to import and only needed here.
-    from chaos.report.page import page
+    from chaos.report.dependencies import dependency_text
+from chaos.report.page import page
 
     experiment, proof = _object(folder / "experiment.json"), _object(folder / "proof.json")
     written = {
@@ -120,6 +121,7 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
         name, time = _clean(f"{trial.fault} {trial.subject}"), f"{trial.duration_s:.3f}"
         case = ET.SubElement(suite, "testcase", classname=_clean(trial.fault), name=name, time=time)
         numbers = f"downtime {trial.downtime_s:.1f} s, {trial.failed} of {trial.requests} requests failed"
+        numbers += "".join(_clean(f"; {dependency_text(one)}") for one in result.dependencies if one.subject == trial.subject)
         if trial.verdict is Verdict.FAIL:
             message, kind = "; ".join(cause.title for cause in trial.causes), trial.causes[0].id
             text = "\n\n".join([numbers, *map(cause_text, trial.causes)])

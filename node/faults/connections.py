@@ -1,7 +1,7 @@
 """Applies one order to the TCP connections of a proxy, and counts them.
 
-A delay or a silence loses no byte of a connection that its caller keeps open. During a silence, the proxy does not read,
-and the state of its sockets shows whether a caller waits or has given up.
+A delay or a silence loses no byte of a connection that its caller keeps open. During a silence, the proxy does not
+read, and the state of its sockets shows whether a caller waits or has given up.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Leads the connections to headless Services through the agent, in the cluster of ``qd chaos app --dependencies``.
 
-For each endpoint, DNS answers the address of a relay, which forwards the Service's TCP ports. The Service's own pods get
-the real addresses, by which they may recognise each other.
+For each endpoint, DNS answers the address of a relay, which forwards the Service's TCP ports. The Service's own pods
+get the real addresses, by which they may recognise each other.
 """
 
 from __future__ import annotations

@@ -76,7 +76,9 @@ class FaultServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             try:
-                if line := await asyncio.wait_for(reader.readline(), LEASE_S):
+                async with asyncio.timeout(LEASE_S):
+                    line = await reader.readline()
+                if line:
                     raw = json.loads(line)
                     pods = raw["pods"] and [CallerPod(*pod) for pod in raw["pods"]]
                     fault = self._obey(FaultOrder(**{**raw, "pods": pods}))
