@@ -14,6 +14,7 @@ from chaos.history import History, load
 from chaos.judge.findings import Finding, Verdict
 from chaos.judge.verdict import Report, judge_history
 from chaos.report.app import cause_text
+from chaos.report.dependencies import dependency_text
 from chaos.report.text import as_dict
 from controlplane.base.errors import ConfigError
 from controlplane.base.private_files import write_private_text
@@ -36,8 +37,7 @@ def write_all(folder: Path, report: Report | None = None, history: History | Non
     history = history or load(folder / "history.jsonl")
     report = report or judge_history(history)
     # This module is slow to import and only needed here.
-    from chaos.report.dependencies import dependency_text
-from chaos.report.page import page
+    from chaos.report.page import page
 
     experiment, proof = _object(folder / "experiment.json"), _object(folder / "proof.json")
     written = {
@@ -121,7 +121,9 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
         name, time = _clean(f"{trial.fault} {trial.subject}"), f"{trial.duration_s:.3f}"
         case = ET.SubElement(suite, "testcase", classname=_clean(trial.fault), name=name, time=time)
         numbers = f"downtime {trial.downtime_s:.1f} s, {trial.failed} of {trial.requests} requests failed"
-        numbers += "".join(_clean(f"; {dependency_text(one)}") for one in result.dependencies if one.subject == trial.subject)
+        numbers += "".join(
+            _clean(f"; {dependency_text(one)}") for one in result.dependencies if one.subject == trial.subject
+        )
         if trial.verdict is Verdict.FAIL:
             message, kind = "; ".join(cause.title for cause in trial.causes), trial.causes[0].id
             text = "\n\n".join([numbers, *map(cause_text, trial.causes)])

@@ -1,0 +1,83 @@
+"""The trials of dependencies: their choice, their length, their defects and their graph."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from chaos.app.plan import Conditions, PlannedTrial, experiment_of
+from chaos.causes import AppResult
+from chaos.faults.dependency import liveness_wait_s
+from chaos.faults.services import why_not_proxied
+from chaos.judge.dependencies import Dependency
+from chaos.judge.findings import Verdict
+from chaos.report.dependencies import dependency_text, graph_lines, graph_picture
+from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+
+WEB, API = "shop/deployment/web", "shop/deployment/api"
+SOUND = Dependency(API, "shop/db", tried=True, hit=True, failing_urls=["/"], timeout_s=1, calls_per_s=20)
+CIRCLE = [SOUND, Dependency(API, "shop/web", [WEB]), Dependency(WEB, "shop/api", [API])]
+
+
+@pytest.mark.parametrize(
+    ("seen", "defects"),
+    [
+        ({}, []),
+        ({"restarts": 1, "recovery_s": 12}, []),
+        ({"retries_per_s": 80}, []),
+        ({"retries_per_s": 20, "calls_per_s": 0}, []),
+        ({"retries_per_s": 200}, ["retry-storm"]),
+        ({"timeout_s": None, "waited_s": 12}, []),
+        ({"timeout_s": None, "waited_s": 12, "hanging_urls": ["/"]}, ["no-timeout"]),
+        ({"liveness_kills": [{"workload": WEB, "container": "web"}]}, ["liveness-needs-dependency"]),
+        ({"unrecovered": "/ still failed"}, ["no-recovery"]),
+    ],
+)
+def test_needing_a_service_is_no_defect(seen: dict[str, Any], defects: list[str]) -> None:
+    assert list(replace(SOUND, **seen).defects()) == defects
+
+
+def test_a_dependency_is_named_by_one_end_or_by_both() -> None:
+    step = PlannedTrial("dependency", SOUND.subject)
+    for subject in ("", "api", "db", "api:db", ":db", "deployment/api:shop/db", SOUND.subject):
+        assert step.is_named(f"dependency:{subject}")
+    for subject in ("web", "db:api", "api:web", "api:db:db"):
+        assert not step.is_named(f"dependency:{subject}")
+
+
+def test_a_trial_observes_indirect_callers_too() -> None:
+    fault = experiment_of(PlannedTrial("dependency", SOUND.subject), Conditions(dependencies=CIRCLE)).method[0]
+    assert list(fault.arguments["callers"]) == [API, WEB]
+
+
+def test_a_fault_outlasts_the_initial_delay_and_the_threshold_of_a_liveness_probe() -> None:
+    probe = {"initialDelaySeconds": 60, "periodSeconds": 10, "timeoutSeconds": 1, "failureThreshold": 3}
+    pod = Pod(spec={"containers": [{"name": "api", "livenessProbe": probe}]})
+    pod.status.containerStatuses.add(name="api").state.running.startedAt.seconds = 1000
+    assert 31 < liveness_wait_s([pod], 2000) < 35
+    assert 71 < liveness_wait_s([pod], 1020) < 75
+    assert liveness_wait_s([Pod()], 0) == 0
+
+
+def test_a_missing_timeout_is_reported_with_the_time_that_was_waited() -> None:
+    assert "timeout: none within 12 s" in dependency_text(replace(SOUND, timeout_s=None, waited_s=12.2))
+
+
+def test_a_graph_with_a_circle_gives_each_node_its_own_place() -> None:
+    result = AppResult(Verdict.PASS, (), dependencies=CIRCLE)
+    assert len({(box.get("x"), box.get("y")) for box in graph_picture(result).iter("rect")}) == 5
+    assert graph_lines(result, 100)[-3:] == [WEB, "  └─▶ shop/api (deployment/api)", "      result: not tried"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "why"),
+    [
+        ({"type": "ExternalName"}, "alias"),
+        ({"clusterIP": "None"}, "headless"),
+        ({"ports": [{"protocol": "UDP"}]}, "TCP"),
+    ],
+)
+def test_a_service_that_bypasses_the_proxies_is_refused(spec: dict[str, Any], why: str) -> None:
+    assert why in why_not_proxied(Service(spec={"ports": [{"port": 1}], **spec}))
