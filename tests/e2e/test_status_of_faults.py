@@ -30,6 +30,7 @@ ARGUMENTS: dict[str, dict[str, Any]] = {
     "crowd": {"clients": 5},
     "flood": {"clients": 5},
     "dns-flood": {"clients": 5},
+    **{f"service-{effect}": {"service": "web"} for effect in ("delay", "silence", "refusal")},
 }
 #: The faults that a fault needs first.
 AFTER = {
@@ -37,7 +38,12 @@ AFTER = {
     "kubelet-kill": ["kubelet-add"], "kubelet-cut-off": ["kubelet-add"],
 }  # fmt: skip
 #: These faults need another kind of cluster.
-IMPOSSIBLE = {"autoscaled-app", "restore-namespace", *(n for n, f in REGISTRY.items() if isinstance(f, OnMachines))}
+IMPOSSIBLE = {
+    "autoscaled-app",
+    "restore-namespace",
+    "dependency-loss",
+    *(n for n, f in REGISTRY.items() if isinstance(f, OnMachines)),
+}
 ON_ETCD = [name for name in REGISTRY if name.startswith("store-")]
 #: Runs actions, and ends without undoing them.
 INJECT = """

@@ -29,7 +29,7 @@ from tests.unit.chaos.shop import CART, DB, LABELS, OWN, Shop
 #: or is injected by the test of the invariant.
 WITHOUT_PODS = {
     "store-full", "store-defragment",
-    "machine-backup", "machine-join",
+    "machine-backup", "machine-join", "dns-failure",
     "autoscaled-app", "compact", "crowd", "disconnect", "flood", "kubelet-add", "kubelet-cut-off", "kubelet-kill",
     "member-add", "memory-pressure", "node-add", "poison", "tenant",
 }  # fmt: skip
