@@ -46,6 +46,8 @@ _WAIT_S_MAX: Final = 300.0
 _MARGIN_S: Final = 1.5
 #: So many requests to a URL reach several pods.
 _ROUNDS: Final = 6
+#: If the proxies answer this late this often, probes and requests may fail without a fault.
+_STALL_S, _STALLS_MAX = 1.0, 3
 _KILLED: Final = re.compile(r"Container (\S+) failed liveness probe")
 
 
@@ -114,6 +116,7 @@ class _DependencyTrial:
         self._now_s = cluster.clock.monotonic
         self._pods = {pod.uid: pod for pod in cluster.pods.views() if pod.workload in callers}
         self._requests: dict[asyncio.Task[float], str] = {}
+        self._stalls = 0
         self._failing: set[str] = set()
         #: (pod UID, container) -> kills by liveness probes, before the faults and since.
         self._old_kills, self._kills = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
@@ -144,6 +147,8 @@ class _DependencyTrial:
             self._cluster.say("restarting the callers, which did not recover")
             groups = processes_of_pods(self._cluster.local)
             local_pods.kill({uid: groups.get(uid, ()) for uid in self._pods})
+        if self._stalls > _STALLS_MAX and found.defects() and "retry-storm" not in found.defects():
+            raise ImpossibleError("this machine stalled the proxies; use a quieter machine, or --slack")
         if not found.hit:
             return "the fault hit no call; name a URL that causes one with --url, or choose other trials with --only"
         return f"the fault cannot outlast a liveness probe that needs {probing_s:.0f} s" * (probing_s > _WAIT_S_MAX)
@@ -164,8 +169,11 @@ class _DependencyTrial:
     async def _tick(self, lease: FaultLease, *, with_requests: bool) -> CallTally:
         for url in self._cluster.target.urls if with_requests else ():
             self._requests[asyncio.create_task(self._request(url))] = shown_url(url.url)
+        began_s = self._now_s()
         await self._cluster.clock.sleep(_TICK_S)
-        return await lease.total()
+        seen = await lease.total()
+        self._stalls += self._now_s() - began_s > self._slack * _STALL_S
+        return seen
 
     async def _request(self, url: TargetUrl) -> float:
         began_s = self._now_s()
@@ -210,6 +218,7 @@ class _DependencyTrial:
         """Wait until all is well several times in a row. The time limit begins anew while a container restarts."""
         cluster, found, limit_s, good = self._cluster, self._found, self._slack * _RECOVERY_S, 0
         began_s = running_s = well_s = self._now_s()
+        restarts_max = self._restarts() + 2 * len(self._pods)
         async with self._ordered("watch") as lease:
             while good < _ROUNDS and not found.unrecovered:
                 asked_s = self._now_s()
@@ -219,10 +228,13 @@ class _DependencyTrial:
                 seen = await self._tick(lease, with_requests=False)
                 wrong += ["the caller had not called it again"] * (needs_call and not (seen.opened or seen.sent))
                 await self._has_killed()
-                stopped = {pod.uid for pod in cluster.pods.views()} - processes_of_pods(cluster.local).keys()
+                stopped = {pod.uid for pod in cluster.pods.views() if pod.uid in self._pods} - processes_of_pods(
+                    cluster.local
+                ).keys()
                 if stopped or self._kills.total() > self._restarts():
                     wrong.append("a container had not started again")
-                    running_s = min(self._now_s(), began_s + _WAIT_S_MAX)
+                    if self._restarts() < restarts_max:  # more restarts are a crash loop
+                        running_s = min(self._now_s(), began_s + _WAIT_S_MAX)
                 good, well_s = 0 if wrong else good + 1, well_s if good and not wrong else asked_s
                 found.unrecovered = wrong[0] if wrong and asked_s - running_s > limit_s else ""
         found.recovery_s = max(found.recovery_s, round(well_s - began_s, 1))

@@ -6,11 +6,13 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from controlplane.base.clock import Clock
 from node.faults.orders import CallerPod
 from node.layout import read_json
 from node.proxy.balancer import Endpoint
@@ -20,16 +22,20 @@ __all__ = ["Callers"]
 
 _NETLINK_SOCK_DIAG, _BY_FAMILY, _REQUEST = 4, 20, 1
 _INODE_OFFSET: Final = 84
+#: The assumed age of the processes that exist at the first check.
+_SETTLED_S: Final = 3.0
 
 
 class Callers:
-    """The pods of an order. An instance remembers the pods of processes, so it must not live long."""
+    """The pods of an order, and their processes."""
 
-    def __init__(self, pods: Sequence[CallerPod] | None) -> None:
-        self._pods = pods
+    def __init__(self, pods: Sequence[CallerPod] | None, clock: Clock) -> None:
+        self._pods, self._clock = pods, clock
         self._by_ip = {pod.ip: pod.workload for pod in pods or () if not pod.records}
         self._on_host = [pod for pod in pods or () if pod.records]
-        self._by_pid: dict[int, str | None] = {}
+        self._by_pid: dict[str, str] = {}
+        #: The other processes, each with the times of its first and its next check.
+        self._others: dict[str, tuple[float, float]] = {}
 
     def find(self, client: Endpoint, server: Endpoint, protocol: int = socket.IPPROTO_TCP) -> str | None:
         """Return the client's workload, or None if it is not a caller. If all clients are, the name is empty."""
@@ -38,21 +44,32 @@ class Callers:
         if client[0] in self._by_ip or not self._on_host:
             return self._by_ip.get(client[0])
         link = f"socket:[{_inode(client, server, protocol)}]"
-        if new := {int(name) for name in os.listdir("/proc") if name.isdigit()} - self._by_pid.keys():
-            self._learn(new)
-        return next((name for pid, name in self._by_pid.items() if name and _holds(pid, link)), None)
+        processes = chain(self._by_pid.items(), self._new_processes())
+        return next((workload for pid, workload in processes if _holds(pid, link)), None)
 
-    def _learn(self, pids: set[int]) -> None:
-        """Servers may overwrite their environment, and probes have their own process group, so both signs count."""
+    def _new_processes(self) -> Iterator[tuple[str, str]]:
+        """Servers may overwrite their environment, and probes have their own process group, so both signs count. A new
+        process may have neither yet, so it is checked again after growing pauses."""
+        now_s, pids = self._clock.monotonic(), set(filter(str.isdigit, os.listdir("/proc")))
+        self._by_pid = {pid: name for pid, name in self._by_pid.items() if pid in pids}
+        first_s = now_s if self._others else now_s - _SETTLED_S
+        self._others = {pid: self._others.get(pid, (first_s, now_s)) for pid in pids - self._by_pid.keys()}
+        due = [pid for pid, (_, due_s) in self._others.items() if due_s <= now_s]
         known: dict[object, str] = {}
-        for pod in self._on_host:
+        for pod in self._on_host if due else ():
             with suppress(FileNotFoundError):  # the pod has gone
                 for path in Path(pod.records).glob("*.json"):
                     if (record := read_json(path)) and not record.get("finished_at_ms"):
                         known[path.stem] = known[record.get("pgid") or path.stem] = pod.workload
-        for pid in pids:
+        for pid in due:
+            first_s = self._others[pid][0]
+            self._others[pid] = first_s, now_s + (now_s - first_s)
             with suppress(ProcessLookupError):
-                self._by_pid[pid] = known.get(os.getpgid(pid)) or known.get(procs.environment_of(pid).get(procs.MARKER))
+                if name := known.get(os.getpgid(int(pid))) or known.get(
+                    procs.environment_of(int(pid)).get(procs.MARKER)
+                ):
+                    self._by_pid[pid] = name
+        yield from [(pid, self._by_pid[pid]) for pid in due if pid in self._by_pid]
 
 
 def _inode(client: Endpoint, server: Endpoint, protocol: int) -> int:
@@ -67,7 +84,7 @@ def _inode(client: Endpoint, server: Endpoint, protocol: int) -> int:
     return int(struct.unpack_from("=I", answer, _INODE_OFFSET)[0]) if is_found else 0
 
 
-def _holds(pid: int, link: str) -> bool:
+def _holds(pid: str, link: str) -> bool:
     with suppress(OSError):  # the process has ended, or belongs to another user
         for descriptor in reversed(os.listdir(f"/proc/{pid}/fd")):
             with suppress(FileNotFoundError):

@@ -51,10 +51,12 @@ class ConnectionFault:
         self._clock = clock
         self._followed: dict[object, _Followed] = {}
         self.tallies: dict[tuple[str, str], CallTally] = defaultdict(CallTally)
-        self.renew(order)
+        self.order, self.callers, self.renewed_s = order, Callers(order.pods, clock), clock.monotonic()
 
     def renew(self, order: FaultOrder) -> None:
-        self.order, self.callers, self.renewed_s = order, Callers(order.pods), self._clock.monotonic()
+        if order.pods != self.order.pods:
+            self.callers = Callers(order.pods, self._clock)
+        self.order, self.renewed_s = order, self._clock.monotonic()
 
     async def admit(self, service: str, sock: socket.socket) -> bool:
         """Return whether a new connection may go on to an endpoint. A silence holds it back."""

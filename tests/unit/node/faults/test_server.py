@@ -187,6 +187,7 @@ async def test_a_pod_on_the_network_of_the_host_is_known_by_its_process(site: Si
     pods = [CallerPod("uid", "cart", CART, str(site.folder))]
     for group, hits in ((2**30, 0), (os.getpgid(0), 1)):
         write_json(site.folder / "container.json", {"pgid": group})
+        site.clock.now_s += 4
         await site.order("watch", pods=pods)
         await site.order("dns", "2", pods=pods)
         await answered(await site.connect("127.0.0.1"))
