@@ -122,7 +122,7 @@ class AppConductor:
         def pods_on(node: str) -> int:
             return sum(count for (_, place), count in first.items() if place == node)
 
-        return sorted(self.steps, key=lambda step: (FAULTS.index(step.fault), -pods_on(step.subject)))
+        return sorted(self.steps, key=lambda step: ((DEPENDENCY, *FAULTS).index(step.fault), -pods_on(step.subject)))
 
     async def _prepare(
         self, cluster: TestCluster, steady_state: SteadyState, step: PlannedTrial, first: Placement

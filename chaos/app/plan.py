@@ -31,7 +31,7 @@ __all__ = [
 ]
 
 #: The kinds of faults, in the order of their trials. A rollout that hangs may end the run, so rollouts come late.
-FAULTS: Final = (DEPENDENCY, "kill", "drain", "unplug", "rollout", "restore")
+FAULTS: Final = ("kill", "drain", "unplug", "rollout", "restore")
 NODE_FAULTS: Final = ("drain", "unplug")
 #: After an abrupt fault, requests fail until the other nodes have noticed it, whatever the manifests say.
 _KILL_FAILING_S: Final = 2.0
@@ -95,10 +95,10 @@ def plan_steps(
     subjects = {fault: list(nodes if fault in NODE_FAULTS else workloads) for fault in FAULTS}
     subjects["restore"] = sorted({name.partition("/")[0] for name in workloads})
     subjects[DEPENDENCY] = [one.subject for one in dependencies]
-    steps = [PlannedTrial(fault, subject) for fault in FAULTS for subject in subjects[fault]]
+    steps = [PlannedTrial(fault, subject) for fault, own in subjects.items() for subject in own]
     for choice in only:
-        if (fault := choice.lower().partition(":")[0]) not in FAULTS:
-            raise ConfigError(f"--only {choice}: the fault must be one of {', '.join(FAULTS)}")
+        if (fault := choice.lower().partition(":")[0]) not in subjects:
+            raise ConfigError(f"--only {choice}: the fault must be one of {', '.join(subjects)}")
         if not any(step.is_named(choice) for step in steps):
             raise ConfigError(f"--only {choice}: the subject must be one of {', '.join(subjects[fault])}")
     reasons = {

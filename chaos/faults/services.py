@@ -94,7 +94,7 @@ class ServiceFault(Fault):
             raise FaultError("this process has not injected the fault")
         seen = await lease.total()
         has_hit = seen.opened or seen.sent or seen.waiting_s or (seen.kept and self._effect == "refusal")
-        return {"bit": bool(has_hit), "lookups" if self._effect == "dns" else "connections": seen.opened + seen.kept}
+        return {"bit": bool(has_hit)} | ({} if self._effect == "dns" else {"connections": seen.opened + seen.kept})
 
     async def undo(self, cluster: TestCluster, undo: Undo) -> None:
         of_killed_run = FaultLease(cluster.local, cluster.clock, FaultOrder(undo.args["id"], self._effect))

@@ -154,7 +154,7 @@ class _Delay(asyncio.Protocol):
         self._queue(partial(self._inner.data_received, data), len(data))
 
     def eof_received(self) -> bool:
-        self._queue(lambda: self._inner.eof_received() or self._server.transport.close())
+        self._queue(lambda: None if self._inner.eof_received() else self._server.transport.close())
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
