@@ -28,6 +28,8 @@ __all__ = ["ConnectionFault"]
 #: The fields ``tcpi_state`` and ``tcpi_data_segs_in`` of ``struct tcp_info``.
 _TCP_INFO: Final = struct.Struct("=B151xI")
 _ESTABLISHED: Final = 1
+#: What a caller sends this soon on a new connection is one call, with its handshake.
+_FIRST_CALL_S: Final = 0.5
 #: The proxy stops reading from a server while it delays this many of its bytes.
 _DELAYED_BYTES_MAX: Final = 1024 * 1024
 
@@ -40,6 +42,7 @@ class _Followed:
     sockets: list[socket.socket]
     release: Callable[[], object]
     segments: int | None = None
+    counts_from_s: float = 0.0
     waits_since_s: float | None = None
     has_given_up: bool = False
 
@@ -63,6 +66,8 @@ class ConnectionFault:
         if (tally := self._tally_of(service, sock)) is None:
             return True
         tally.opened += 1
+        if self.order.effect == "watch":
+            self._followed[sock] = _Followed(tally, [sock], lambda: None, 0, self._clock.monotonic() + _FIRST_CALL_S)
         if self.order.effect != "silence":
             return self.order.effect != "refusal"
         released = asyncio.Event()
@@ -99,7 +104,8 @@ class ConnectionFault:
                 continue
             state, segments = _tcp_info(one.sockets[0])
             if one.segments is not None:
-                one.tally.sent, one.segments = one.tally.sent + segments - one.segments, segments
+                one.tally.sent += segments - one.segments if now_s >= one.counts_from_s else 0
+                one.segments = segments
             if self.order.effect != "silence" or one.has_given_up:
                 continue
             if one.waits_since_s is None:

@@ -47,7 +47,8 @@ class CallTally:
 
     Attributes:
         opened: new connections, or DNS lookups.
-        kept: connections that were open already, and ``sent`` the TCP segments with data that the caller sent on them.
+        kept: connections that were open already.
+        sent: the TCP segments with data that the caller sent on open connections.
         waiting_s: during a silence, the longest time for which an open connection has waited.
         gave_up_s: the longest wait after which the caller closed a connection.
     """

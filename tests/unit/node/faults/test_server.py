@@ -132,6 +132,16 @@ async def test_a_refusal_resets_open_and_new_connections_of_only_its_caller(site
     await answered(await site.connect())
 
 
+async def test_later_calls_on_a_new_connection_are_counted(site: Site) -> None:
+    """Regression: a worker that had just started seemed to make no calls."""
+    await site.order("watch")
+    stream = await answered(await site.connect())
+    assert await site.order("watch") == CallTally(opened=1)
+    site.clock.now_s += 1
+    while (await site.order("watch")).sent < 3:
+        await answered(stream)
+
+
 async def test_a_fault_spares_other_services(site: Site) -> None:
     await site.order("refusal", service="default/db")
     await answered(await site.connect())
