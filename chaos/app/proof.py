@@ -16,6 +16,7 @@ from chaos.app.plan import NODE_FAULTS, PlannedTrial
 from chaos.causes import AppResult, AppTrial, TrialCause
 from chaos.causes.advice import OVERLAPS
 from chaos.causes.cause import short
+from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.findings import Verdict
 from chaos.report.app import COLUMNS
 from controlplane.base.errors import QuarterdeckError
@@ -68,6 +69,8 @@ class AdviceProof:
 
 
 def _effect(trial: AppTrial) -> str:
+    if trial.fault == DEPENDENCY:  # its downtime is only the length of its faults
+        return f"defects: {len(trial.causes)}"
     return f"{trial.downtime_s:.1f} s down, {trial.failed} failed"
 
 
@@ -141,6 +144,8 @@ def _badness(trial: AppTrial) -> tuple[bool, float, int]:
 
 
 def _is_better(new: AppTrial, old: AppTrial) -> bool:
+    if new.fault == DEPENDENCY:
+        return len(new.causes) < len(old.causes)
     return new.verdict is Verdict.PASS or (2 * new.failed < old.failed and new.downtime_s <= old.downtime_s)
 
 
