@@ -29,20 +29,18 @@ _ANSWER_S: Final = LEASE_S / 2
 
 
 def _proxies(local: LocalCluster) -> list[str]:
-    spec = LocalCluster.open(local.root).spec  # nodes may have been added
-    return [name for name in (EDGE, *(node.name for node in spec.nodes)) if local.processes.pid(name) is not None]
+    return [name for name in (EDGE, *(node.name for node in local.spec.nodes)) if local.processes.pid(name)]
 
 
 def why_no_orders(local: LocalCluster) -> str | None:
     """Return why a proxy would let connections pass a fault, or None if all take orders."""
     for name in _proxies(local):
-        with socket.socket(socket.AF_UNIX) as sock, socket_address(local.fault_socket(name)) as path:
-            sock.setblocking(False)
-            if sock.connect_ex(path):
-                return (
-                    f"{name} runs an older release, or not the userspace proxy; restart it with "
-                    "`qd local down && qd local up`, which keeps the data"
-                )
+        try:
+            with socket.socket(socket.AF_UNIX) as sock, socket_address(local.fault_socket(name)) as path:
+                sock.setblocking(False)
+                sock.connect(path)
+        except OSError:
+            return f"{name} runs an older release, or not the userspace proxy; run `qd local down && qd local up`"
     return None
 
 
@@ -94,7 +92,8 @@ class FaultLease:
 
     async def renew(self) -> list[str]:
         """Repeat the order with the present pods. Return the proxies that did not answer."""
-        local, now_s = LocalCluster.open(self._local.root), self._clock.monotonic()
+        local = self._local = LocalCluster.open(self._local.root)  # nodes may have been added
+        now_s = self._clock.monotonic()
         self._has_lapsed, self._renewed_s = self._has_lapsed or now_s - self._renewed_s > LEASE_S, now_s
         order = replace(self._order, pods=caller_pods(local, self._caller) if self._caller else None)
         return [name for name in await asyncio.gather(*(self._send(name, order) for name in _proxies(local))) if name]
