@@ -15,6 +15,8 @@ from contextlib import asynccontextmanager
 from dataclasses import asdict
 from typing import Final
 
+import psutil
+
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import processes_of_pods
 from chaos.cluster.proxies import FaultLease, why_no_orders
@@ -24,7 +26,7 @@ from chaos.cluster.workloads import list_messages, workload_of
 from chaos.faults.fault import Fault, known, number
 from chaos.faults.namespaces import DISPOSABLE
 from chaos.judge.dependencies import DEPENDENCY, Dependency
-from chaos.judge.urls import shown_url
+from chaos.judge.urls import is_answer, shown_url
 from chaos.workload.urls import UrlUser, unanswered_urls
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
@@ -48,6 +50,8 @@ _MARGIN_S: Final = 1.5
 _ROUNDS: Final = 6
 #: If the proxies answer this late this often, probes and requests may fail without a fault.
 _STALL_S, _STALLS_MAX = 1.0, 3
+#: On a machine this busy, a URL may give no answer although its server has recovered.
+_BUSY_PERCENT: Final = 95
 _KILLED: Final = re.compile(r"Container (\S+) failed liveness probe")
 
 
@@ -116,7 +120,7 @@ class _DependencyTrial:
         self._now_s = cluster.clock.monotonic
         self._pods = {pod.uid: pod for pod in cluster.pods.views() if pod.workload in callers}
         self._requests: dict[asyncio.Task[float], str] = {}
-        self._stalls = 0
+        self._stalls, self._is_starved = 0, False
         self._failing: set[str] = set()
         #: (pod UID, container) -> kills by liveness probes, before the faults and since.
         self._old_kills, self._kills = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
@@ -147,8 +151,12 @@ class _DependencyTrial:
             self._cluster.say("restarting the callers, which did not recover")
             groups = processes_of_pods(self._cluster.local)
             local_pods.kill({uid: groups.get(uid, ()) for uid in self._pods})
-        if self._stalls > _STALLS_MAX and found.defects() and "retry-storm" not in found.defects():
-            raise ImpossibleError("this machine stalled the proxies; use a quieter machine, or --slack")
+        if (
+            (self._is_starved or self._stalls > _STALLS_MAX)
+            and found.defects()
+            and "retry-storm" not in found.defects()
+        ):
+            raise ImpossibleError("this machine was too busy to judge the trial; use a quieter machine, or --slack")
         if not found.hit:
             return "the fault hit no call; name a URL that causes one with --url, or choose other trials with --only"
         return f"the fault cannot outlast a liveness probe that needs {probing_s:.0f} s" * (probing_s > _WAIT_S_MAX)
@@ -218,6 +226,7 @@ class _DependencyTrial:
         """Wait until all is well several times in a row. The time limit begins anew while a container restarts."""
         cluster, found, limit_s, good = self._cluster, self._found, self._slack * _RECOVERY_S, 0
         began_s = running_s = well_s = self._now_s()
+        psutil.cpu_percent()  # begins the measurement
         restarts_max = self._restarts() + 2 * len(self._pods)
         async with self._ordered("watch") as lease:
             while good < _ROUNDS and not found.unrecovered:
@@ -239,6 +248,7 @@ class _DependencyTrial:
                 found.unrecovered = wrong[0] if wrong and asked_s - running_s > limit_s else ""
         found.recovery_s = max(found.recovery_s, round(well_s - began_s, 1))
         found.hit |= bool(found.unrecovered)
+        self._is_starved = not all(map(is_answer, errors.values())) and psutil.cpu_percent() > _BUSY_PERCENT
         return not found.unrecovered
 
     async def _liveness_wait_s(self, failures: int = 0) -> float:

@@ -21,6 +21,7 @@ from typing import Any, Final
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
 from chaos.faults import REGISTRY, missing
+from chaos.faults.services import ServiceFault
 from chaos.judge.budgets import TrialBudgets
 from chaos.run.actions import ACTIONS, play_schedule
 from chaos.run.overload import observing_strain
@@ -124,6 +125,8 @@ class _Play:
             if name in REGISTRY and (why := missing(self._trial.cluster, REGISTRY[name])):
                 self._impossible(f"{name} is not possible here: {why}")
                 break
+        else:
+            await self._marking_errors(self._check_services(), "the set-up")
         await self._steady()
         if self._log.impossible:
             return False
@@ -132,6 +135,12 @@ class _Play:
                 self._log.stopped_by = safeguard
                 return False
         return await self._hypothesis(self._log.before, "before")
+
+    async def _check_services(self) -> None:
+        cluster = self._trial.cluster
+        for activity in self._experiment.method:
+            if isinstance(fault := REGISTRY.get(activity.func.replace("_", "-")), ServiceFault):
+                await fault.check(cluster, await self._trial.plan(fault.name, activity.arguments, cluster.rand))
 
     async def _under_faults(self) -> None:
         trial, probes, moments = self._trial, self._experiment.hypothesis, self._strategies.moments
@@ -316,6 +325,8 @@ class _Play:
     def _failed(self, what: str, error: Exception) -> None:
         if self._experiment.settings.app and isinstance(error, ClusterNotSteadyError):
             self._impossible(f"the temporary cluster did not recover, perhaps because this host is busy: {error}")
+        elif self._log.impossible and self._experiment.settings.app.get("fault") == "dependency":
+            self._trial.cluster.say(str(error))  # that trial has judged the recovery itself
         else:
             self._deviate(what, str(error))
 

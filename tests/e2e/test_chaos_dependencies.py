@@ -17,9 +17,11 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PORT_BASE = "31400"
 CAUSES = {
-    "brittle": ["no-recovery"], "patient": ["no-timeout"], "probed": ["liveness-needs-dependency"], "sound": [],
-    "stormy": ["retry-storm"],
-}  # fmt: skip
+    "brittle": "no-recovery",
+    "patient": "no-timeout",
+    "probed": "liveness-needs-dependency",
+    "stormy": "retry-storm",
+}
 
 
 @pytest.fixture
@@ -62,19 +64,17 @@ def test_an_experiment_hits_the_calls_that_it_names_until_its_runner_dies(qd: Qd
 
 
 @pytest.mark.hosts
-def test_each_defect_behind_a_headless_service_is_named_and_spoils_no_later_trial(qd: Qd) -> None:
-    manifests, urls = (
-        write_application(qd.folder, *CAUSES, is_headless=True),
-        [f"--url=http://{one}:8080/" for one in CAUSES],
-    )
+@pytest.mark.parametrize("caller", CAUSES)
+def test_a_defect_behind_a_headless_service_is_named_and_spoils_no_other_trial(qd: Qd, caller: str) -> None:
+    manifests = write_application(qd.folder, caller, "sound", is_headless=True)
+    urls = [f"--url=http://{one}:8080/" for one in (caller, "sound")]
     done = qd.run("chaos", "app", manifests, "--dependencies", *urls, "-o", "json", timeout_s=800)
     assert done.returncode == 1, done.stderr
-    result = json.loads(done.stdout)["app"]
-    assert [[cause["id"] for cause in trial["causes"]] for trial in result["trials"]] == list(CAUSES.values())
-    assert (result["trials"][3]["verdict"], result["dependencies"][3]["failing_urls"]) == (
-        "PASS",
-        ["http://sound:8080/"],
-    )
+    trials = json.loads(done.stdout)["app"]["trials"]
+    assert {trial["subject"]: [trial["verdict"], *(one["id"] for one in trial["causes"])] for trial in trials} == {
+        f"default/deployment/{caller}:default/db": ["FAIL", CAUSES[caller]],
+        "default/deployment/sound:default/db": ["PASS"],
+    }
 
 
 def test_ctrl_c_during_the_trial_of_a_dependency_removes_the_cluster(qd: Qd) -> None:
