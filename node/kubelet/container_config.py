@@ -102,8 +102,6 @@ class ContainerConfigs:
         if unsupported := unsupported_in_pod(pod.spec):
             refusal = VolumeError if unsupported.startswith("spec.volumes") else ContainerConfigError
             raise refusal(f"this node's agent does not support {unsupported}; the pod needs a kubelet")
-        config_maps = {name: await self._sources.config_map(pod, name) for name in sorted(config_maps_of(container))}
-        secrets = {name: await self._sources.secret(pod, name) for name in sorted(secrets_of(container))}
         api = await self._api.get() if self._api is not None else {}
         links = await self._links.get(pod) if self._links is not None else {}
         has_image = self._images or container.image != HOST_IMAGE
@@ -111,6 +109,8 @@ class ContainerConfigs:
         run_as = () if has_image else user_of(pod, container, os.geteuid(), os.getegid())
         try:
             await self._volumes.make(pod, facts)
+            config_maps = {one: await self._sources.config_map(pod, one) for one in sorted(config_maps_of(container))}
+            secrets = {one: await self._sources.secret(pod, one) for one in sorted(secrets_of(container))}
             env = build_env(pod, container, facts, config_maps, secrets, await self._volumes.env_files(pod, container))
             mounts = await self._volumes.mounts(pod, container, env)
             files = self._names.make(pod, ip, mounts, has_image=has_image) if self._names is not None else []

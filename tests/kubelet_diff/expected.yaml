@@ -158,6 +158,10 @@
   - '^> .*hostpath/(new\}.*subPath|(key|new), type: File.*subPath: \.)'
   - '^- .*CreateContainerConfigError\n\+ .*=(running|terminated)'
 
+- name: subPath of a hostPath
+  fields: Order.starts
+  when: ['^> .*hostpath/new\}.*main-1.*subPath.*\n> .*hostpath/new\}.*main-2', '^- .*=(.*)main-2 main-1(.*)\n\+ .*=\1main-1 main-2\2$']
+
 - name: subPath of a missing key
   fields: File./v/(configMap|secret|projected)-part|Link./v/(configMap|secret|projected)(-part)?/(key|folder)
   lasting: true
@@ -175,3 +179,10 @@
   fields: Status.state
   lasting: true
   when: ['path: no, key: \w+, optional: true', '^- Status main-1 .*CreateContainerConfigError\n\+ .*=(running|terminated)']
+
+- name: optional file of a variable
+  fields: Status.state
+  lasting: true
+  when:
+  - 'init-1, acts: \{start: lasts[\s\S]*path: written, key: \w+, optional: true(?![\s\S]*\{write: init-1[\s\S]*\{end: init-1, code: 0)'
+  - '^- Status main-1 .*CreateContainerConfigError\n\+ .*=(running|terminated)'
