@@ -281,7 +281,7 @@ class PodNames:
                 self._listed = True  # the next call tries again
                 log.warning("event=hosts-not-written pod=%s why=%r", pod.metadata.name, str(error))
 
-    def hide_services(self, pods: Iterable[tuple[Pod, str]], uids: Collection[str]) -> list[str]:
+    def hide_services(self, pods: Sequence[tuple[Pod, str]], uids: Collection[str]) -> list[str]:
         """Keep the Services out of the ``hosts`` files of exactly the pods with these UIDs, as a failure of DNS for
         pods without a DNS server. Return those that have read their file since the last call."""
         libc, events = ctypes.CDLL(None), b""
@@ -297,10 +297,11 @@ class PodNames:
                 self._hidden[uid] = -1
                 _write(path, self._hosts(pod, ip).encode(errors="replace"))
                 self._hidden[uid] = libc.inotify_add_watch(self._inotify, os.fsencode(path), _IN_OPEN)
-            elif uid in before and uid not in uids:
-                libc.inotify_rm_watch(self._inotify, before[uid])
-                self._listed = True
-                self.follow([(pod, ip)])
+        for uid in (shown := before.keys() - uids):
+            libc.inotify_rm_watch(self._inotify, before[uid])
+        if shown:
+            self._listed = True
+            self.follow(pods)
         return [uid for uid, watch in self._hidden.items() if watch in opened]
 
     def _hosts(self, pod: Pod, ip: str) -> str:

@@ -1,5 +1,5 @@
-"""Finds the workload of a client. A pod with its own network has its own address. Other pods connect from the host's
-address, so the kernel names the client's socket, and ``/proc`` shows the process that holds it."""
+"""Finds the workload of a client. Most pods with their own network connect from their own address. For the
+others, the kernel names the client's socket, and ``/proc`` shows the process that holds it."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ class Callers:
         self._pods, self._clock = pods, clock
         self._by_ip = {pod.ip: pod.workload for pod in pods or () if not pod.records}
         self._on_host = [pod for pod in pods or () if pod.records]
-        self._by_pid: dict[str, str] = {}
+        self._by_pid = {str(pod.helper_pid): pod.workload for pod in pods or () if pod.helper_pid}
         #: The other processes, each with the times of its first and its next check.
         self._others: dict[str, tuple[float, float]] = {}
 
     def find(self, client: Endpoint, server: Endpoint, protocol: int = socket.IPPROTO_TCP) -> str | None:
-        """Return the client's workload, or None if it is not a caller. If all clients are, the name is empty."""
+        """Return the client's workload, or None if it is not a caller. An order for all clients gives ``""``."""
         if self._pods is None:
             return ""
-        if client[0] in self._by_ip or not self._on_host:
+        if client[0] in self._by_ip or not (self._on_host or self._by_pid):
             return self._by_ip.get(client[0])
         link = f"socket:[{_inode(client, server, protocol)}]"
         processes = chain(self._by_pid.items(), self._new_processes())

@@ -180,7 +180,10 @@ class _Delay(asyncio.Protocol):
     def _pass_on(self) -> None:
         if self._events:
             event, size = self._events.popleft()
-            event()
+            try:
+                event()
+            except OSError:  # the caller has reset the connection
+                self._server.reset()
             self._count(-size)
 
     def _count(self, size: int) -> None:

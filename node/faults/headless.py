@@ -22,7 +22,7 @@ _RELAYS: Final = ipaddress.IPv4Network("127.24.0.0/13")
 
 
 async def relayed_record(proxy: UserspaceProxy, record: DnsRecord, client_ip: str) -> DnsRecord:
-    """Return a record with the address of its relay, or unchanged if it needs none. Raises OSError."""
+    """Return a record with the address of its relay, or unchanged if it needs none or cannot have one."""
     if record.type != A or len(record.name) < 5:
         return record
     (name, namespace), ip = record.name[-5:-3], socket.inet_ntoa(record.data)
@@ -32,6 +32,9 @@ async def relayed_record(proxy: UserspaceProxy, record: DnsRecord, client_ip: st
     if ip not in members or client_ip in members or {port.protocol or "TCP" for port in ports} != {"TCP"}:
         return record
     relay = _RELAYS[zlib.crc32(f"{namespace}/{name}/{ip}".encode()) % _RELAYS.num_addresses]
-    for port in ports:
-        await proxy.relay(f"{namespace}/{name}", str(relay), (ip, port.port))
+    try:
+        for port in ports:
+            await proxy.relay(f"{namespace}/{name}", str(relay), (ip, port.port))
+    except OSError:  # a program listens on all addresses; the report names the Service as not tried
+        return record
     return replace(record, data=relay.packed)

@@ -16,12 +16,14 @@ RELAY_HEADLESS: Final = "relay-headless"
 
 
 class CallerPod(NamedTuple):
-    """A pod. ``records`` is the folder of its containers' records, if it shares the host's network."""
+    """A pod. ``records`` is the folder of its containers' records, if it shares the host's network. ``helper_pid`` is
+    its network helper, if that connects from the host's address."""
 
     uid: str
     workload: str
     ip: str
     records: str
+    helper_pid: int = 0
 
 
 @dataclass(frozen=True, slots=True)

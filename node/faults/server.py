@@ -9,7 +9,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -39,7 +39,7 @@ class FaultServer:
         self._proxy, self._clock, self._dns = proxy, clock, dns
         self._faults: dict[str, ConnectionFault] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
+        self._listening = ExitStack()
         #: See :meth:`node.dns.pod_names.PodNames.hide_services`.
         self.hide_services: Callable[[Collection[str]], Collection[str]] = lambda _: ()
 
@@ -50,15 +50,14 @@ class FaultServer:
         if self._dns is not None and Path(name).with_name(RELAY_HEADLESS).exists():
             self._dns.rewrite = partial(relayed_record, self._proxy)
         try:
-            with socket_address(Path(name)) as path:
-                self._server = await asyncio.start_unix_server(self._serve, path, limit=LINE_BYTES_MAX)
+            path = self._listening.enter_context(socket_address(Path(name)))  # Python 3.13 uses it again at the close
+            self._listening.callback((await asyncio.start_unix_server(self._serve, path, limit=LINE_BYTES_MAX)).close)
         except OSError as error:
             log.warning("event=no_fault_socket path=%s reason=%s", name, error)
 
     async def stop(self) -> None:
         """End all faults."""
-        if self._server is not None:
-            self._server.close()
+        self._listening.close()
         for fault in list(self._faults.values()):
             self._end(fault)
         await asyncio.gather(*self._tasks)

@@ -7,11 +7,13 @@ import json
 import os
 import random
 import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -33,6 +35,7 @@ from tests.unit.node.proxy.table_support import endpoint_slice, service
 
 VIP, BACKEND, CART, OTHER = "127.77.2.1", "127.77.0.1", "127.77.1.1", "127.77.1.2"
 ONLY_CART = [CallerPod("uid", "cart", CART, "")]
+QUIT = b"close the connection"
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -84,7 +87,7 @@ class Site:
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with closing(writer), suppress(ConnectionError):
-        while data := await reader.read(65536):
+        while (data := await reader.read(65536)) not in (b"", QUIT):
             writer.write(data)
             await writer.drain()
 
@@ -183,7 +186,7 @@ async def test_a_delay_holds_the_answers_on_open_and_new_connections(site: Site)
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_overlapping_faults_keep_all_bytes_and_the_end_in_order(site: Site, seed: int) -> None:
-    rand, (reader, writer) = random.Random(seed), await site.connect()
+    rand, (reader, writer) = random.Random(seed), await answered(await site.connect())
     writer.write(data := rand.randbytes(8_000_000))
     writer.write_eof()
     answer, active = asyncio.create_task(reader.read()), set[str]()
@@ -203,6 +206,35 @@ async def test_a_pod_on_the_network_of_the_host_is_known_by_its_process(site: Si
         await answered(await site.connect("127.0.0.1"))
         assert (await site.order("watch", pods=pods)).opened == hits
         assert await site.lookup("127.0.0.1") == [VIP] * (not hits)
+
+
+async def test_a_pod_is_known_by_its_network_helper(site: Site) -> None:
+    """Regression: with ``--hosts netns``, a fault for one caller missed pods with an image."""
+    for pid, hits in ((2**30, 0), (os.getpid(), 1)):
+        await site.order("watch", pods=(pods := [CallerPod("uid", "cart", "240.0.0.2", "", pid)]))
+        await answered(await site.connect("127.0.0.1"))
+        assert (await site.order("watch", pods=pods)).opened == hits
+
+
+async def test_a_delay_ends_for_all_connections_although_a_caller_has_reset_one(site: Site) -> None:
+    await site.order("delay", delay_s=600)
+    (reader, writer), (_, gone) = await site.connect(OTHER), await site.connect()
+    writer.write(b"?")
+    gone.write(QUIT)
+    for _ in range(10):  # enough turns of the loop for the server's end to arrive
+        await site.order("delay", delay_s=600)
+    await site.order("silence", "2", pods=ONLY_CART)
+    gone.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    gone.close()
+    await site.order("end")
+    assert await reader.read(1) == b"?"
+
+
+async def test_a_name_keeps_its_real_address_if_its_relay_cannot_listen(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(UserspaceProxy, "relay", AsyncMock(side_effect=OSError("the address is in use")))
+    assert await site.lookup(CART, "web-0") == [BACKEND]
 
 
 async def test_dns_fails_for_only_its_caller(site: Site) -> None:
@@ -241,3 +273,18 @@ def test_a_pod_without_a_dns_server_loses_the_services_in_its_hosts_file(tmp_pat
     assert names.hide_services(pods, ["uid"]) == ["uid"]
     names.hide_services(pods, [])
     assert VIP in (layout.etc("uid") / "hosts").read_text()
+
+
+def test_hosts_files_follow_new_services_after_a_fault_has_hit_a_pod_that_lists_none(tmp_path: Path) -> None:
+    layout, services = Layout(tmp_path), []
+    layout.prepare()
+    names = PodNames(layout, str, services=lambda: services)
+    pods = [(Pod(metadata={"uid": one.lower()}, spec={"dnsPolicy": one}), CART) for one in ("ClusterFirst", "Default")]
+    for pod, ip in pods:
+        layout.make_pod(pod.metadata.uid)
+        names.make(pod, ip, ())
+    names.hide_services(pods, ["default"])
+    names.hide_services(pods, [])
+    services.append(service(ip=VIP))
+    names.follow(pods)
+    assert VIP in (layout.etc("clusterfirst") / "hosts").read_text()
