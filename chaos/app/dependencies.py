@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from chaos.app.manifests import some
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.proxies import FaultLease
 from chaos.cluster.target import Target
 from chaos.cluster.workloads import MESSAGES, list_messages, workload_of
-from chaos.faults.services import why_not_proxied
 from chaos.judge.dependencies import Dependency
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.clock import SystemClock
@@ -28,28 +26,26 @@ _GONE_S: Final = 30.0
 async def find_dependencies(
     local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str]
 ) -> list[Dependency]:
-    """Request the URLs, and return the calls that ``watch`` has seen. Add what it may miss to ``notes``."""
+    """Request the URLs, and return the calls that ``watch`` has seen. Name the other Services in ``notes``."""
     for _ in range(_ROUNDS):
         await unanswered_urls(target.urls, local)
         await SystemClock().sleep(_PAUSE_S)
     await watch.renew()
     await watch.end()
     calls = {(caller, service) for _, caller, service in watch.tallies if caller in map(str, target.workloads)}
+    entrances = {"default/kubernetes", *(url.service for url in target.urls)}
     pods, found, unseen = await list_messages(client, Pod), [], []
     for service in await list_messages(client, Service):
         meta, selector = service.metadata, set(service.spec.selector.items())
         name, near = f"{meta.namespace}/{meta.name}", [pod for pod in pods if pod.metadata.namespace == meta.namespace]
         backends = {str(workload_of(pod)) for pod in near if selector and selector <= set(pod.metadata.labels.items())}
         found += (own := [Dependency(caller, name, sorted(backends)) for caller, called in calls if called == name])
-        unseen += [name] if why_not_proxied(service) and not own else []
-    missed = [f"Not tried: {some(unseen)}. Calls by UDP, to an ExternalName or to a pod's IP are not seen."] * bool(
-        unseen
-    )
+        unseen += [] if own or name in entrances else [name]
+    blind = "Rare calls, UDP, ExternalName Services and calls to a pod's IP are missed."
     if not found:
-        raise QuarterdeckError(
-            " ".join(["No workload called a Service; name a URL that causes a call with --url.", *missed])
-        )
-    notes += missed
+        raise QuarterdeckError(f"No workload called a Service; name a URL that causes a call with --url. {blind}")
+    if unseen:
+        notes.append(f"Not tried, because no call was seen: {', '.join(sorted(unseen))}. {blind}")
     return sorted(found, key=lambda one: one.subject)
 
 

@@ -16,7 +16,7 @@ from controlplane.kube.encoding.values import at
 __all__ = ["dependencies_in", "dependency_causes"]
 
 _CHANGES: Final = {
-    "no-recovery": "in the program: drop a broken connection and connect again, or exit",
+    "no-recovery": "in the program: connect again, or exit; for a slow circuit breaker, use --slack",
     "no-timeout": "in the program or its settings: limit each call to a few seconds",
     "retry-storm": "in the program or its settings: retry at most three times, with growing pauses",
 }

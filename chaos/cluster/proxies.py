@@ -45,16 +45,17 @@ def why_no_orders(local: LocalCluster) -> str | None:
 
 
 def caller_pods(local: LocalCluster, caller: str) -> list[CallerPod]:
-    """Return the pods of a workload, or :data:`ALL_PODS`. A node writes their files before it starts them."""
+    """Return the pods of a workload, or of :data:`ALL_PODS`. A node writes their files before it starts them."""
     found = []
     for layout in (Layout(local.node_dir(node.name).resolve()) for node in local.spec.nodes):
-        for uid in layout.pod_uids():
+        for uid in layout.pod_uids() if layout.pods.exists() else ():
             with suppress(FileNotFoundError):  # the pod is being created or removed
                 workload = str(workload_of(Pod.FromString(layout.pod_manifest(uid).read_bytes())))
                 ip = (read_json(layout.pod_facts(uid)) or {}).get("ip", "")
-                records = "" if layout.pod_network(uid).exists() else str(layout.records(uid))
-                found += [CallerPod(uid, workload, ip, records)] if caller in (ALL_PODS, workload) else []
-    return found
+                network = read_json(layout.pod_network(uid))
+                helper_pid = network["pid"] if network and not ip.startswith("127.") else 0
+                found.append(CallerPod(uid, workload, ip, "" if network else str(layout.records(uid)), helper_pid))
+    return [pod for pod in found if caller in (ALL_PODS, pod.workload)]
 
 
 class FaultLease:
@@ -94,7 +95,8 @@ class FaultLease:
         """Repeat the order with the present pods. Return the proxies that did not answer."""
         local = self._local = LocalCluster.open(self._local.root)  # nodes may have been added
         now_s = self._clock.monotonic()
-        self._has_lapsed, self._renewed_s = self._has_lapsed or now_s - self._renewed_s > LEASE_S, now_s
+        self._has_lapsed |= now_s - self._renewed_s > LEASE_S
+        self._renewed_s = now_s
         order = replace(self._order, pods=caller_pods(local, self._caller) if self._caller else None)
         return [name for name in await asyncio.gather(*(self._send(name, order) for name in _proxies(local))) if name]
 

@@ -10,8 +10,8 @@ import asyncio
 import math
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict
 from typing import Final
 
@@ -32,6 +32,7 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
 from controlplane.local import pods as local_pods
+from controlplane.local.procfs import stat_of
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod
 from node.faults.orders import CallTally, FaultOrder
 
@@ -46,12 +47,14 @@ _RECOVERY_S: Final = 30.0
 _WAIT_S_MAX: Final = 300.0
 #: The time in which the API shows an event, and the inaccuracy of a measured wait.
 _MARGIN_S: Final = 1.5
-#: So many requests to a URL reach several pods.
+#: This many requests to a URL reach several pods.
 _ROUNDS: Final = 6
+#: The requests to a URL in each round of a recovery. One stuck pod among several must not escape them all.
+_REQUESTS: Final = 5
 #: If the proxies answer this late this often, probes and requests may fail without a fault.
 _STALL_S, _STALLS_MAX = 1.0, 3
-#: On a machine this busy, a URL may give no answer although its server has recovered.
-_BUSY_PERCENT: Final = 95
+#: A process is starved if it is runnable in most samples, but gets less than this share of a processor.
+_SAMPLES, _STARVED_SHARE = 12, 0.2
 _KILLED: Final = re.compile(r"Container (\S+) failed liveness probe")
 
 
@@ -112,6 +115,28 @@ def liveness_wait_s(pods: Sequence[Pod], now_s: float, failures: int = 0) -> flo
     return max(waits)
 
 
+def _runnable(cluster: TestCluster) -> dict[int, float]:
+    """Return the processor seconds of each process of a pod that runs or waits for a processor, by pid."""
+    found = {}
+    for leader in (pid for own in processes_of_pods(cluster.local).values() for pid in own):
+        with suppress(psutil.Error):  # the process has ended
+            for one in (psutil.Process(leader), *psutil.Process(leader).children(recursive=True)):
+                if any((stat := stat_of(thread.id)) and stat.state == "R" for thread in one.threads()):
+                    found[one.pid] = sum(one.cpu_times()[:2])
+    return found
+
+
+async def _has_starved_pod(cluster: TestCluster) -> bool:
+    """Tell a starved process from a stuck one, which sleeps or spins. The host's load alone cannot."""
+    began_s, used_s = cluster.clock.monotonic(), dict[int, list[float]]()
+    for _ in range(_SAMPLES):
+        for pid, seconds in (await asyncio.to_thread(_runnable, cluster)).items():
+            used_s.setdefault(pid, []).append(seconds)
+        await cluster.clock.sleep(_TICK_S)
+    enough_s = _STARVED_SHARE * (cluster.clock.monotonic() - began_s)
+    return any(len(own) >= 0.75 * _SAMPLES and own[-1] - own[0] < enough_s for own in used_s.values())
+
+
 class _DependencyTrial:
     """Fills in ``found``. It observes the pods of ``callers``."""
 
@@ -120,7 +145,11 @@ class _DependencyTrial:
         self._now_s = cluster.clock.monotonic
         self._pods = {pod.uid: pod for pod in cluster.pods.views() if pod.workload in callers}
         self._requests: dict[asyncio.Task[float], str] = {}
-        self._stalls, self._is_starved = 0, False
+        self._stalls_s: list[float] = []
+        #: The caller did not recover, and a busy host does not explain that.
+        self._is_stuck = False
+        #: The URLs that sometimes fail without a fault.
+        self._flaky: Collection[str] = ()
         self._failing: set[str] = set()
         #: (pod UID, container) -> kills by liveness probes, before the faults and since.
         self._old_kills, self._kills = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
@@ -128,6 +157,7 @@ class _DependencyTrial:
     async def play(self) -> str:
         """Play the trial. Return why it cannot pass even without a defect, or an empty string."""
         found = self._found
+        self._flaky = await self._errors(_ROUNDS * _REQUESTS)
         async with self._ordered("watch") as lease:
             found.calls_per_s, is_regular = await self._rate(lease)
         unreliable, self._old_kills = set(self._failing), await self._liveness_kills()
@@ -150,16 +180,13 @@ class _DependencyTrial:
         if found.unrecovered:
             self._cluster.say("restarting the callers, which did not recover")
             groups = processes_of_pods(self._cluster.local)
-            local_pods.kill({uid: groups.get(uid, ()) for uid in self._pods})
-        if (
-            (self._is_starved or self._stalls > _STALLS_MAX)
-            and found.defects()
-            and "retry-storm" not in found.defects()
-        ):
+            local_pods.kill({uid: groups.get(uid, ()) for uid in self._pods})  # only ever in a temporary cluster
+        is_certain = self._is_stuck or "retry-storm" in found.defects()
+        if found.defects() and not is_certain and (found.unrecovered or len(self._stalls_s) > _STALLS_MAX):
             raise ImpossibleError("this machine was too busy to judge the trial; use a quieter machine, or --slack")
         if not found.hit:
             return "the fault hit no call; name a URL that causes one with --url, or choose other trials with --only"
-        return f"the fault cannot outlast a liveness probe that needs {probing_s:.0f} s" * (probing_s > _WAIT_S_MAX)
+        return f"the fault cannot outlast a liveness probe of {probing_s:.0f} s" if probing_s > _WAIT_S_MAX else ""
 
     @asynccontextmanager
     async def _ordered(self, effect: str) -> AsyncIterator[FaultLease]:
@@ -180,8 +207,17 @@ class _DependencyTrial:
         began_s = self._now_s()
         await self._cluster.clock.sleep(_TICK_S)
         seen = await lease.total()
-        self._stalls += self._now_s() - began_s > self._slack * _STALL_S
+        if (took_s := self._now_s() - began_s) > self._slack * _STALL_S:
+            self._stalls_s.append(took_s)
         return seen
+
+    async def _errors(self, times: int) -> dict[str, str]:
+        """Request each URL this often, but a flaky one only once. Return the errors by URL."""
+        asked = (
+            unanswered_urls([one], self._cluster.local, 2 * self._slack, times=1 if one.url in self._flaky else times)
+            for one in self._cluster.target.urls
+        )
+        return {url: why for errors in await asyncio.gather(*asked) for url, why in errors.items()}
 
     async def _request(self, url: TargetUrl) -> float:
         began_s = self._now_s()
@@ -226,21 +262,18 @@ class _DependencyTrial:
         """Wait until all is well several times in a row. The time limit begins anew while a container restarts."""
         cluster, found, limit_s, good = self._cluster, self._found, self._slack * _RECOVERY_S, 0
         began_s = running_s = well_s = self._now_s()
-        psutil.cpu_percent()  # begins the measurement
-        restarts_max = self._restarts() + 2 * len(self._pods)
+        restarts_max, old_stalls = self._restarts() + 2 * len(self._pods), len(self._stalls_s)
         async with self._ordered("watch") as lease:
             while good < _ROUNDS and not found.unrecovered:
                 asked_s = self._now_s()
-                errors = await unanswered_urls(cluster.target.urls, cluster.local, 2 * self._slack)
+                errors = await self._errors(_REQUESTS)
                 wrong = [f"{shown_url(url)} still failed ({why})" for url, why in errors.items()]
-                wrong += [f"{pod.name} was not Ready" for pod in cluster.pods.views() if not pod.ready]
+                wrong += [
+                    f"{pod.name} was not Ready" for pod in cluster.pods.views() if not (pod.ready or pod.deleting)
+                ]
                 seen = await self._tick(lease, with_requests=False)
                 wrong += ["the caller had not called it again"] * (needs_call and not (seen.opened or seen.sent))
-                await self._has_killed()
-                stopped = {pod.uid for pod in cluster.pods.views() if pod.uid in self._pods} - processes_of_pods(
-                    cluster.local
-                ).keys()
-                if stopped or self._kills.total() > self._restarts():
+                if await self._is_restarting():
                     wrong.append("a container had not started again")
                     if self._restarts() < restarts_max:  # more restarts are a crash loop
                         running_s = min(self._now_s(), began_s + _WAIT_S_MAX)
@@ -248,8 +281,19 @@ class _DependencyTrial:
                 found.unrecovered = wrong[0] if wrong and asked_s - running_s > limit_s else ""
         found.recovery_s = max(found.recovery_s, round(well_s - began_s, 1))
         found.hit |= bool(found.unrecovered)
-        self._is_starved = not all(map(is_answer, errors.values())) and psutil.cpu_percent() > _BUSY_PERCENT
+        if found.unrecovered and sum(self._stalls_s[old_stalls:]) < (self._now_s() - began_s) / 2:
+            has_answered = bool(errors) and all(map(is_answer, errors.values()))
+            self._is_stuck = has_answered or not await _has_starved_pod(cluster)
         return not found.unrecovered
+
+    async def _is_restarting(self) -> bool:
+        """Whether a caller is being killed, waits for its restart, or has not become Ready since."""
+        running = processes_of_pods(self._cluster.local)
+        return (await self._has_killed() and self._kills.total() > self._restarts()) or any(
+            pod.uid not in running or (pod.restarts > self._pods[pod.uid].restarts and not pod.ready)
+            for pod in self._cluster.pods.views()
+            if pod.uid in self._pods
+        )
 
     async def _liveness_wait_s(self, failures: int = 0) -> float:
         pods = [pod for pod in await list_messages(self._cluster.client, Pod) if str(workload_of(pod)) in self._callers]

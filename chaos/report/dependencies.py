@@ -27,10 +27,7 @@ def dependency_facts(one: Dependency) -> list[tuple[str, str]]:
     return [
         ("recovery", f"none within {one.recovery_s:.0f} s" if one.unrecovered else f"{one.recovery_s:.1f} s"),
         ("timeout", timeout if one.timeout_s is None else f"{one.timeout_s:.1f} s"),
-        (
-            "restarts",
-            f"{one.restarts}, {'by' if one.liveness_kills else 'not by'} a liveness probe" if one.restarts else "0",
-        ),
+        ("restarts", f"{one.restarts}, by a liveness probe" if one.liveness_kills else str(one.restarts)),
         ("load", f"{one.calls_per_s:.0f} calls/s, {retries}"),
         ("fails", ", ".join(one.failing_urls) or "no URL"),
         ("hangs", ", ".join(one.hanging_urls) or "no URL"),

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from chaos.app import dependencies
 from chaos.app.plan import Conditions, PlannedTrial, experiment_of
 from chaos.causes import AppResult
+from chaos.cluster.target import Target, TargetUrl, WorkloadName
 from chaos.faults.dependency import liveness_wait_s
 from chaos.faults.services import why_not_proxied
 from chaos.judge.dependencies import Dependency
 from chaos.judge.findings import Verdict
 from chaos.report.dependencies import dependency_text, graph_lines, graph_picture
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from tests.fakes.api import FakeApi
+from tests.unit.chaos.fakes import JumpingClock
 
 WEB, API = "shop/deployment/web", "shop/deployment/api"
 SOUND = Dependency(API, "shop/db", tried=True, hit=True, failing_urls=["/"], timeout_s=1, calls_per_s=20)
@@ -81,3 +86,17 @@ def test_a_graph_with_a_circle_gives_each_node_its_own_place() -> None:
 )
 def test_a_service_that_bypasses_the_proxies_is_refused(spec: dict[str, Any], why: str) -> None:
     assert why in why_not_proxied(Service(spec={"ports": [{"port": 1}], **spec}))
+
+
+async def test_a_service_without_a_call_is_named_unless_it_serves_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dependencies, "unanswered_urls", AsyncMock())
+    monkeypatch.setattr(dependencies, "SystemClock", JumpingClock)
+    api, notes = FakeApi(), list[str]()
+    for name in ("web", "db", "mail"):
+        await api.create(Service(metadata={"name": name, "namespace": "default"}, spec={"ports": [{"port": 80}]}))
+    target = Target((WorkloadName("shop", "Deployment", "web"),), (TargetUrl("http://web/", service="default/web"),))
+    watch = AsyncMock(tallies=[("node-1", WEB, "default/db")])
+    assert await dependencies.find_dependencies(Mock(), api, target, watch, notes) == [
+        Dependency(WEB, "default/db", [])
+    ]
+    assert notes[0].startswith("Not tried, because no call was seen: default/mail. ")
