@@ -26,7 +26,7 @@ _RARE_SHARE: Final = 0.05
 #: If a larger share of the requests fails anyway, the effect of a fault could hide among them.
 _EXCUSED_SHARE: Final = 0.2
 #: Failures are counted in these spans around each failure, to find bursts and lasting increases.
-_SPANS_S: Final = (1.0, 10.0)
+_SPANS_S: Final = (0.2, 1.0, 10.0)
 #: A count is suspect or significant if the usual rate reaches it with less than these probabilities.
 _SUSPECT, _SIGNIFICANT = 1e-2, 1e-5
 
@@ -67,8 +67,10 @@ def against_control(history: History) -> list[Op]:
     stalls = list(_node_stalls(history)) if any(mark.name == "control-began" for mark in history.marks) else []
     timeouts = (op for own in failures.values() for op in own if op.error.startswith("no answer"))
     outcomes: dict[int, Outcome] = {op.id: "info" for op in timeouts if any(one.touches(op) for one in stalls)}
-    for usual in background_errors(history):
-        alike = failures[_kind(usual.failures[0])]
+    background = {_kind(usual.failures[0]): usual for usual in background_errors(history)}
+    for kind, usual in background.items():
+        slow = (*kind[:2], True)  # an error of the other clients can also hit the slow one
+        alike = failures[kind] + ([] if slow in background else failures.get(slow, []))
         outcomes.update(_outcomes(alike, usual, _in_outages(history.ops, alike[0].key)))
     return [replace(op, outcome=outcomes[op.id]) if op.id in outcomes else op for op in history.ops]
 
@@ -96,7 +98,7 @@ def _outcomes(alike: Sequence[Op], usual: BackgroundError, in_outages: set[int])
         chances = [_chance(count - 1, rate_per_s * span_s) for count, span_s in zip(counts, _SPANS_S, strict=True)]
         if usual.is_excusable and min(chances) > _SUSPECT and op.id not in in_outages:
             yield op.id, "ok"
-        elif chances[0] > _SIGNIFICANT or all(count <= 2 * peak for count, peak in zip(counts, peaks, strict=True)):
+        elif chances[1] > _SIGNIFICANT or all(count <= 2 * peak for count, peak in zip(counts, peaks, strict=True)):
             yield op.id, "info"
 
 

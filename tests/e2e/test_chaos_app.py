@@ -79,7 +79,7 @@ def test_a_crash_loop_gives_its_log_and_no_verdict(qd: Qd) -> None:
 @pytest.mark.hosts
 @pytest.mark.needs("kubectl", "kubernetes-client")
 def test_a_run_that_left_out_trials_for_time_does_not_pass(qd: Qd) -> None:
-    done = qd.run("chaos", "app", str(SHOP / "small"), "--budget", "70s", "-o", "json", timeout_s=300)
+    done = qd.run("chaos", "app", str(SHOP / "small"), "--budget", "75s", "-o", "json", timeout_s=300)
     assert (done.returncode, json.loads(done.stdout)["verdict"]) == (4, "INCONCLUSIVE")
     assert "--budget was used up" in done.stdout
 

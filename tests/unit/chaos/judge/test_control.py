@@ -64,6 +64,8 @@ def test_steady_bad_statuses_pass_and_an_outage_among_them_fails() -> None:
         pytest.param(lambda t: STATUS * (t > 30 and t % 0.5 == 0), Verdict.FAIL, id="lasting damage"),
         pytest.param(lambda t: CLOSED * (t < 2 or 30 < t < 31), Verdict.FAIL, id="a warm-up"),
         pytest.param(lambda t: STATUS * (t % 15 < 1), Verdict.INCONCLUSIVE, id="regular bursts"),
+        pytest.param(lambda t: STATUS * (t % 4 == 0.5 or 30 < t < 30.2), Verdict.INCONCLUSIVE, id="three at once"),
+        pytest.param(lambda t: CLOSED * (t in (5.5, 15.5, 30)), Verdict.INCONCLUSIVE, id="any client, by chance"),
     ],
 )
 def test_only_failures_like_those_of_the_control_are_doubted(
