@@ -51,6 +51,7 @@ class KeeperLink:
 
     def __init__(self) -> None:
         self._socket: socket.socket | None = None
+        self._half_closed: socket.socket | None = None
         self._pid = 0
         #: A copy in memory of each exit file, so that this agent learns the outcome even if the disk fails.
         self._copies: dict[Path, int] = {}
@@ -60,6 +61,8 @@ class KeeperLink:
     ) -> int:
         """Implement ``procs.Parent``. Pass the resulting PID to :meth:`keep` or :meth:`reap`. Raises OSError."""
         request = packed([cwd, "setsid" if setsid else ""], [*map(str, descriptors)], argv, [*env], [*env.values()])
+        if self._socket and self._socket is self._half_closed:
+            self._abandon(self._socket)
         link = self._send(b"spawn", request, descriptors.values())
         link.settimeout(_ANSWER_S)
         try:
@@ -67,6 +70,7 @@ class KeeperLink:
         except TimeoutError:
             # After this, either the answer has arrived, or the keeper fails to send it and kills the program.
             link.shutdown(socket.SHUT_RD)
+            self._half_closed = link  # it still has to carry the request to keep the program
             text = link.recv(16)
         if not text:
             self._abandon(link)

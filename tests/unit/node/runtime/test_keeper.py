@@ -6,6 +6,7 @@ import errno
 import os
 import resource
 import signal
+import socket
 from pathlib import Path
 
 import psutil
@@ -164,3 +165,17 @@ if __name__"""
     await eventually(lambda: not alive(keeper))
     marks = {one.info["environ"].get(MARKER) for one in psutil.process_iter(["environ"]) if one.info["environ"]}
     assert marks.isdisjoint(one.id for one in runtime.list_containers())
+
+
+async def test_an_answer_at_the_timeout_does_not_fail_the_next_start(new_agent, monkeypatch):
+    def time_out(link, size):
+        patch.undo()
+        link.recv(size, socket.MSG_PEEK)
+        raise TimeoutError
+
+    runtime, recv = await new_agent(), socket.socket.recv
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "recv", lambda link, size: (time_out if link.gettimeout() else recv)(link, size))
+        for code in (3, 4):
+            info = await run(runtime, "sh", "-c", f"exit {code}", attempt=code)
+            assert (await runtime.wait(info.id)).exit_code == code
