@@ -48,7 +48,7 @@ from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
 from chaos.run.machines import temporary_machines
-from chaos.run.retarget import retargeted
+from chaos.run.retarget import retargeted, unused_budgets
 from chaos.run.runner import RunResult, heal_cluster
 from chaos.run.runner import run as run_experiments
 from chaos.run.search import FaultSearch
@@ -365,7 +365,6 @@ async def run(
         raise ConfigError("give names or files of experiments, or --all, or --machines; `qd chaos list` shows them")
     found = (experiments.read(name, known, allow_commands=allow_commands) for name in names or experiments.names())
     chosen = [e for e in found if names or (machines if e.settings.machines else every)]
-    _warn_of_ignored_keys(chosen)
     on_machines = [e.name for e in chosen if e.settings.machines]
     if release and len(on_machines) < len(chosen):
         raise ConfigError("--release is only for experiments that create their own machines, as those of --machines")
@@ -383,6 +382,7 @@ async def run(
         if every and local is not None:
             chosen = [e for e in chosen if e.settings.store in ("", local.spec.store_kind)]
         target = await _found(choice, local)
+        _warn_of_ignored_keys(chosen, target)
         if is_dry and local is not None:
             await _show_plans(local, chosen, _chosen(seed), target, output)
             return
@@ -476,10 +476,10 @@ def _note(text: str) -> None:
     err.print(textwrap.fill(text, COLUMNS, break_long_words=False, break_on_hyphens=False))
 
 
-def _warn_of_ignored_keys(chosen: Iterable[Experiment]) -> None:
+def _warn_of_ignored_keys(chosen: Iterable[Experiment], target: Target) -> None:
     for each in chosen:
-        if each.ignored:
-            _note(f"warning: {each.name}: these keys have no effect on the run: {', '.join(each.ignored)}")
+        if ignored := [*each.ignored, *unused_budgets(each, target)]:
+            _note(f"warning: {each.name}: these keys have no effect on the run: {', '.join(ignored)}")
 
 
 def _warn_of_few_cores(experiment: Experiment) -> None:
@@ -530,10 +530,11 @@ async def list_experiments(context: click.Context, faults: bool, agents: str, ou
 async def describe(context: click.Context, /, name: str, output: str, **application: Any) -> None:
     """Show the steps of an experiment, and how it is judged. For your own application, the cluster must run."""
     experiment, choice = experiments.read(name, catalogue(), allow_commands=True), _choice(context, **application)
+    target = DEFAULT_TARGET
     if choice.names_application and not experiment.settings.machines:
         target = await _found(choice, settings_of(context).local())
-        experiment = retargeted(experiment, target)
-    _warn_of_ignored_keys([experiment])
+    _warn_of_ignored_keys([experiment], target)
+    experiment = retargeted(experiment, target)
     needed = needed_machine(experiment)
     text = describe_experiment(experiment) + (f"\n{needed} to meet its budgets" if needed else "")
     parts = {"hypothesis": experiment.hypothesis, "method": experiment.method, "rollbacks": experiment.rollbacks}

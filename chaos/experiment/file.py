@@ -504,8 +504,6 @@ def read_settings(reader: ValueReader, value: Any) -> ExperimentSettings:
             reader.refuse(f"{where}.workload", f"{part!r}: test machines have only {', '.join(MACHINE_PARTS)}")
         if not machines and part in {*PATH_PARTS, "fleet"}:
             reader.refuse(f"{where}.workload", f"{part!r}: needs test machines; add `machines: 3`")
-    if workload and not {"kv", "txn"} & set(workload):
-        reader.ignore(budgets, f"{where}.budgets", "write_gap_s", "read_gap_s")
     return ExperimentSettings(
         budgets=budgets,
         machines=machines,

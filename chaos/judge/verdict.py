@@ -267,7 +267,9 @@ class _Trial:
         before, after = Window(self._begin.at_ns, self._faults[0].at_ns), Window(recovered.at_ns, self.window.end_ns)
         if set(self._workload) == {"objects"}:  # a worker gets no requests, and only its check judges it
             return findings
-        if {"kv", "txn", "http", "paths"} & set(self._workload):
+        if set(self._workload) <= {"watch", "objects"}:
+            findings.append(Finding("clients sent requests", Verdict.INCONCLUSIVE, 0, note="add kv to `workload`"))
+        if {"kv", "txn", "http", "paths", "lease", "lock", "api", "dns", FLEET} & set(self._workload):
             findings += [self._steady("before", before), self._steady("after", after)]
         if "urls" in self._workload:
             ops, stalls = self._timeline.touching(self.window), self._history.stalls
@@ -368,8 +370,11 @@ class _Trial:
             enough &= seen.http_requests >= STEADY_REQUESTS_MIN
             said.append(f"{seen.http_requests} requests")
             broken = [f"{seen.http_requests_failed} requests failed"] if seen.http_requests_failed else []
+        if not said:  # the other clients send only a few requests a second
+            answers = sum(op.outcome == "ok" for op in ops)
+            enough, said = answers > 0, [f"{answers} answers"]
         note = f"{', '.join(said)} in {(window.end_ns - window.begin_ns) / 1e9:.1f} s"
-        finding = judge(f"steady load {when}", int(enough and bool(said)), broken, note=note)
+        finding = judge(f"steady load {when}", int(enough), broken, note=note)
         return doubted(finding, bool(broken) and not served(self._unspoiled(ops), window).http_requests_failed)
 
     def _gap_findings(self, found: ClientResults, *, steady: bool) -> list[Finding]:

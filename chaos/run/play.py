@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from chaos.cluster.cluster import TestCluster
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError
 from chaos.experiment.file import RANDOM_FAULTS, Activity, Experiment
 from chaos.faults import REGISTRY, missing
@@ -35,7 +36,7 @@ from controlplane.base.clock import run_until_first
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
 from controlplane.local.processes import ProcessError
 
-__all__ = ["TrialLog", "play_trial"]
+__all__ = ["TrialLog", "missing_setup", "play_trial"]
 
 _EXPECTED: Final = (StatusError, ProcessError, NotSteadyError, DeviationError)
 
@@ -68,6 +69,16 @@ async def play_trial(trial: Trial, experiment: Experiment, steady_state: SteadyS
         LoadError: the load ended, so the run proves nothing.
     """
     return await _Play(trial, experiment, steady_state, seed).play()
+
+
+def missing_setup(cluster: TestCluster, experiment: Experiment) -> str:
+    """Return why a required fault is impossible on this cluster, or an empty string."""
+    names = [activity.func.replace("_", "-") for activity in (*experiment.method, *experiment.rollbacks)]
+    names += [one.fault for one in experiment.schedule.faults if not one.optional] if experiment.schedule else []
+    for name in names:
+        if name in REGISTRY and (why := missing(cluster, REGISTRY[name])):
+            return f"{name} is not possible here: {why}"
+    return ""
 
 
 def _miss(played: ActivityResult) -> str:
@@ -119,12 +130,8 @@ class _Play:
     async def _may_begin(self) -> bool:
         """Check the set-up, the safeguards and the steady state."""
         experiment = self._experiment
-        names = [activity.func.replace("_", "-") for activity in (*experiment.method, *experiment.rollbacks)]
-        names += [one.fault for one in experiment.schedule.faults if not one.optional] if experiment.schedule else []
-        for name in names:
-            if name in REGISTRY and (why := missing(self._trial.cluster, REGISTRY[name])):
-                self._impossible(f"{name} is not possible here: {why}")
-                break
+        if why := missing_setup(self._trial.cluster, experiment):
+            self._impossible(why)
         else:
             await self._marking_errors(self._check_services(), "the set-up")
         await self._steady()

@@ -15,7 +15,7 @@ from chaos.cluster.undo import JSON
 from chaos.experiment.file import Activity, Experiment
 from chaos.faults import REGISTRY
 
-__all__ = ["retargeted"]
+__all__ = ["retargeted", "unused_budgets"]
 
 _GRACEFUL: Final = frozenset({"drain", "rollout", "scale"})
 #: Selectors that name no node and no pod.
@@ -27,6 +27,12 @@ _FAILING_S: Final = 5.0
 #: nftables chooses a pod at random, so a series of requests may go to a dead pod while another one serves. A dozen in a
 #: row are rare.
 _REPLICATED_DOWNTIME_S: Final = 0.8
+#: The beginning of a budget's name -> the loads that it limits. Other budgets are inconclusive without data.
+_LOADS_OF: Final = {
+    "write_": ("kv", "txn"), "read_": ("kv", "txn"), "operations_": ("kv", "txn", "lease", "lock"),
+    "leases_": ("lease", "lock"), "requests_": ("http",), "urls_": ("urls",), "api_": ("api", "dns"),
+    "demand_": ("demand",), "served_": ("fleet",), "diagnosed_": ("fleet",),
+}  # fmt: skip
 
 
 def retargeted(experiment: Experiment, target: Target) -> Experiment:
@@ -40,6 +46,19 @@ def retargeted(experiment: Experiment, target: Target) -> Experiment:
     if has_urls and not any(name.startswith("urls_") for name in budgets):
         budgets |= _url_budgets(experiment, target)
     return replace(experiment, settings=replace(settings, workload=tuple(dict.fromkeys(parts)), budgets=budgets))
+
+
+def unused_budgets(experiment: Experiment, target: Target) -> list[str]:
+    """Describe each budget whose load does not run with this target."""
+    budgets, parts = experiment.settings.budgets, set(retargeted(experiment, target).settings.workload)
+    if target.urls and not any(name.startswith("urls_") for name in budgets):
+        parts.update(experiment.settings.workload)  # requests_failed becomes a budget of the URLs
+    return [
+        f"{name} (needs the load {' or '.join(loads)})"
+        for name, limit in budgets.items()
+        for start, loads in _LOADS_OF.items()
+        if limit is not None and name.startswith(start) and parts.isdisjoint(loads)
+    ]
 
 
 def _url_budgets(experiment: Experiment, target: Target) -> dict[str, JSON]:

@@ -40,7 +40,7 @@ from chaos.run.actions import trial_rand
 from chaos.run.display import Display, FrameSource
 from chaos.run.journal import journal
 from chaos.run.observers import NodeObserver, ReplicaObserver
-from chaos.run.play import TrialLog, play_trial
+from chaos.run.play import TrialLog, missing_setup, play_trial
 from chaos.run.probes import PROBE_KEYS, workload_address
 from chaos.run.retarget import retargeted
 from chaos.run.steady_state import SteadyState
@@ -271,6 +271,8 @@ class _Runner:
         self._folder.mkdir(parents=True, mode=0o700)
         await asyncio.to_thread(self._describe)
         async with TestCluster.open(self._local, say=self._say, clock=self._clock, target=self._target) as cluster:
+            for why in filter(None, dict.fromkeys(missing_setup(cluster, each) for each in self._experiments)):
+                self._say(f"impossible: {why}")  # the run goes on, because programs expect its report
             address = await self._workload(cluster)
             steady_state = SteadyState(cluster, cluster.seen.wanted)
             await steady_state.prepare()
@@ -306,6 +308,7 @@ class _Runner:
         header = Header(run, prefix, self._started_at, endpoints, spec.store_kind, shared_prefix=shared_prefix(prefix))
         web = TargetUrl(f"http://{WORKLOAD}/", address, f"{NAMESPACE}/{WORKLOAD}")
         urls = (web,) if self._target.is_default else self._target.urls
+        is_fleet = isinstance(self._local, MachineCluster) and self._local.is_fleet
         cut_short = not_healed = ""
         with Recorder(self._folder / "history.jsonl", header, self._clock) as recorder:
             try:
@@ -315,7 +318,7 @@ class _Runner:
                             cluster.replicas,
                             self._clock,
                             lambda leader, term, roles: self._seen(recorder, leader, term, roles),
-                            is_precise=not (isinstance(self._local, MachineCluster) and self._local.is_fleet),
+                            is_precise=not (self.conductor or is_fleet),
                         )
                     )
                     await stack.enter_async_context(NodeObserver(cluster, recorder))

@@ -48,6 +48,8 @@ def expected(raw: dict[str, Any], environment: Mapping[str, str]) -> tuple[str, 
 def compare(qd: Qd, seed: int, ours: Callable[[dict[str, Any]], str], *faults: dict[str, Any]) -> None:
     raw, is_unwell = drawn(seed, has_safeguards=HAS_SAFEGUARDS)
     raw["method"][:0] = faults
+    if faults:  # only a real cluster can serve a load
+        raw["extensions"] = [{"name": "quarterdeck", "workload": ["kv"]}]
     folders = [qd.folder / f"{name}-{seed}" for name in ("theirs", "ours")]
     for folder in folders:
         folder.mkdir()

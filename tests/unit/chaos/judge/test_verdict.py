@@ -517,3 +517,18 @@ def test_a_request_that_the_fault_hits_counts_against_the_fault_and_not_the_time
     report, found = judged(history)
     assert found["steady load before"].verdict is steady
     assert report.verdict is Verdict.FAIL, "this fault may fail no request"
+
+
+@pytest.mark.parametrize(
+    ("part", "before", "after", "verdict"),
+    [
+        ("watch", 0, 0, Verdict.INCONCLUSIVE),
+        ("lease", 0, 3, Verdict.INCONCLUSIVE),
+        ("lock", 3, 0, Verdict.INCONCLUSIVE),
+        ("lease", 3, 3, Verdict.PASS),
+    ],
+)
+def test_any_load_needs_answers_before_and_after_a_fault(part: str, before: int, after: int, verdict: Verdict) -> None:
+    made = played(before=before, after=after)
+    made.marks[0] = replace(made.marks[0], detail={"workload": [part]})
+    assert judge_history(made.history()).trials[0].verdict is verdict

@@ -58,7 +58,7 @@ def experiment(*method: dict[str, Any], probes: Any = None, **top: Any) -> dict[
     return {
         "title": "mine", "description": "d", "method": list(method),
         "steady-state-hypothesis": {"title": "well", "probes": [probe()] if probes is None else probes},
-        "extensions": [{"name": "quarterdeck", "workload": ["watch"], "steady_s": _STEADY_S}], **top,
+        "extensions": [{"name": "quarterdeck", "workload": ["objects"], "steady_s": _STEADY_S}], **top,
     }  # fmt: skip
 
 

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import json
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from chaos.cluster.cluster import TestCluster
 from chaos.experiment.file import Experiment, names, parse, read
 from chaos.report.text import render_brief
+from chaos.run import runner
 from chaos.run.actions import catalogue
 from chaos.run.steady_state import NotSteadyError
 from controlplane.base.errors import ConfigError
 from controlplane.client.etcd_client import Acknowledged
+from tests.unit.chaos.cli_support import qd
+from tests.unit.chaos.faults.rig import cluster
 from tests.unit.chaos.run.own_support import (
     UNTIL_SEEN,
     action,
@@ -208,3 +214,22 @@ async def test_write_acknowledged_accepts_another_value_only_if_it_is_newer(revi
     kv.put.return_value, kv.get.return_value = Acknowledged(7, None), Mock(value=b"other", mod_revision=revision)
     raw = experiment(fault(), controls=safeguards(probe(provider=WRITE, tolerance=True, frequency=1)))
     assert (await play(raw, kv=kv)).verdict == verdict
+
+
+def test_a_budget_without_its_load_gets_a_warning() -> None:
+    budgets = {"requests_failed": 0, "write_gap_s": 1, "api_failed": None, "leases_failed": 2}
+    raw = experiment(fault(), extensions=[{"name": "quarterdeck", "workload": ["kv"], "budgets": budgets}])
+    Path("mine.json").write_text(json.dumps(raw))
+    said = " ".join(qd(Path.cwd(), "describe", "mine.json").stderr.split())
+    assert said.endswith("run: requests_failed (needs the load http), leases_failed (needs the load lease or lock)")
+
+
+async def test_missing_links_are_reported_before_the_load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    on, said = cluster(tmp_path)[0], list[str]()
+    monkeypatch.setattr(TestCluster, "open", Mock(return_value=nullcontext(on)))
+    monkeypatch.setattr(TestCluster, "count_wanted", AsyncMock(return_value=0))
+    for name in ("check_runnable", "LogWatch", "_Runner._describe"):
+        monkeypatch.setattr(f"chaos.run.runner.{name}", Mock())
+    with pytest.raises(ConfigError, match="wants no pods"):
+        await runner.run(on.local, [parsed({"rollbacks": [fault("partition")]})], name="mine", seed=1, say=said.append)
+    assert "keep the data" in "".join(said)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from chaos.cluster.target import DEFAULT_TARGET, Target, TargetUrl, WorkloadName
-from chaos.experiment.file import read
+from chaos.experiment.file import names, read
 from chaos.run.actions import catalogue
-from chaos.run.retarget import retargeted
+from chaos.run.retarget import retargeted, unused_budgets
 
 CART = Target((WorkloadName("shop", "Deployment", "cart"),), (TargetUrl("http://cart/"),))
 
@@ -46,3 +46,23 @@ def test_several_replicas_may_fail_a_short_series_of_requests_after_an_abrupt_fa
 def test_the_default_target_keeps_its_load() -> None:
     experiment = read("pod-kill", catalogue())
     assert retargeted(experiment, DEFAULT_TARGET) is experiment
+
+
+@pytest.mark.parametrize(
+    ("target", "budgets", "unused"),
+    [
+        (DEFAULT_TARGET, ["requests_failed", "urls_failed"], ["urls_failed"]),
+        (CART, ["requests_failed", "urls_failed"], ["requests_failed"]),
+        (CART, ["requests_failed"], []),
+        (replace(CART, urls=()), ["requests_failed"], ["requests_failed"]),
+    ],
+)
+def test_the_target_decides_which_budgets_are_unused(target: Target, budgets: list[str], unused: list[str]) -> None:
+    found = read("pod-kill", catalogue())
+    found = replace(found, settings=replace(found.settings, budgets=dict.fromkeys(budgets, 0)))
+    assert [text.split()[0] for text in unused_budgets(found, target)] == unused
+
+
+def test_included_experiments_use_all_their_budgets() -> None:
+    known = catalogue()
+    assert [(name, text) for name in names() for text in unused_budgets(read(name, known), DEFAULT_TARGET)] == []
