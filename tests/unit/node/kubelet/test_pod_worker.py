@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from node.storage.pod_sources import NotNowError
 from tests.unit.node.pod_bench import Bench, exits, ready
 from tests.unit.node.support import make_pod
 
@@ -296,6 +298,16 @@ async def test_a_volume_that_cannot_be_mounted_keeps_the_container_waiting_and_a
         True,
     )
     assert bench.events.of("FailedMount") == [waiting.message]
+
+
+async def test_a_missing_volume_is_reported_before_an_unreadable_variable(bench: Bench) -> None:
+    pod = make_pod("a")
+    pod.spec.volumes.add(name="keys").volumeSource.secret.secretName = "missing"
+    pod.spec.containers[0].volumeMounts.add(name="keys", mountPath="/keys")
+    pod.spec.containers[0].envFrom.add().configMapRef.localObjectReference.name = "settings"
+    bench.sources.config_map = AsyncMock(side_effect=NotNowError("too many requests"))
+    worker = await bench.begin(pod)
+    assert worker.status().containerStatuses[0].state.waiting.reason == "ContainerCreating"
 
 
 async def test_a_pod_is_ready_to_start_containers_until_it_has_ended(bench: Bench) -> None:
