@@ -11,21 +11,22 @@ from tests.upstream.results import read_runs
 
 #: A row of the README → the results on the benchmark page. The first one has our figure, and each has a competitor's.
 RESULTS = {
-    "**pause for an application's users when a machine loses power**": (
+    "**downtime when a machine loses power**": (
         "gap, beside keepalived with its defaults",
         "gap, beside keepalived with adverts every 100 ms",
     ),
-    "pause of writes when the leader goes silent": ("longest write gap, SIGSTOP of the leader",),
-    "pause of writes when the leader is killed": ("longest write gap, kill -9 of the leader",),
+    "write pause when the leader hangs": ("longest write gap, SIGSTOP of the leader",),
+    "write pause when it is killed": ("longest write gap, kill -9 of the leader",),
     "writes of 500 clients": ("writes, 500 clients: throughput",),
     "writes of one client": ("writes, 1 client: throughput",),
-    "restart of a replica with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
+    "restart with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
+    "idle memory, with three nodes": ("memory",),
 }
 
 
 def figures(text: str) -> list[tuple[Decimal, str]]:
-    """The times and rates in a text, with their units. Rates get the unit of the benchmark page."""
-    found = re.findall(r"(\d[\d,.]*) (m?s|/s)\b", text.replace("a second", "/s"))
+    """The times, rates and sizes in a text, with their units."""
+    found = re.findall(r"(\d[\d,.]*) (m?s|/s|MB)\b", text)
     return [(Decimal(number.replace(",", "")), unit) for number, unit in found]
 
 
@@ -33,12 +34,16 @@ def table() -> dict[str, str]:
     return {name: " ".join(cells) for name, *cells in rows((ROOT / "README.md").read_text(), "")}
 
 
+def test_the_readme_has_at_most_800_words() -> None:
+    assert len((ROOT / "README.md").read_text().split()) <= 800
+
+
 def test_every_row_of_figures_is_checked() -> None:
     assert list(table()) == list(RESULTS)
 
 
-def test_times_and_rates_are_the_rounded_medians_of_the_benchmark_page() -> None:
-    results = {name: cells for name, *cells in rows(page("benchmarks"), "result")}
+def test_the_figures_are_the_rounded_medians_of_the_benchmark_page() -> None:
+    results = {name: cells for name, *cells in reversed(rows(page("benchmarks"), "result"))}  # the first counts
     for row, names in RESULTS.items():
         shown = figures(table()[row])
         measured = figures(" ".join((results[names[0]][0], *(results[name][1] for name in names))))
