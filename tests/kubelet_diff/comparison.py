@@ -20,6 +20,8 @@ from tests.kubelet_diff.states import SEEN
 from tests.upstream.kubelets import KUBELET
 
 _POLL_S, _QUIET_S, _PATIENCE_S, _STEP_S_MAX = 1.0, 3.0, 30.0, 300.0
+#: A kubelet retries a missing volume with pauses of up to two minutes.
+_MOUNT_PATIENCE_S = 150.0
 #: The nodes agree before any of them has reacted, too. So these steps last until one must have done so.
 _REACTION_S = {
     "start": 6,
@@ -114,7 +116,7 @@ def _quiet_s(states):
     return _QUIET_S * (3 if any(one.get("Pod pod phase") == "Pending" for one in states.values()) else 1)
 
 
-async def _settle(players, least_s, agree):
+async def _settle(players, least_s, patience_s, agree):
     """Return the state of each player."""
     begun_s = changed_s = time.monotonic()
     states, agrees = None, None
@@ -126,7 +128,7 @@ async def _settle(players, least_s, agree):
             states, changed_s, agrees = latest, now_s, None
         elif now_s - changed_s >= _quiet_s(states) and agrees is None:
             agrees = agree(states)
-        if agrees or now_s - changed_s > _PATIENCE_S or now_s - begun_s > _STEP_S_MAX:
+        if agrees or now_s - changed_s > patience_s or now_s - begun_s > _STEP_S_MAX:
             return states
         if round((now_s - changed_s) / _POLL_S) % 4 == 1:
             for one in players.values():
@@ -151,7 +153,9 @@ async def play(stage, history, runtimes, answers=()):
             await asyncio.gather(*(one.do(step) for one in players.values()))
             if number >= start:
                 steps = history[: number + 1]
-                states = await _settle(players, _reaction_s(steps), agree)
+                may_mount = "source" in step and KUBELET in players and not players[KUBELET].containers.runs
+                patience_s = _MOUNT_PATIENCE_S if may_mount else _PATIENCE_S
+                states = await _settle(players, _reaction_s(steps), patience_s, agree)
                 for runtime, one in comparisons.items():
                     one.conclude(steps, reference(states), states[runtime], outcome)
                 outcome.answers.append(reference(states))
