@@ -28,6 +28,7 @@ from controlplane.base import subordinate_ids
 from controlplane.base.clock import Clock
 from controlplane.base.directories import disk_bytes, files_below, is_mounted, make_directory, remove_tree
 from controlplane.base.volume_notes import note_volume
+from controlplane.client.interface import UnavailableError
 from controlplane.kube.labels import compile_selector
 from controlplane.kube.node_kinds import HOST_IMAGE
 from controlplane.kube.quantity import to_whole
@@ -280,10 +281,10 @@ class PodVolumes:
                         await self._clock.sleep(_GIVEN_TRY_S)
                     elif not may_lack:
                         raise
-                except NotNowError:
+                except NotNowError as error:
                     # Replicas of earlier releases do not issue tokens. Then the pod starts without a token, as it did
-                    # with these releases.
-                    if not may_lack:
+                    # with these releases. It waits if the API does not answer.
+                    if not may_lack or isinstance(error.__cause__, UnavailableError):
                         raise
                     break
         return found

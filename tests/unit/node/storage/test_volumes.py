@@ -10,16 +10,19 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from controlplane.base.directories import unmount_below
+from controlplane.base.errors import Code
+from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Secret
 from node.layout import UnsafeNameError
 from node.rules.environment import ContainerConfigError, build_env
 from node.storage import memory_volumes
 from node.storage.memory_volumes import release_memory
-from node.storage.pod_sources import BoundVolume
+from node.storage.pod_sources import ApiSources, BoundVolume
 from node.storage.volumes import PodVolumes, VolumeError, mounts_of
 from tests.unit.base.directories_support import deep_tree
 from tests.unit.node.storage.volumes_support import FACTS, Objects, Volumes
@@ -303,6 +306,16 @@ async def test_a_pod_starts_without_what_it_did_not_ask_for(volumes: Volumes, la
     await volumes.refresh()
     await volumes.make()
     assert volumes.held("kube-api-access-xxxxx").keys() == {"namespace", "token"}, "an outage takes nothing away"
+
+
+async def test_a_container_waits_for_its_token_while_the_api_does_not_answer(volumes: Volumes) -> None:
+    sources = volumes.pod.spec.volumes.add(name="kube-api-access-xxxxx").volumeSource.projected.sources
+    sources.add().serviceAccountToken.path = "token"
+    client = AsyncMock()
+    client.create_token.side_effect = UnavailableError(Code.UNAVAILABLE, "no answer within 10 s")
+    volumes.objects.token = ApiSources(client, volumes.clock).token
+    with pytest.raises(ContainerConfigError, match="no answer"):
+        await volumes.make()
 
 
 async def test_a_sub_path_may_name_variables_and_is_made(volumes: Volumes) -> None:
