@@ -14,6 +14,7 @@ import pytest
 from tests.e2e.support import PATIENCE_S, REPOSITORY, wait_until
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.slow,
     pytest.mark.timeout(400),
     pytest.mark.needs("etcd", "etcd-server"),

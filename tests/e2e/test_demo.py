@@ -11,7 +11,7 @@ import pytest
 
 from tests.e2e.support import SLACK, WEB, Qd
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PORT_BASE = 12400
 PROMISES = ("1. No downtime", "2. Scaling", "3. Disaster recovery")

@@ -29,7 +29,12 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd
 from tests.ports import free_port
 
-pytestmark = [pytest.mark.needs("go", "golang-go"), pytest.mark.needs("npm", "npm"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.needs("go", "golang-go"),
+    pytest.mark.needs("npm", "npm"),
+    pytest.mark.timeout(300),
+]
 
 PORT_BASE = "21300"
 FOLDER = REPOSITORY / "examples" / "grpc"

@@ -20,7 +20,7 @@ import pytest
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.needs("kubectl", "kubernetes-client")]
 
 PORT_BASE = 17000
 EXAMPLES = WEB.parent

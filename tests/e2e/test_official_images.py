@@ -28,6 +28,7 @@ from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
 from tests.plain_user import FIRST_SUBORDINATE_ID, UID, as_plain_user
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.needs("apt-get", "apt"),

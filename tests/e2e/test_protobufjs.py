@@ -31,7 +31,12 @@ from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd, wait_until
 from tests.ports import free_port
 from tests.wire_format import duplicates
 
-pytestmark = [pytest.mark.needs("node", "nodejs"), pytest.mark.needs("npm", "npm"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.needs("node", "nodejs"),
+    pytest.mark.needs("npm", "npm"),
+    pytest.mark.timeout(300),
+]
 
 PORT_BASE = 23_700
 PROTO = REPOSITORY / "proto"

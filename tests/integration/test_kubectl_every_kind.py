@@ -21,7 +21,7 @@ from tests.api_diff.sampling import one_of_each_kind, written
 from tests.api_diff.servers import Server, namespace_of
 from tools.bench.envtest import our_programs, started_like_envtest
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("kubectl", "kubernetes-client")]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.needs("kubectl", "kubernetes-client")]
 
 MARK = "example.com/mark"
 LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
