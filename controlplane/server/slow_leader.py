@@ -4,6 +4,9 @@ Every write waits for the leader, so one slow machine would slow the whole clust
 
 The work that clients cause is no slowness: a replica's processor counts as slow only while the replica is late without
 running. So a flood of requests cannot move the leader, unless it exhausts the leader's quota of processor time.
+
+A follower has less work than its leader, so it is late less often even if its machine is just as busy. Therefore it
+must also wait much less for each second that it runs.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import asyncio
 import logging
 import operator
 import struct
+import time
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
@@ -21,6 +25,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import StatusError
 from controlplane.base.process import LOOP_STARVED_SECONDS
 from controlplane.raft.metrics import WAL_FSYNC_SECONDS
+from controlplane.raft.spacing import runnable_s
 from controlplane.raft.types import RaftHandle
 
 __all__ = ["SlowLeader", "WaitTotals"]
@@ -28,7 +33,9 @@ __all__ = ["SlowLeader", "WaitTotals"]
 log = logging.getLogger("quarterdeck.raft")
 
 _CHANNEL: Final = "waits"
-_WIRE: Final = struct.Struct("<dddd")
+_WIRE: Final = struct.Struct("<dddddd")
+#: Release 0.7 sends only the first four numbers.
+_WIRE_BYTES_MIN: Final = 32
 _PERIOD_S: Final = 1.0
 #: The leader compares itself with its followers over this many periods, and must be slow in each of them.
 _PERIODS: Final = 3
@@ -53,23 +60,42 @@ class WaitTotals(NamedTuple):
     syncs: float
     sync_s: float
     starved_s: float
+    #: The time in which its event loop has run, and that in which it has run or waited in the kernel's run queue.
+    running_s: float = 0.0
+    runnable_s: float = 0.0
 
 
 class _Slowness(NamedTuple):
-    """A replica's waits in a period, as multiples of their limits. ``disk`` is None if the log was not synced."""
+    """A replica's waits in a period, as multiples of their limits. ``disk`` is None if the log was not synced.
+    ``running`` and ``queued`` are the shares of the period on a processor and in the run queue."""
 
     disk: float | None
     processor: float
+    running: float
+    queued: float
 
     @classmethod
     def between(cls, first: WaitTotals, last: WaitTotals) -> _Slowness:
-        syncs = last.syncs - first.syncs
-        disk = (last.sync_s - first.sync_s) / syncs / _SYNC_S_MAX if syncs > 0 else None
-        return cls(disk, (last.starved_s - first.starved_s) / (last.now_s - first.now_s) / _STARVED_SHARE_MAX)
+        period = WaitTotals(*map(operator.sub, last, first))
+        return cls(
+            disk=period.sync_s / period.syncs / _SYNC_S_MAX if period.syncs > 0 else None,
+            processor=period.starved_s / period.now_s / _STARVED_SHARE_MAX,
+            running=period.running_s / period.now_s,
+            queued=(period.runnable_s - period.running_s) / period.now_s,
+        )
 
     @property
     def worst(self) -> float:
         return max(self.disk or 0.0, self.processor)
+
+    def is_much_faster_than(self, leader: _Slowness) -> bool:
+        if self.disk is None and leader.disk is not None:  # it receives no entries
+            return False
+        leader_waits = max(leader.queued, leader.processor * _STARVED_SHARE_MAX)
+        has_freer_processor = _TIMES_FASTER * self.queued * leader.running <= leader_waits * self.running
+        if not has_freer_processor and leader.processor > 1:
+            return False  # a starved replica also notices the end of its syncs late
+        return _TIMES_FASTER * self.worst <= leader.worst
 
 
 class SlowLeader:
@@ -107,10 +133,10 @@ class SlowLeader:
         own = _Slowness.between(own_first, self._totals())
         successors: dict[int, float] = {}
         for voter, last in (await self._ask_voters()).items():
-            # A voter whose totals have fallen has restarted, and one that has synced nothing receives no entries.
+            # A voter whose totals have fallen has restarted.
             if voter in first and last.now_s > first[voter].now_s and all(map(operator.ge, last, first[voter])):
                 other = _Slowness.between(first[voter], last)
-                if (other.disk is not None or own.disk is None) and other.worst * _TIMES_FASTER <= own.worst:
+                if other.is_much_faster_than(own):
                     successors[voter] = other.worst
         if successors:
             sync_ms, share = 1000 * _SYNC_S_MAX * (own.disk or 0.0), _STARVED_SHARE_MAX * own.processor
@@ -139,11 +165,13 @@ class SlowLeader:
             answer = await self._raft.call(name, _CHANNEL, b"", timeout_ms=_CALL_MS)
         except StatusError:  # the member is down or slow, or its release is too old
             return None
-        return WaitTotals(*_WIRE.unpack_from(answer)) if len(answer) >= _WIRE.size else None
+        return WaitTotals(*_WIRE.unpack_from(answer + bytes(_WIRE.size))) if len(answer) >= _WIRE_BYTES_MIN else None
 
     async def _answer(self, _peer: str, _payload: bytes) -> bytes:
         return _WIRE.pack(*self._totals())
 
     def _measured(self) -> WaitTotals:
         syncs, starved = WAL_FSYNC_SECONDS, next(iter(LOOP_STARVED_SECONDS.collect())).samples[0]
-        return WaitTotals(self._clock.monotonic(), sum(syncs.counts), syncs.sum, starved.value)
+        return WaitTotals(
+            self._clock.monotonic(), sum(syncs.counts), syncs.sum, starved.value, time.thread_time(), runnable_s()
+        )

@@ -17,6 +17,9 @@ from tests.unit.node.virtual import VirtualClock
 class MemberSpeed:
     sync_s: float = 0.002
     starved_share: float = 0.0
+    running_share: float = 0.1
+    queued_share: float = 0.0
+    answer_bytes: int | None = None
     syncs_per_s: float = 3
     learner: bool = False
     answers: bool = True
@@ -32,7 +35,7 @@ async def successors_of(*speeds: MemberSpeed) -> list[int]:
     async def call(name, _channel, payload, *, timeout_ms):
         if not speeds[int(name)].answers:
             raise StatusError(Code.UNIMPLEMENTED, "no such channel")
-        return await handlers[int(name)]("0", payload)
+        return (await handlers[int(name)]("0", payload))[: speeds[int(name)].answer_bytes]
 
     async def transfer_leadership(target, *, timeout_ms):
         transfers.append(target)
@@ -42,7 +45,8 @@ async def successors_of(*speeds: MemberSpeed) -> list[int]:
             now_s = clock.monotonic() - began_s
             slow_s = min(now_s, speed.slow_until_s)
             sync_s = slow_s * speed.syncs_per_s * speed.sync_s
-            return WaitTotals(now_s, now_s * speed.syncs_per_s, sync_s, slow_s * speed.starved_share)
+            shares = speed.starved_share, speed.running_share, speed.running_share + speed.queued_share
+            return WaitTotals(now_s, now_s * speed.syncs_per_s, sync_s, *(slow_s * share for share in shares))
 
         raft = SimpleNamespace(
             serve=lambda _channel, handler: handlers.update({number: handler}),
@@ -79,3 +83,21 @@ async def test_a_slow_leader_hands_over_to_the_fastest_voter_once(leader: Member
 )
 async def test_a_leader_stays_without_a_clearly_better_successor(leader: MemberSpeed, follower: MemberSpeed) -> None:
     assert await successors_of(leader, follower) == []
+
+
+BUSY_HOST_FOLLOWER = MemberSpeed(starved_share=0.04, running_share=0.03, queued_share=0.09)
+
+
+@pytest.mark.parametrize("sync_s", [0.002, 0.15])
+async def test_a_leader_stays_if_its_followers_wait_less_only_because_they_work_less(sync_s) -> None:
+    leader = MemberSpeed(sync_s=sync_s, starved_share=0.5, running_share=0.2, queued_share=0.7)
+    assert await successors_of(leader, BUSY_HOST_FOLLOWER) == []
+
+
+@pytest.mark.parametrize("leader", [MemberSpeed(starved_share=0.9, running_share=0.03), MemberSpeed(sync_s=0.3)])
+async def test_a_throttled_leader_and_one_with_a_slow_disk_hand_over_on_a_busy_host(leader) -> None:
+    assert await successors_of(leader, BUSY_HOST_FOLLOWER) == [1]
+
+
+async def test_a_follower_of_release_0_7_can_take_over() -> None:
+    assert await successors_of(MemberSpeed(starved_share=0.6), MemberSpeed(answer_bytes=32)) == [1]
