@@ -82,10 +82,11 @@ STAGES: Final[Mapping[str, Stage]] = {
     "clusters": Stage(
         [
             CiStep("test-promises", "make test-promises"),
-            CiStep("native", "make native", fills_idle_time=True),
+            # The C compiler's optimization would take minutes. The slow copy is removed, so that no benchmark uses it.
+            CiStep("native", "MYPYC_OPT_LEVEL=0 make native", fills_idle_time=True),
             CiStep("test-clusters", "make test-clusters", leaves_idle_time=True),
             CiStep("test-go", "make test-go", leaves_idle_time=True),
-            CiStep("test-native", "make test-native", leaves_idle_time=True),
+            CiStep("test-native", "make test-native && rm -r .venv/native", leaves_idle_time=True),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
     ),

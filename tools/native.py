@@ -104,7 +104,8 @@ def build(target: Path) -> None:
     config = building / "mypy.ini"
     config.write_text("[mypy]\nfollow_imports = silent\nignore_missing_imports = True\n"
                       f"[mypy-{_PACKAGE}.pb.*]\nignore_errors = True\n")  # fmt: skip
-    extensions = mypycify([f"--config-file={config}", *modules], opt_level="3", debug_level="0", multi_file=True)
+    level = os.environ.get("MYPYC_OPT_LEVEL", "3")
+    extensions = mypycify([f"--config-file={config}", *modules], opt_level=level, debug_level="0", multi_file=True)
     # Otherwise setuptools would treat every folder that it finds as a package of this project.
     setup(
         name=f"{_PACKAGE}-native",
