@@ -1,7 +1,7 @@
 """``make release-check``: runs everything that CI has no time for, and prints the result of each step.
 
 A step that fails does not stop the later ones, because a run takes hours. The installations use the commit that is
-checked out, as users would get it.
+checked out, as users would get it. A second run skips the steps that have passed with the same source.
 """
 
 from __future__ import annotations
@@ -20,10 +20,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from chaos.experiment import file as experiments
+from chaos.run.actions import catalogue
 from controlplane.base.errors import ConfigError
 from tools.bench.go_programs import CONTROL_PLANE, current_kubernetes, current_kwok
+from tools.release_record import RECORD, ReleaseRecord
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
+_QD: Final = Path(sys.executable).with_name("qd")
 _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
@@ -101,10 +105,40 @@ def _with_long_programs() -> dict[str, str]:
     return {**_skipping_no_test(), "PATH": path}
 
 
-def _searches() -> None:
-    """Run every search on fresh seeds, or on those that the variable SEED chooses. A failure stops no other search."""
+def _seed_for(step: str) -> int:
+    """Return a fresh seed, or that of the variable SEED."""
     seed = int(os.environ.get("SEED") or 10**6 + secrets.randbelow(10**9))
-    print(f"seed {seed}; repeat with: make release-check STEPS=searches SEED={seed}", flush=True)
+    print(f"seed {seed}; repeat with: make release-check STEPS={step} SEED={seed}", flush=True)
+    return seed
+
+
+def _kubelet_diff(step: str, *words: str) -> None:
+    seed = _seed_for(step)
+    _make("kubelet-diff", f"HISTORIES={seed}-{seed + 200}", *words)
+
+
+def _owner() -> None:
+    _run(_QD, "chaos", "soak", "--machines", "--owner", "--seed", _seed_for("owner"), "--trials", 3)
+
+
+def _experiment(name: str) -> None:
+    """Run an experiment on a new cluster, so that no failure spreads to the next one."""
+    settings = experiments.read(name, catalogue()).settings
+    qd = partial(_run, _QD, "--folder", _ROOT / "reports" / "experiments" / name, env=_with_long_programs())
+    if settings.machines:
+        qd("chaos", "run", name)
+        return
+    try:
+        options = ("--hosts", "netns", "--store", settings.store or "embedded", "--port-base", _PORT_BASE)
+        qd("local", "up", *options, "--apply", "examples/web.yaml")
+        qd("chaos", "run", name, "--verbose")
+    finally:
+        qd("local", "down", "--destroy", "--yes")
+
+
+def _searches() -> None:
+    """Run every short search. A failure stops no other search."""
+    seed = _seed_for("searches")
     python = shlex.quote(sys.executable)
     pytest, forecasts = f"{python} -m pytest -o faulthandler_timeout=0", ",".join(map(str, range(seed, seed + 20)))
     commands = {
@@ -138,7 +172,11 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "install-git": _from_git_url,
     "upgrade": partial(_pytest, *_UPGRADE_TESTS),
     "old-place": partial(_pytest, _PLACE_TEST),
-    "pulled-plug": partial(_run, Path(sys.executable).with_name("qd"), "chaos", "run", "plug-holder"),
+    "pulled-plug": partial(_run, _QD, "chaos", "run", "plug-holder"),
+    "test-native": partial(_make, "test-native"),
+    "scale": partial(_make, "scale", "NODES=1000", "PODS=10000", "NATIVE=on"),
+    **{f"experiments/{name}": partial(_experiment, name) for name in experiments.names()},
+    "owner": _owner,
     "real-host": partial(_pytest, _HOST_TESTS),
     "conformance": partial(_make, "conformance"),
     "e2e": partial(_make, "e2e"),
@@ -148,9 +186,9 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "e2e-restarts": partial(_make, "e2e", "FAULTS=restarts"),
     "api-diff": partial(_make, "api-diff"),
     "controller-diff": partial(_make, "controller-diff"),
-    "kubelet-diff": partial(_make, "kubelet-diff"),
-    "agent-restarts": partial(_make, "kubelet-diff", "FAULTS=restarts"),
-    "agent-upgrade": partial(_make, "kubelet-diff", "FAULTS=upgrade"),
+    "kubelet-diff": partial(_kubelet_diff, "kubelet-diff"),
+    "agent-restarts": partial(_kubelet_diff, "agent-restarts", "FAULTS=restarts"),
+    "agent-upgrade": partial(_kubelet_diff, "agent-upgrade", "FAULTS=upgrade"),
     "test-etcd": partial(_make, "test-etcd"),
     "searches": _searches,
     "calibration": partial(_make, "calibrate"),
@@ -159,43 +197,57 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
 }
 
 
-def run_steps(steps: Mapping[str, Callable[[], None]]) -> bool:
-    """Run the steps and print their results, also after Ctrl-C. Return whether all of them passed."""
-    results = dict.fromkeys(steps, "not run")
+def _attempt(step: Callable[[], None]) -> str:
+    began = time.monotonic()
     try:
-        for name, step in steps.items():
+        step()
+    except subprocess.CalledProcessError as error:
+        return f"FAILED: {shlex.join(error.cmd)} exited with {error.returncode}"
+    except (OSError, ConfigError) as error:
+        return f"FAILED: {error}"
+    return f"passed in {time.monotonic() - began:.0f} s"
+
+
+def run_steps(
+    steps: Mapping[str, Callable[[], None]], record: ReleaseRecord | None = None, *, resume: bool = False
+) -> bool:
+    """Run the steps and print their results, also after Ctrl-C. Return whether all of them passed."""
+    results = {name: (record.result_of(name) if record and resume else "") or "not run" for name in steps}
+    try:
+        for name in [name for name in steps if not results[name].startswith("passed")]:
             print(f"\n== {name}", flush=True)
-            began = time.monotonic()
             results[name] = "interrupted"
-            try:
-                step()
-            except subprocess.CalledProcessError as error:
-                results[name] = f"FAILED: {shlex.join(error.cmd)} exited with {error.returncode}"
-            except (OSError, ConfigError) as error:
-                results[name] = f"FAILED: {error}"
-            else:
-                results[name] = f"passed in {time.monotonic() - began:.0f} s"
+            results[name] = _attempt(steps[name])
+            if record is not None:
+                record.add(name, results[name])
+                results[name] = record.result_of(name) or f"{results[name]}, with uncommitted source"
     finally:
         print("\n== results")
         for name, result in results.items():
-            print(f"{name:<14} {result}")
+            print(f"{name:<{max(map(len, steps))}} {result}")
     return all(result.startswith("passed") for result in results.values())
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(description="Run everything that CI has no time for.")
-    parser.add_argument("steps", nargs="*", metavar="STEP", help=f"run only these of: {', '.join(STEPS)}")
-    chosen = parser.parse_args(arguments).steps or list(STEPS)
-    if unknown := [name for name in chosen if name not in STEPS]:
-        parser.error(f"there is no step {unknown[0]!r}; the steps are {', '.join(STEPS)}")
+    groups = dict.fromkeys(name.partition("/")[0] for name in STEPS)
+    known = f"{', '.join(groups)}, and experiments/NAME"
+    parser = argparse.ArgumentParser(description=f"Run everything that CI has no time for, and record it in {RECORD}.")
+    parser.add_argument("steps", nargs="*", metavar="STEP", help=f"run only these, even if they have passed: {known}")
+    named = parser.parse_args(arguments).steps
+    if unknown := [name for name in named if name not in STEPS and name not in groups]:
+        parser.error(f"there is no step {unknown[0]!r}; the steps are {known}")
+    chosen = [name for wanted in named or groups for name in STEPS if wanted in (name, name.partition("/")[0])]
     if os.geteuid() != 0 and not all(name.startswith("install-") for name in chosen):
         parser.error("only the installations work without root; the other steps would skip most of their tests")
     for step, packages in (("test-long", _DEBIAN_PACKAGES), ("real-host", _HOST_PACKAGES)):
         missing = [package for program, package in packages.items() if shutil.which(program) is None]
         if missing and step in chosen:
             parser.error(f"the step {step} needs more programs than CI installs: apt install {' '.join(missing)}")
+    record = ReleaseRecord(_ROOT)
+    if not record.is_committed():
+        print("warning: the source has uncommitted changes, so the results count for no commit", file=sys.stderr)
     try:
-        return 0 if run_steps({name: STEPS[name] for name in chosen}) else 1
+        return 0 if run_steps({name: STEPS[name] for name in chosen}, record, resume=not named) else 1
     except KeyboardInterrupt:
         return 130
 

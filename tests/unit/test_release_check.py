@@ -8,6 +8,7 @@ import pytest
 
 from tools import release_check
 from tools.release_check import main, run_steps
+from tools.release_record import ReleaseRecord
 
 
 def fail() -> None:
@@ -63,3 +64,42 @@ def test_searches_get_fresh_seeds_unless_the_printed_one_is_given(monkeypatch, c
     assert search()[0] != seed
     monkeypatch.setenv("SEED", seed)
     assert search() == (seed, commands)
+
+
+def commit(root):
+    for words in (["add", "."], ["-c", "user.name=test", "-c", "user.email=test@example.com", "commit", "-qm", "x"]):
+        subprocess.run(["git", *words], cwd=root, check=True)
+
+
+@pytest.fixture
+def clone(tmp_path):
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    (tmp_path / ".gitignore").write_text("reports\n")
+    (tmp_path / "source.py").touch()
+    commit(tmp_path)
+    return tmp_path
+
+
+def resumed_steps(root):
+    ran = []
+    steps = {"first": lambda: ran.append("first"), "second": lambda: ran.append("second")}
+    assert run_steps(steps, ReleaseRecord(root), resume=True)
+    return ran
+
+
+def test_a_resumed_check_repeats_only_the_failed_step_and_mentions_the_failure(clone, capsys):
+    assert not run_steps({"first": lambda: None, "second": fail}, ReleaseRecord(clone))
+    (clone / "README.md").touch()
+    commit(clone)
+    assert resumed_steps(clone) == ["second"]
+    assert capsys.readouterr().out.endswith("earlier failures: 1\n")
+
+
+@pytest.mark.parametrize("file", ["source.py", "new.py"])
+def test_results_count_only_for_the_committed_source_that_gave_them(clone, file):
+    assert resumed_steps(clone) == ["first", "second"]
+    (clone / file).write_text("changed")
+    assert resumed_steps(clone) == ["first", "second"]
+    commit(clone)
+    assert resumed_steps(clone) == ["first", "second"]
+    assert resumed_steps(clone) == []
