@@ -85,7 +85,7 @@ ifeq ($(NATIVE),auto)
 	@$(BIN)/python tools/native.py --beside $(or $(QD_FOLDER),.quarterdeck)
 endif
 
-status: setup ## Show the cluster's replicas, nodes and pods
+status: setup ## Show the cluster's control-plane replicas, nodes and pods
 	@$(BIN)/qd status
 
 demo: setup ## Show no downtime, scaling and recovery, each with a verdict

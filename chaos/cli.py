@@ -100,7 +100,7 @@ def _rate(function: Callable[..., Any]) -> Callable[..., Any]:
         default=Rates().writes,
         show_default=True,
         type=click.FloatRange(min=1, max=500),
-        help="Writes per second of each writer. Every replica has one writer.",
+        help="Writes per second of each writer. Every control-plane replica has one writer.",
     )(function)
 
 
@@ -161,7 +161,7 @@ async def _found(choice: TargetChoice, local: LocalCluster | None) -> Target:
 def _if_started(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options for a cluster that is started if none runs here."""
     for option in (
-        click.option("--replicas", default=3, show_default=True, help="Number of replicas of a new cluster."),
+        click.option("--replicas", default=3, show_default=True, help="Control-plane replicas of a new cluster."),
         click.option("--nodes", default=3, show_default=True, help="Number of nodes of a new cluster."),
         click.option("--port-base", default=7400, show_default=True, help="First port of a new cluster."),
         click.option(
@@ -578,7 +578,7 @@ async def heal(context: click.Context, /, agents: str, **application: Any) -> No
         count = await interruptible(heal_cluster(cluster, timed_printer(err), _choice(context, **application)))
     faults = "1 fault" if count == 1 else f"{count} faults"
     done = f"undid {faults}" if count else f"started {', '.join(stopped)}"
-    click.echo(f"{done}; every replica serves, every pod is Ready" if count or stopped else "nothing to undo")
+    click.echo(f"{done}; the control plane serves, every pod is Ready" if count or stopped else "nothing to undo")
 
 
 def _remove_left_app(root: Path) -> bool:

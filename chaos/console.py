@@ -32,7 +32,7 @@ async def console(context: click.Context, port: int) -> None:
     """Show the cluster live in a browser, until Ctrl-C.
 
     Open the printed address. It contains a secret: anybody on this machine who has it can use your permissions. For a
-    local cluster, the page has buttons to kill and restart replicas and nodes.
+    local cluster, the page has buttons to kill and restart control-plane replicas and nodes.
     """
     stopped = asyncio.Event()
     for signum in (signal.SIGINT, signal.SIGTERM):

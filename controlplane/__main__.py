@@ -132,7 +132,7 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--log-level", type=click.Choice(LEVELS))
 @_setting("--grpc-front", type=click.Choice(FRONTS), help="Implementation of gRPC: ours, or grpcio.")
 @click.option("--non-voting", is_flag=True, help="Serve all requests as a learner; see `qd member add --non-voting`.")
-@click.option("--tls-ca", type=_FILE, help="Certificate authority (PEM) of peers, clients and agents; turns TLS on.")
+@click.option("--tls-ca", type=_FILE, help="CA certificate (PEM) of peers, clients and agents; turns TLS on.")
 @click.option("--tls-cert", type=_FILE, help="This member's certificate.")
 @click.option("--tls-key", type=_FILE, help="Private key of --tls-cert.")
 @click.option("--accept-tokens", is_flag=True, help="With TLS: accept service account tokens instead of certificates.")

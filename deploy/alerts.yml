@@ -32,34 +32,34 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: At least half of the voting replicas or etcd members of {{ $labels.cluster }} are down, and nothing can be written.
+          summary: At least half of the voting control-plane replicas or etcd members of {{ $labels.cluster }} are down, and nothing can be written.
           action: Start them again with their data directories. qd status says more.
       - alert: QuarterdeckReplicaDown
         expr: up{job="kube-apiserver"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The replica at {{ $labels.instance }} does not answer.
+          summary: The control-plane replica at {{ $labels.instance }} does not answer.
           action: Start it again with its data directory. If its disk is lost, replace the member (qd member remove, add).
       - alert: QuarterdeckNoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: The replica at {{ $labels.instance }} knows no leader, and answers neither writes nor linearizable reads.
+          summary: The control-plane replica at {{ $labels.instance }} knows no leader, and answers neither writes nor linearizable reads.
           action: qd status names what keeps it from the others.
       - alert: QuarterdeckStatesDiffer
         expr: increase(quarterdeck_integrity_differences_total[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: Replicas of {{ $labels.cluster }} had different states at one entry of the log.
+          summary: Control-plane replicas of {{ $labels.cluster }} had different states at one entry of the log.
           action: The odd one has stopped. Replace it (qd member remove, add), and keep its data directory for a report.
       - alert: QuarterdeckDiskRefuses
         expr: quarterdeck_disk_failed == 1
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: The replica at {{ $labels.instance }} is closed because its disk refuses writes.
+          summary: The control-plane replica at {{ $labels.instance }} is closed because its disk refuses writes.
           action: Its /readyz says why. Once the disk takes writes again it opens by itself.
       - alert: QuarterdeckStoreNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * etcd_server_quota_backend_bytes and etcd_server_quota_backend_bytes > 0
@@ -67,7 +67,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The store at {{ $labels.instance }} has more than 80 % of its quota. Once it is full, writes are refused.
-          action: Delete keys and compact, or start the replicas with a larger --quota-backend-bytes.
+          action: Delete keys and compact, or start the control-plane replicas with a larger --quota-backend-bytes.
       - alert: QuarterdeckClockOff
         expr: abs(quarterdeck_peer_clock_difference_seconds) > 2
         for: 1m
@@ -87,14 +87,14 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Replicas of {{ $labels.cluster }} refuse requests of the FlowSchema {{ $labels.flow_schema }}.
+          summary: Control-plane replicas of {{ $labels.cluster }} refuse requests of the FlowSchema {{ $labels.flow_schema }}.
           action: qd status names the caller. Stop that program, or give it a FlowSchema with more room.
       - alert: QuarterdeckInboxDrops
         expr: rate(quarterdeck_raft_inbox_dropped_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The replica at {{ $labels.instance }} cannot keep up with what its peers send.
+          summary: The control-plane replica at {{ $labels.instance }} cannot keep up with what its peers send.
           action: Look at its processor and its disk.
 
   - name: quarterdeck-backups
@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Nothing is archived while the replica at {{ $labels.instance }} leads.
+          summary: Nothing is archived while the control-plane replica at {{ $labels.instance }} leads.
           action: It was started without --archive, which others have. Start it with the same, or qd leader move.
       - alert: QuarterdeckArchiveGap
         expr: increase(quarterdeck_archive_gaps_total[1h]) > 0
@@ -126,14 +126,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest snapshot of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old.
-          action: The replicas' logs say why none was saved (event=backup-failed).
+          action: The control-plane replicas' logs say why none was saved (event=backup-failed).
       - alert: QuarterdeckNoSnapshot
         expr: max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds) == 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: No snapshot of {{ $labels.cluster }} was ever saved.
-          action: The replicas' logs say why (event=backup-failed).
+          action: The control-plane replicas' logs say why (event=backup-failed).
 
   - name: quarterdeck-nodes-and-certificates
     rules:
@@ -158,7 +158,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: So many nodes of {{ $labels.cluster }} are silent at once that no pod is evicted.
-          action: Look at the network between nodes and replicas.
+          action: Look at the network between nodes and control-plane replicas.
       - alert: QuarterdeckServiceRefuses
         expr: sum by (instance) (rate(quarterdeck_proxy_connections_failed_total[5m])) > 0.1
         for: 5m

@@ -56,7 +56,7 @@ async def _serve(config: AgentConfig) -> None:
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--name", required=True, help="The node's name.")
-@click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
+@click.option("--endpoints", required=True, help="HOST:PORT of every control-plane replica, separated by commas.")
 @click.option(
     "--state-dir",
     required=True,
@@ -167,7 +167,7 @@ async def _serve(config: AgentConfig) -> None:
     "--start-alone/--no-start-alone",
     default=True,
     show_default=True,
-    help="After a reboot, start the stateless pods even if no majority of the replicas answers.",
+    help="After a reboot, start the stateless pods even if no majority of the control-plane replicas answers.",
 )
 @click.option(
     "--shutdown-grace",
@@ -189,7 +189,7 @@ async def _serve(config: AgentConfig) -> None:
     default=",".join(RESERVED),
     show_default=True,
     metavar="RESOURCE,...",
-    help="Resources that pods cannot take from the replica and the agent, or none.",
+    help="Resources that pods cannot take from the control-plane replica and the agent, or none.",
 )
 @click.option(
     "--eviction-hard",
@@ -239,7 +239,7 @@ async def _serve(config: AgentConfig) -> None:
     show_default=True,
     help="Number of log files for each run of a container.",
 )
-@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="This node's certificate.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))

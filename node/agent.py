@@ -553,7 +553,7 @@ class Agent:
     def _session_check(self) -> str | None:
         if self.session.connected:
             return None
-        return f"no session with any replica for {self.session.silent_s:.0f} s; the pods keep running"
+        return f"no session with any control-plane replica for {self.session.silent_s:.0f} s; the pods keep running"
 
     async def _traffic_check(self, _request: web.Request) -> web.Response:
         """Answer the health check of a load balancer. Unlike ``/readyz``, it does not depend on the control plane."""

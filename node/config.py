@@ -189,7 +189,7 @@ class AgentConfig:
         if self.provider_id and (why := check_provider_id(self.provider_id)):
             raise ConfigError(f"--provider-id {self.provider_id[:80]!r}: {why}")
         if not self.endpoints:
-            raise ConfigError("--endpoints: want at least one HOST:PORT of a replica")
+            raise ConfigError("--endpoints: want at least one HOST:PORT of a control-plane replica")
         for address in (*self.endpoints, self.listen, self.metrics_listen, *filter(None, [self.api_listen])):
             split_address(address)
         if self.listen == self.metrics_listen and not self.listen.endswith(":0"):

@@ -75,8 +75,8 @@ def _report(service: Service, reason: str, message: str) -> None:
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
-@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--endpoints", required=True, help="HOST:PORT of every control-plane replica, separated by commas.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of a node.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
 @click.option(

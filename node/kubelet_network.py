@@ -134,7 +134,7 @@ class KubeletNetwork:
 
     def why_not_ready(self) -> str | None:
         """Return why the process does not serve, or None. It is ready before the kubelet has joined."""
-        return None if self._proxy.is_known else "no replica has sent the Services yet"
+        return None if self._proxy.is_known else "no control-plane replica has sent the Services yet"
 
     async def run(self) -> None:
         """Serve until cancelled. Call :meth:`stop` afterwards."""
@@ -227,7 +227,7 @@ _PATH: Final = click.Path(path_type=Path)
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.option("--name", required=True, help="The name of the kubelet's Node.")
 @click.option("--address", required=True, metavar="HOST", help="The address of that Node.")
-@click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
+@click.option("--endpoints", required=True, help="HOST:PORT of every control-plane replica, separated by commas.")
 @click.option("--state-dir", required=True, type=_PATH, help="Directory for the addresses of containers.")
 @click.option("--cluster-cidr", "cluster", required=True, callback=_range, help="Same as the replicas' option.")
 @click.option("--service-cidr", "services", required=True, callback=_range, help="Same as the replicas' option.")
@@ -236,7 +236,7 @@ _PATH: Final = click.Path(path_type=Path)
     "--cni-conf-dir", default=str(CNI_FOLDER), show_default=True, type=_PATH, help="Directory for the CNI network."
 )
 @click.option("--metrics-listen", default="127.0.0.1:0", show_default=True, help="Address of /metrics and /readyz.")
-@click.option("--tls-ca", type=_PATH, help="Certificate authority (PEM); turns TLS on.")
+@click.option("--tls-ca", type=_PATH, help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=_PATH, help="Certificate of a node with that name, from `qd certs issue node`.")
 @click.option("--tls-key", type=_PATH, help="Key of that certificate.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))

@@ -26,7 +26,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 @click.command()
 @click.option("--config", required=True, type=_FILE, help="YAML file with the processes that the agent may break.")
 @click.option("--listen", required=True, metavar="HOST:PORT", help="Address on which the agent accepts orders.")
-@click.option("--tls-ca", required=True, type=_FILE, help="The cluster's certificate authority.")
+@click.option("--tls-ca", required=True, type=_FILE, help="The cluster's CA certificate.")
 @click.option("--tls-cert", required=True, type=_FILE, help="A certificate that is valid for this host.")
 @click.option("--tls-key", required=True, type=_FILE, help="The key of the certificate.")
 @coroutine

@@ -1,7 +1,7 @@
 title: two controllers undo each other's writes
 description: >-
   As in kubernetes#24433, two controllers with 20 workers each want different contents in the same objects, and never
-  pause. Informers receive every change. The replicas' memory stays bounded.
+  pause. Informers receive every change. The control-plane replicas' memory stays bounded.
 tags: [overload]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

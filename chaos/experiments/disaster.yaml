@@ -1,4 +1,4 @@
-title: every replica loses its disk, and a snapshot is restored
+title: every control-plane replica loses its disk, and a snapshot is restored
 description: >-
   After a snapshot, every replica is killed with kill -9 and all data is destroyed. A new control plane starts from
   the snapshot. Agents and pods continue to run. Writes after the snapshot are lost, and are counted.

@@ -1,9 +1,9 @@
 title: random faults of every kind, under load
 description: >-
-  A seed chooses the faults, two at a time: killed and paused replicas, managers and agents, failed machines, drained
-  nodes, compactions, full, failing and corrupted disks, wrong clocks, lack of processor time and memory, and cut or
-  slow links where possible. They never cost the majority. No acknowledged write may be lost, and the cluster must be
-  healthy at the end.
+  A seed chooses the faults, two at a time: killed and paused control-plane replicas, managers and agents, failed
+  machines, drained nodes, compactions, full, failing and corrupted disks, wrong clocks, lack of processor time and
+  memory, and cut or slow links where possible. They never cost the majority. No acknowledged write may be lost, and the
+  cluster must be healthy at the end.
 tags: [set, random]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

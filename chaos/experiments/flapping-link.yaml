@@ -1,4 +1,4 @@
-title: the links of a replica fail repeatedly
+title: the links of a control-plane replica fail repeatedly
 description: >-
   The links between one replica and the others fail and recover about once a second, for eight seconds. There must be
   no repeated elections and no failed write.

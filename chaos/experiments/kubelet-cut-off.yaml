@@ -1,4 +1,4 @@
-title: a kubelet is cut off from the replicas
+title: a kubelet is cut off from the control plane
 description: >-
   Two machines join with kubeadm. The first kubelet loses its connections, so its Lease expires and its pod is
   replaced on the second machine. The kubelet then returns and stops the old pod. The agents' pods are not affected.

@@ -1,4 +1,4 @@
-title: a majority of the replicas is killed
+title: a majority of the control-plane replicas is killed
 description: >-
   kill -9 of a majority. No write may be acknowledged until the majority is back. Pods continue to run, and the
   Service answers. Afterwards, every acknowledged write is still there.

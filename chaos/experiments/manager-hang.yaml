@@ -1,7 +1,7 @@
 title: the manager process hangs and continues later
 description: >-
-  SIGSTOP of the process that runs the controllers and the scheduler, while the Deployment grows. Within 5 s, the
-  leader appoints the manager of another replica. When the first manager continues, fewer pods are wanted than it
+  SIGSTOP of the process that runs the controllers and the scheduler, while the Deployment grows. Within 5 s, the leader
+  appoints the manager of another control-plane replica. When the first manager continues, fewer pods are wanted than it
   expects. None of its writes may take effect, and it must stop its work or be ended by its replica.
 tags: [set, workload, manager]
 steady-state-hypothesis:

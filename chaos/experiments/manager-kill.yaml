@@ -1,8 +1,8 @@
 title: the manager process is killed
 description: >-
   kill -9 of the process that runs the controllers and the scheduler, while the Deployment grows. The leader appoints
-  the manager of another replica, which creates and binds the pods within a second. Clients notice nothing, and there
-  is no election.
+  the manager of another control-plane replica, which creates and binds the pods within a second. Clients notice
+  nothing, and there is no election.
 tags: [set, workload, manager]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

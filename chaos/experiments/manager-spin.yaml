@@ -1,7 +1,7 @@
 title: the manager process runs in an endless loop
 description: >-
   The process that runs the controllers and the scheduler enters an endless loop just before it binds new pods to
-  nodes. Its replica ends the process, and the leader appoints the manager of another replica within 5 s.
+  nodes. Its control-plane replica ends the process, and the leader appoints the manager of another replica within 5 s.
 tags: [set, workload, manager]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -1,4 +1,4 @@
-title: a replica loses its disk and is replaced
+title: a control-plane replica loses its disk and is replaced
 description: >-
   kill -9 of a follower, whose disk is then destroyed. It is removed, added again as a learner, catches up and is
   promoted. Writes continue.

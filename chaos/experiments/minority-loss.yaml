@@ -1,4 +1,4 @@
-title: a minority of the replicas is killed
+title: a minority of the control-plane replicas is killed
 description: >-
   kill -9 of as many replicas as may fail at once. The others continue without a failed write, and the killed ones
   catch up afterwards.

@@ -1,7 +1,7 @@
 title: pods fill the disks of all machines
 description: >-
-  A pod on each machine writes 50 MB a second to an emptyDir, on the disk of 1 GiB that the replica uses too. No write
-  fails, no election happens, and the pods can be deleted.
+  A pod on each machine writes 50 MB a second to an emptyDir, on the disk of 1 GiB that the control-plane replica uses
+  too. No write fails, no election happens, and the pods can be deleted.
 tags: [machines]
 steady-state-hypothesis:
   title: the control plane serves and the application answers

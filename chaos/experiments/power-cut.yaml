@@ -1,4 +1,4 @@
-title: every replica loses power at once
+title: every control-plane replica loses power at once
 description: >-
   kill -9 of every replica at the same moment, followed by a restart. Every acknowledged write is on disk. Agents and
   pods continue to run.

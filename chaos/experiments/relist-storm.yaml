@@ -1,4 +1,4 @@
-title: a replica dies under 5,000 watches
+title: a control-plane replica dies under 5,000 watches
 description: >-
   As at Palark in 2023, the clients of a dead API server list again at the other servers, which must survive that.
   Only the agents of the dead replica lose their sessions.

@@ -1,8 +1,8 @@
 title: a practice run of a restore
 description: >-
-  The same as `disaster`, with the same load, but not part of `make chaos`. After a snapshot, every replica and its
-  disk are lost, and the snapshot is restored in one step. Every object is compared with the snapshot, and no pod
-  restarts. `make dr-drill` practises the restore into a running cluster.
+  The same as `disaster`, with the same load, but not part of `make chaos`. After a snapshot, every control-plane
+  replica and its disk are lost, and the snapshot is restored in one step. Every object is compared with the snapshot,
+  and no pod restarts. `make dr-drill` practises the restore into a running cluster.
 tags: [recovery]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

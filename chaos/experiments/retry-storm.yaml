@@ -1,4 +1,4 @@
-title: a replica dies under 5,000 watches whose clients never back off
+title: a control-plane replica dies under 5,000 watches whose clients never back off
 description: >-
   As in kubernetes#87794, the clients of a dead API server come back together every second, and ignore Retry-After.
   The other replicas stay below a memory limit, at which a machine would kill them.

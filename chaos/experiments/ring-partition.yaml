@@ -1,4 +1,4 @@
-title: each replica reaches only its neighbours
+title: each control-plane replica reaches only its neighbours
 description: >-
   Of three replicas, two cannot reach each other, but both reach the third. Pre-vote and leader stickiness keep one
   leader, and writes continue.

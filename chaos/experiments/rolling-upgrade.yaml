@@ -1,9 +1,9 @@
 title: a cluster is upgraded from the newest release to this version
 description: >-
-  First, agents and replicas are restarted one by one as the newest release. Then a rolling update replaces every pod
-  of the Deployment, and the cluster is upgraded: every replica, then every agent, is shut down and started as this
-  version, while pods continue to run. No request and no write may fail. The release's code comes from this project's
-  git history.
+  First, agents and control-plane replicas are restarted one by one as the newest release. Then a rolling update
+  replaces every pod of the Deployment, and the cluster is upgraded: every replica, then every agent, is shut down and
+  started as this version, while pods continue to run. No request and no write may fail. The release's code comes from
+  this project's git history.
 tags: [set, upgrade]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

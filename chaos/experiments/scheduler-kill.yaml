@@ -1,9 +1,9 @@
 title: the scheduler is killed while it binds pods
 description: >-
   The Deployment grows to four times its pods. The manager process, which runs the scheduler and the controllers, is
-  killed just before the scheduler binds pods to nodes. Its replica continues to run. The next manager finishes the
-  work: no pod is bound twice, and none is missing. As proof, some pods had no node when the next manager was
-  appointed.
+  killed just before the scheduler binds pods to nodes. Its control-plane replica continues to run. The next manager
+  finishes the work: no pod is bound twice, and none is missing. As proof, some pods had no node when the next manager
+  was appointed.
 tags: [set, workload, manager]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

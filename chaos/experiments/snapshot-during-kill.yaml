@@ -1,4 +1,4 @@
-title: replicas are killed while they write and receive a snapshot
+title: control-plane replicas are killed while they write and receive a snapshot
 description: >-
   Every replica writes a snapshot and deletes its log. The leader is killed while it writes the next snapshot, and
   must start again with the incomplete file. Then a follower is stopped while the others delete their log, so it must

@@ -1,8 +1,8 @@
 title: a machine with a pod of a StatefulSet is cut off from the control plane
 description: >-
-  The agent of a node and its pods run, but reach no replica. The node is considered dead, and its other pods are
-  replaced on other nodes. There are never two pods with the same ordinal of a StatefulSet: its pod is replaced only
-  after the node is back and has stopped the old one, and not at all if the node returns within five minutes.
+  The agent of a node and its pods run, but reach no control-plane replica. The node is considered dead, and its other
+  pods are replaced on other nodes. There are never two pods with the same ordinal of a StatefulSet: its pod is replaced
+  only after the node is back and has stopped the old one, and not at all if the node returns within five minutes.
 tags: [network, node, set]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

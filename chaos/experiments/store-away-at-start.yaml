@@ -1,4 +1,4 @@
-title: replicas start while the external etcd is down
+title: control-plane replicas start while the external etcd is down
 description: >-
   All members of etcd are killed, and all replicas restart. They wait until etcd is back, and no pod restarts.
 tags: [etcd]

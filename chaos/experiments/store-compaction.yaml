@@ -1,4 +1,4 @@
-title: the external etcd compacts history that a replica has not read
+title: the external etcd compacts history that a control-plane replica has not read
 description: >-
   A replica is frozen while its watch breaks and etcd compacts. It loads its copy again, and no client reads old data.
 tags: [etcd]

@@ -1,6 +1,7 @@
 title: the external etcd is full
 description: >-
-  etcd refuses writes and leases, and a replica restarts meanwhile. Reads continue, and so do writes after the alarm.
+  etcd refuses writes and leases, and a control-plane replica restarts meanwhile. Reads continue, and so do writes after
+  the alarm.
 tags: [etcd]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

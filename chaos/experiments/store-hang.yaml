@@ -1,7 +1,7 @@
 title: the external etcd hangs
 description: >-
-  The members of etcd freeze one after the other, and keep their connections open. The replicas continue when etcd
-  does.
+  The members of etcd freeze one after the other, and keep their connections open. The control-plane replicas continue
+  when etcd does.
 tags: [etcd]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -1,7 +1,7 @@
 title: the external etcd loses its majority
 description: >-
-  Two of three members of etcd are killed. The replicas wait, pods keep serving, and writes continue when etcd
-  returns.
+  Two of three members of etcd are killed. The control-plane replicas wait, pods keep serving, and writes continue when
+  etcd returns.
 tags: [etcd]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -1,4 +1,4 @@
-title: all replicas are replaced with throttled ones
+title: all control-plane replicas are replaced with throttled ones
 description: >-
   As at Render on 2022-12-08, the control plane moves to machines with too few resources, one replica after the other,
   and then meets a burst of lists. It recovers while it is still throttled, and pods, DNS and the Service are not

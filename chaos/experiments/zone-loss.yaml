@@ -1,7 +1,7 @@
 title: a whole zone fails at once
 description: >-
-  A replica, the agents of its zone and all their pods are killed at the same moment, like a rack without power.
-  Writes continue, the pods are replaced in other zones, and the zone comes back.
+  A control-plane replica, the agents of its zone and all their pods are killed at the same moment, like a rack without
+  power. Writes continue, the pods are replaced in other zones, and the zone comes back.
 tags: [set, node, replica]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers

@@ -69,7 +69,7 @@ class DiskFault(Fault):
         for name in targets:
             if name not in cluster.seen.replicas:
                 raise ConfigError(
-                    f"{self.name}: {name} is not a replica; there are: {', '.join(cluster.seen.replicas)}"
+                    f"{self.name}: {name} is not a control-plane replica; there are: {', '.join(cluster.seen.replicas)}"
                 )
         return Injection(
             self.name, tuple(targets), {**args, "down": list(targets)}, tuple(Undo(self.name, step) for step in undo),
@@ -95,7 +95,7 @@ class DiskFull(DiskFault):
     """A replica's disk has no space left."""
 
     name = "disk-full"
-    doc = "fill a replica's disk, until healed: a small file system as root, otherwise a failpoint"
+    doc = "fill a control-plane replica's disk, until healed: a small file system as root, otherwise a failpoint"
     params: Mapping[str, str] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
@@ -141,7 +141,7 @@ class DiskError(DiskFault):
     """Writes or syncs of a replica's log return an error."""
 
     name = "disk-error"
-    doc = "make writes or fsyncs of a replica's log fail (a failpoint), until healed"
+    doc = "make writes or fsyncs of a control-plane replica's log fail (a failpoint), until healed"
     params: Mapping[str, str] = {
         "errno": "EIO (the default), EROFS or ENOSPC", "at": "sync (the default) or write",
     }  # fmt: skip
@@ -164,7 +164,7 @@ class DiskDelay(DiskFault):
     """Every sync of a replica's log is slow. The replica stays in service."""
 
     name = "disk-delay"
-    doc = "delay every fsync of a replica's log (a failpoint), until healed"
+    doc = "delay every fsync of a control-plane replica's log (a failpoint), until healed"
     params: Mapping[str, str] = {"ms": "delay in milliseconds, 500 by default"}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:

@@ -67,7 +67,7 @@ class StoreMemberReplace(_OnEtcd):
     """Invariant: the member's data is deleted only after a majority of the others has removed the member."""
 
     name = "store-member-replace"
-    doc = "a member of etcd dies; healing removes it, and adds an empty one in its place"
+    doc = "a member of etcd dies; healing removes it, and adds an empty one"
     target = "etcd-1"
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:

@@ -124,7 +124,7 @@ class KubeletFailure(KubeletFault):
 FAULTS: Final[tuple[Fault, ...]] = (
     KubeletAdd(),
     KubeletFailure("kubelet-kill", "killed", kubelet_machine.KILL, kubelet_machine.RESTART),
-    KubeletFailure("kubelet-cut-off", "cut off from the replicas", kubelet_machine.CUT_OFF, kubelet_machine.RECONNECT),
+    KubeletFailure("kubelet-cut-off", "cut off from the API", kubelet_machine.CUT_OFF, kubelet_machine.RECONNECT),
 )
 
 

@@ -130,7 +130,7 @@ class FillDisk(_PodsOnMachines):
     """A pod on each machine writes without end."""
 
     name = "pods-fill-disk"
-    doc = "a Deployment on each machine writes to an emptyDir without end, on the disk of the replica"
+    doc = "a Deployment on each machine writes to an emptyDir without end, on the disk of the control-plane replica"
     says = "pods fill the disk"
 
     def _objects(self, node: str, params: Mapping[str, JSON]) -> list[tuple[str, str, dict[str, Any]]]:

@@ -50,7 +50,7 @@ class ManagerFault(Fault):
         for name in targets:
             if name not in cluster.seen.replicas:
                 raise ConfigError(
-                    f"{self.name}: {name} is not a replica; there are: {', '.join(cluster.seen.replicas)}"
+                    f"{self.name}: {name} is not a control-plane replica; there are: {', '.join(cluster.seen.replicas)}"
                 )
             if (found := manager_process(cluster.local, name)) is None:
                 raise TargetError(f"{self.name}: {name} has no manager process on this machine now")

@@ -92,7 +92,7 @@ class MemberAdd(Fault):
     """An additional member joins for a while."""
 
     name = "member-add"
-    doc = "add a replica as a learner and promote it; healing removes it"
+    doc = "add a control-plane replica as a learner and promote it; healing removes it"
     target = ""
     params: Mapping[str, str] = {}
 
@@ -134,7 +134,7 @@ class RollingRestart(Fault):
     """All targets restart one after the other, as in an upgrade."""
 
     name = "rolling-restart"
-    doc = "restart replicas (SIGTERM, the leader last) or agents (kill -9, pods continue to run) one by one"
+    doc = "restart control-plane replicas (SIGTERM, the leader last) or agents (kill -9, pods keep running) one by one"
     target = "all-replicas"
     params: Mapping[str, str] = {
         "release": "release to run from then on, or `newest`; healing upgrades to this version. Needs this "

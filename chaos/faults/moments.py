@@ -31,7 +31,7 @@ class SnapshotWrite(Fault):
     """Replicas write a snapshot now, as with `qd snapshot cut`."""
 
     name = "snapshot-cut"
-    doc = "make replicas write a snapshot and delete the log that it contains; there is nothing to heal"
+    doc = "make control-plane replicas write a snapshot and delete the log that it contains; there is nothing to heal"
     target = "all-replicas"
     params: Mapping[str, str] = {}
 
@@ -43,7 +43,7 @@ class SnapshotWrite(Fault):
         for name in targets:
             if name not in cluster.seen.replicas:
                 raise ConfigError(
-                    f"{self.name}: {name} is not a replica; there are: {', '.join(cluster.seen.replicas)}"
+                    f"{self.name}: {name} is not a control-plane replica; there are: {', '.join(cluster.seen.replicas)}"
                 )
         says = f"{', '.join(targets)} write a snapshot and delete their log"
         return Injection(self.name, tuple(targets), {}, (), quorum_lost=False, says=says)
@@ -59,7 +59,7 @@ class KillCutting(DiskFault):
     """A replica is killed while it writes a snapshot."""
 
     name = "kill-cutting"
-    doc = "kill -9 of a replica while it writes a snapshot; stays down until healed"
+    doc = "kill -9 of a control-plane replica while it writes a snapshot; stays down until healed"
     params: Mapping[str, str] = {}
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:

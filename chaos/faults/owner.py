@@ -32,7 +32,7 @@ class MachineJoin(OnFleet):
     """
 
     name = "machine-join"
-    doc = "a machine without a replica joins; healing deletes its node and its disk, with any volumes"
+    doc = "a machine without a control-plane replica joins; healing deletes its node and its disk, with any volumes"
     target = ""
 
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:

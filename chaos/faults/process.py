@@ -37,8 +37,8 @@ class Kill(Fault):
     name = "kill"
     kills_containers = True
     doc = (
-        "kill -9 of a replica or an agent (its pods continue to run), both down until healed; or of a pod or one "
-        "container"
+        "kill -9 of a control-plane replica or an agent (its pods continue to run), both down until healed; or of a "
+        "pod or one container"
     )
     target = "leader"
     params: Mapping[str, str] = {}
@@ -71,7 +71,7 @@ class Terminate(Fault):
     """Stop the targets with SIGTERM."""
 
     name = "stop"
-    doc = "SIGTERM of a replica, which hands over leadership, or of an agent, which stops its pods; down until healed"
+    doc = "SIGTERM of a control-plane replica (hands over leadership) or an agent (stops its pods); down until healed"
     target = "leader"
     params: Mapping[str, str] = {}
 
@@ -95,7 +95,7 @@ class Pause(Fault):
     """Pause the targets with SIGSTOP, and continue them with SIGCONT when the fault is undone."""
 
     name = "pause"
-    doc = "SIGSTOP of a replica, an agent, a pod or one container, until healed (SIGCONT)"
+    doc = "SIGSTOP of a control-plane replica, an agent, a pod or one container, until healed (SIGCONT)"
     target = "leader"
     params: Mapping[str, str] = {}
 
@@ -157,7 +157,7 @@ class ZoneLoss(Fault):
     """A zone loses power: its replica, agents and pods are killed at once."""
 
     name = "zone-loss"
-    doc = "kill -9 of everything in a zone (a replica, agents, their pods) at once; down until healed"
+    doc = "kill -9 of everything in a zone (a control-plane replica, agents, their pods) at once; down until healed"
     target = "zone"
     params: Mapping[str, str] = {}
 

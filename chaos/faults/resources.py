@@ -40,7 +40,7 @@ class CpuThrottle(Fault):
     """A process gets little processor time, as on a busy machine."""
 
     name = "cpu-throttle"
-    doc = "limit a replica or an agent to a percentage of one processor, until healed"
+    doc = "limit a control-plane replica or an agent to a percentage of one processor, until healed"
     target = "leader"
     params: Mapping[str, str] = {"percent": "percentage of one processor, 1 to 90; 10 by default"}
 

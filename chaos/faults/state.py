@@ -59,7 +59,7 @@ class LoseControlPlane(Fault):
     def plan(self, cluster: TestCluster, targets: Sequence[str], params: Mapping[str, JSON], rand: Rand) -> Injection:
         known(self.name, params, self.params)
         if set(targets) != set(cluster.seen.replicas):
-            raise ConfigError(f"{self.name}: the target must be all replicas")
+            raise ConfigError(f"{self.name}: the target must be all control-plane replicas")
         if cluster.snapshot is None:
             raise ConfigError(
                 f"{self.name}: take a snapshot first (the action snapshot_save), because healing needs it"

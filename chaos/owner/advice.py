@@ -25,7 +25,7 @@ _PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN)[A-Z][A-Z-]+\b| --help")
 _NOT_THE_CASE: Final = re.compile(r"\b(if [^,:]*\b(gone|lost|never|stolen)|to (go back|undo))\b.*", re.IGNORECASE)
 #: A join server logs the advice that it has given to another machine.
 _FOR_ANOTHER: Final = re.compile(r"event=newcomer_refused .*")
-_MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother)? machine)\b")
+_MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother| control-plane)? machine)\b")
 
 
 @dataclass(frozen=True, slots=True)

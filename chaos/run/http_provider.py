@@ -134,7 +134,7 @@ def _reason(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return "no answer within the timeout"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return "the certificate is not trusted; set verify_tls to false, or to the file of its authority"
+        return "the certificate is not trusted; set verify_tls to false, or to the file of its CA"
     if isinstance(error, aiohttp.ClientConnectorError):
         return failure_reason(error.os_error)
     if isinstance(error, aiohttp.TooManyRedirects):

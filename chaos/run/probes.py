@@ -373,7 +373,7 @@ async def _replicas_whole(trial: Trial, within_s: float = 30.0) -> bool:
     active = {victim for each in trial.active for victim in each.entry.injection.victims}
     alive = [name for name in local.names if name not in active]
     if not await trial.cluster.replicas.until_caught_up(within_s, lambda: local.check_alive(alive)):
-        raise DeviationError(f"not all replicas serve and have caught up within {within_s:g} s")
+        raise DeviationError(f"not all control-plane replicas serve and have caught up within {within_s:g} s")
     return True
 
 
@@ -400,8 +400,8 @@ async def _no_write_acknowledged(trial: Trial) -> bool:
 
 PROBES: Final[Mapping[str, Probe]] = {
     "leader_known": Probe("whether a majority has a leader", _leader_known, {}),
-    "replicas_serving": Probe("number of replicas that serve", _replicas_serving, {}),
-    "all_replicas_serve": Probe("whether every replica serves", _all_replicas_serve, {}),
+    "replicas_serving": Probe("number of control-plane replicas that serve", _replicas_serving, {}),
+    "all_replicas_serve": Probe("whether every control-plane replica serves", _all_replicas_serve, {}),
     "nodes_ready": Probe("whether every node is Ready", _nodes_ready, {}),
     "pods_ready_now": Probe("number of Ready pods of the workload", _pods_ready_now, {}),
     "all_pods_ready": Probe("whether as many pods are Ready as at the beginning", _all_pods_ready, {}),
@@ -443,7 +443,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     "containers_started_again": Probe(
         "wait until killed containers are running again, by their restart counts", _containers_started_again, _WITHIN
     ),
-    "replicas_whole": Probe("wait until every replica serves and has caught up", _replicas_whole, _WITHIN),
+    "replicas_whole": Probe("wait until all control-plane replicas serve and have caught up", _replicas_whole, _WITHIN),
     "load_recovers": Probe(
         "wait until crowds are connected and bystanders are served quickly; measures load_recovered_s", load_recovers,
         _WITHIN,

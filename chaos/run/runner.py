@@ -114,7 +114,7 @@ def check_runnable(local: LocalCluster, experiments: Sequence[Experiment]) -> No
         if len(spec.replicas) < wants.replicas_min or len(spec.nodes) < wants.nodes_min:
             replicas, nodes = max(wants.replicas_min, len(spec.replicas)), max(wants.nodes_min, len(spec.nodes))
             raise ConfigError(
-                f"{experiment.name} needs {wants.replicas_min} replicas and {wants.nodes_min} nodes; there are "
+                f"{experiment.name} needs {wants.replicas_min} control-plane replicas and {wants.nodes_min} nodes, not "
                 f"{len(spec.replicas)} and {len(spec.nodes)}. {_second_cluster(local, replicas=replicas, nodes=nodes)}"
             )
 

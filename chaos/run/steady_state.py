@@ -72,7 +72,7 @@ class SteadyState:
             answers = await cluster.replicas.statuses()
             serving = ", ".join(name for name, answer in answers.items() if answer.ready) or "none"
             raise ClusterNotSteadyError(
-                f"after {_REPLICAS_TIMEOUT_S:g} s, not every replica serves (serving: {serving}); see: qd status"
+                f"after {_REPLICAS_TIMEOUT_S:g} s, only these control-plane replicas serve: {serving}; see: qd status"
             )
         await asyncio.gather(*(self._until_node_ready(node.name) for node in local.spec.nodes))
         await self._until_pods_settled()

@@ -123,9 +123,7 @@ class Certificate:
     def identity(self) -> Identity:
         """The identity in the certificate's subject. Raises IdentityError if there is none."""
         if self.is_authority:
-            raise IdentityError(
-                f"{self.common_name} is the certificate of a certificate authority, which is not an identity"
-            )
+            raise IdentityError(f"{self.common_name} is the certificate of a CA, which is not an identity")
         return identity_of_subject(self.common_name, self.organizations)
 
 
@@ -186,11 +184,11 @@ class Authority:
             self._certificate = x509.load_pem_x509_certificate(pair.certificate)
             key = serialization.load_pem_private_key(pair.key, password=None)
         except (ValueError, TypeError) as error:
-            raise ConfigError(f"the certificate authority's certificate or key is damaged: {error}") from error
+            raise ConfigError(f"the CA's certificate or key is damaged: {error}") from error
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != self._certificate.public_key():
-            raise ConfigError("the certificate authority's key does not match its certificate")
+            raise ConfigError("the CA's key does not match its certificate")
         if not _is_authority(self._certificate):
-            raise ConfigError("the certificate does not belong to a certificate authority")
+            raise ConfigError("the certificate does not belong to a CA")
         self._key = key
 
     @classmethod
@@ -252,7 +250,7 @@ class Authority:
         if identity_of_subject(identity.common_name, identity.organizations) != identity:
             raise ConfigError(f"{identity}: a certificate with this subject would have another identity")
         if _utc(now_ms) >= self._certificate.not_valid_after_utc:
-            raise ConfigError("the certificate authority has expired; make a new one with: qd certs init --force")
+            raise ConfigError("the CA has expired; make a new one with: qd certs init --force")
         key = ec.generate_private_key(ec.SECP256R1())
         return _pair(self._sign(identity, key.public_key(), names, now_ms, days), key)
 
@@ -282,7 +280,7 @@ class Authority:
         self, identity: Identity, public: CertificatePublicKeyTypes, names: Sequence[str], now_ms: int, seconds: int
     ) -> bytes:
         if _utc(now_ms) >= self._certificate.not_valid_after_utc:
-            raise ValueError("the certificate authority has expired")
+            raise ValueError("the CA has expired")
         try:
             return self._sign(identity, public, names, now_ms, seconds / 86_400).public_bytes(
                 serialization.Encoding.PEM

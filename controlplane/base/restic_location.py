@@ -43,7 +43,7 @@ def repository_in(place: str, environment: Mapping[str, str]) -> tuple[str, dict
         return os.path.join(place, _FOLDER), {}
     url = urlsplit(place)
     if url.scheme != "s3" or not url.netloc:
-        raise ConfigError(f"{url.scheme}://…: the place must be a directory or s3://BUCKET/PREFIX")
+        raise ConfigError(f"{url.scheme}://…: the backup location must be a directory or s3://BUCKET/PREFIX")
     endpoint = endpoint_in(environment, place) or "s3.amazonaws.com"
     variables = {name: value for name, value in environment.items() if name.startswith(("AWS_", AUTHORITIES))}
     if region := region_in(environment, place):

@@ -34,9 +34,9 @@ async def api_address(
     """Show or set the address that `qd certs issue user --kubeconfig` gives to kubectl, and
     `qd token create --kubelet` to kubelets.
 
-    HOST is a free IPv4 address in the replicas' network, which moves to another machine when its own fails. It also
-    serves LoadBalancer Services and Ingresses; see `qd address`. Or HOST is a name that you point at all replicas, or
-    at a load balancer.
+    HOST is a free IPv4 address in the control-plane replicas' network, which moves to another machine when its own
+    fails. It also serves LoadBalancer Services and Ingresses; see `qd address`. Or HOST is a name that you point at all
+    replicas, or at a load balancer.
     """
     if host and remove:
         raise ConfigError("give either HOST or --remove")

@@ -93,7 +93,9 @@ async def bring_up(
         _add_relays(cluster)
         before += [RELAY] if before else []
     elif len(before) == len(cluster.names):
-        err.print(f"already running: {len(cluster.spec.replicas)} replicas, {len(cluster.spec.nodes)} nodes")
+        err.print(
+            f"already running: {len(cluster.spec.replicas)} control-plane replicas, {len(cluster.spec.nodes)} nodes"
+        )
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     if task is None:

@@ -1,4 +1,4 @@
-"""``qd certs`` manages a certificate authority for a cluster, and certificates for its members, nodes and users."""
+"""``qd certs`` manages a CA for a cluster, and certificates for its members, nodes and users."""
 
 from __future__ import annotations
 
@@ -85,17 +85,17 @@ def pki_of_command(context: click.Context) -> Pki:
 
 
 @certs.command()
-@click.option("--days", type=_DAYS, default=CA_DAYS, show_default=True, help="How long the authority is valid.")
-@click.option("--force", is_flag=True, help="Replace an existing authority. Both are trusted until `retire`.")
+@click.option("--days", type=_DAYS, default=CA_DAYS, show_default=True, help="How long the CA is valid.")
+@click.option("--force", is_flag=True, help="Replace an existing CA. Both are trusted until `retire`.")
 @destructive_options
 @click.pass_context
 @coroutine
 async def init(context: click.Context, days: int, force: bool, dry_run: bool, yes: bool) -> None:
-    """Make a certificate authority and the administrator's certificate."""
+    """Make a CA and the administrator's certificate."""
     replaces = pki_of_command(context).exists
     if dry_run and replaces and not force:
-        raise ConfigError(f"{pki_of_command(context).folder} has an authority; to replace it, add --force")
-    action = f"{'replace the' if replaces else 'make an'} authority in {pki_of_command(context).folder}"
+        raise ConfigError(f"{pki_of_command(context).folder} has a CA; to replace it, add --force")
+    action = f"{'replace the' if replaces else 'make a'} CA in {pki_of_command(context).folder}"
     if not may_proceed(action, dry_run=dry_run, yes=yes or not (replaces and force)):
         return
     made = Pki.create(pki_of_command(context).folder, days=days, force=force)
@@ -104,11 +104,11 @@ async def init(context: click.Context, days: int, force: bool, dry_run: bool, ye
     if replaces:
         trusted = _trusted(made)
         err.print(
-            "The old and the new authority are both trusted now. Next (on machines, prefer `qd certs rotate`):\n"
+            "The old and the new CA are both trusted now. Next (on machines, prefer `qd certs rotate`):\n"
             f"  1. copy {trusted} to all machines that have a copy, and ca.key to those that have the old one\n"
-            "  2. issue a new kubeconfig to each user, and wait two minutes, until pods trust the new authority\n"
+            "  2. issue a new kubeconfig to each user, and wait two minutes, until pods trust the new CA\n"
             "  3. qd certs renew admin NAME on each machine with ca.key; issue new certificates for the others\n"
-            f"  4. qd certs retire, and copy {trusted} again: from then on, certificates of the old authority are "
+            f"  4. qd certs retire, and copy {trusted} again: from then on, certificates of the old CA are "
             "refused"
         )
 
@@ -126,7 +126,7 @@ def issue() -> None:
 
 def _authority(context: click.Context) -> Pki:
     if not (pki := pki_of_command(context)).exists:
-        raise ConfigError(f"no certificate authority in {pki.folder}. {_WHERE}")
+        raise ConfigError(f"no CA in {pki.folder}. {_WHERE}")
     return pki
 
 
@@ -137,8 +137,8 @@ def _authority(context: click.Context) -> Pki:
 @click.pass_context
 @coroutine
 async def member(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
-    """Make a replica's certificate. It is valid for NAME, localhost and each --address, and for connections to other
-    members."""
+    """Make a control-plane replica's certificate. It is valid for NAME, localhost and each --address, and for
+    connections to other members."""
     _print([_authority(context).issue(identity.member(name), _served(name, addresses), days=days)])
 
 
@@ -234,7 +234,7 @@ def _refuse_other_cluster(context: click.Context) -> None:
         raise ConfigError(f"cannot read {error.filename}: {error.strerror}") from error
     if set(ours).isdisjoint(theirs):
         raise ConfigError(
-            f"context {named.context} of KUBECONFIG does not use the authority in {pki.folder}: choose the cluster "
+            f"context {named.context} of KUBECONFIG does not use the CA in {pki.folder}: choose the cluster "
             "with --endpoints or --folder"
         )
 
@@ -282,7 +282,7 @@ async def _servers_of_machines(settings: CliSettings) -> dict[str, dict[str, str
 async def renew(context: click.Context, names: tuple[str, ...], days: int) -> None:
     """Renew the certificates of NAMES (r1, node-1, admin), or all of them, with new keys.
 
-    An authority that was made while the clock was ahead is made valid too.
+    A CA that was made while the clock was ahead is made valid too.
     """
     pki = pki_of_command(context)
     leaves = [issued for issued in pki.all() if not issued.certificate.is_authority]
@@ -293,7 +293,7 @@ async def renew(context: click.Context, names: tuple[str, ...], days: int) -> No
         )
     if leaves and pki.backdate():
         err.print(
-            f"the authority or its revocation list was not valid yet, and is now: copy {_trusted(pki)} to all machines "
+            f"the CA or its revocation list was not valid yet, and is now: copy {_trusted(pki)} to all machines "
             "and clients that have a copy, and make new join tokens"
         )
     _print([pki.renew(issued.path, days=days) for issued in leaves if not names or issued.path.stem in names])
@@ -315,14 +315,14 @@ async def revoke(context: click.Context, name: str, is_machine: bool | None, dry
         )
     found = [one for one in pki.all() if one.certificate.common_name in common_names(name, is_machine)]
     if any(one.certificate.is_authority for one in found):
-        raise click.UsageError(f"{name} is the authority: replace it with `qd certs rotate`")
+        raise click.UsageError(f"{name} is the CA: replace it with `qd certs rotate`")
     kinds = {one.certificate.common_name != name for one in found}
     if len(kinds) > 1:
         raise click.UsageError(f"{name} is a user and a machine: add --user or --machine")
     is_machine = next(iter(kinds), is_machine)
     machine = MachineSettings.load(pki.folder.parent)
     if machine is not None and not machine.replica:
-        raise ConfigError("this machine has no administrator's certificate: run this on a machine with a replica")
+        raise ConfigError("this machine has no administrator's certificate: run this on a control-plane machine")
     if machine is None and is_machine is None:
         raise click.UsageError(f"0 certificates of {name} in {pki.folder}; to revoke the name, add --user or --machine")
     if not may_proceed(f"revoke all certificates of {name} for good", dry_run=dry_run, yes=yes):
@@ -362,7 +362,7 @@ async def revoked(context: click.Context, output: str) -> None:
     type=Seconds(f"{LEAF_DAYS}d", "36500d", unit_s=86_400, is_whole=True),
     default=CA_DAYS,
     show_default=True,
-    help="How long the authority is valid.",
+    help="How long the CA is valid.",
 )
 @click.option(
     "--timeout",
@@ -390,7 +390,7 @@ async def revoked(context: click.Context, output: str) -> None:
 @click.pass_context
 @coroutine
 async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options: Any) -> None:
-    """Replace the authority on all machines while applications serve. All users need new kubeconfigs afterwards.
+    """Replace the CA on all machines while applications serve. All users need new kubeconfigs afterwards.
 
     If the command is interrupted or a machine is off, the cluster keeps working: run the command again. It remembers
     its options.
@@ -398,10 +398,10 @@ async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options:
     folder = _authority(context).folder.parent
     if (machine := MachineSettings.load(folder)) is None or not has_authority_key(folder):
         raise ConfigError(
-            "run this on a machine of `qd server` or `qd join` that has the authority's key. For other clusters, see "
+            "run this on a machine of `qd server` or `qd join` that has the CA's key. For other clusters, see "
             "`qd certs init --force`"
         )
-    if may_proceed("replace the authority, and invalidate the certificates of all users", dry_run=dry_run, yes=yes):
+    if may_proceed("replace the CA, and invalidate the certificates of all users", dry_run=dry_run, yes=yes):
         given = [name for name in options if context.get_parameter_source(name) is ParameterSource.COMMANDLINE]
         qd, chosen = settings_of(context).command_line(), RotationOptions(**options)
         await AuthorityRotation(folder, machine, chosen, SystemClock(), given=given, qd=qd, say=err.print).run()
@@ -412,18 +412,16 @@ async def rotate(context: click.Context, /, yes: bool, dry_run: bool, **options:
 @click.pass_context
 @coroutine
 async def retire(context: click.Context, dry_run: bool, yes: bool) -> None:
-    """Trust only the newest authority. This is the last step of its replacement (`init --force`). Refused while
-    certificates of an older authority are in use here."""
+    """Trust only the newest CA. This is the last step of its replacement (`init --force`). Refused while
+    certificates of an older CA are in use here."""
     pki = pki_of_command(context)
-    action = f"refuse the certificates of all authorities in {pki.ca} but the newest"
+    action = f"refuse the certificates of all CAs in {pki.ca} but the newest"
     if pki.retire(dry_run=True) and not may_proceed(action, dry_run=dry_run, yes=yes):
         return
     if pki.retire():
-        err.print(
-            f"{pki.ca} now contains only the newest authority; copy it to the machines and clients that have a copy"
-        )
+        err.print(f"{pki.ca} now contains only the newest CA; copy it to the machines and clients that have a copy")
     else:
-        err.print(f"nothing to do: {pki.ca} contains only one authority")
+        err.print(f"nothing to do: {pki.ca} contains only one CA")
 
 
 @certs.command()
@@ -475,5 +473,6 @@ def _print(found: list[IssuedCertificate]) -> None:
         left = "EXPIRED" if left_s <= 0 else f"{left_s / 86_400:.0f}d"
         left = "NOT VALID YET" if now_s < certificate.not_before_s else left
         names = ",".join(certificate.names) or ",".join(certificate.organizations) or "-"
-        rows.append([_who(certificate), ends, left, f"{certificate.serial:x}"[:16], names, str(issued.path)])
+        who = "CA" if certificate.is_authority else _who(certificate)
+        rows.append([who, ends, left, f"{certificate.serial:x}"[:16], names, str(issued.path)])
     click.echo(table(["WHO", "ENDS (UTC)", "LEFT", "SERIAL", "NAMES OR GROUPS", "FILE"], rows))

@@ -75,7 +75,7 @@ async def revoke_in_cluster(pki: Pki, endpoints: Sequence[str], name: str, is_ma
     if is_machine:
         err.print("it could join again if it has a valid token: see `qd token list`")
     if has_replica:
-        err.print(f"a replica has the authority's key, so also run: qd member remove {name}; qd certs rotate")
+        err.print(f"a control-plane replica has the CA's key, so also run: qd member remove {name}; qd certs rotate")
     versions = nodes | {one.name: status.version for one, status in statuses.items() if status is not None}
     if old := sorted(one for one, version in versions.items() if is_before_0_7(version) and one != name):
         err.print(f"warning: these machines accept the certificates until you upgrade them: {', '.join(old)}")

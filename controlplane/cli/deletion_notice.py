@@ -65,7 +65,7 @@ async def _machines_among(settings: CliSettings, nodes: dict[str, bool | None]) 
         is_resumed = await is_being_removed(admin, list(nodes))
     if machines := [name for name, has_agent in nodes.items() if has_agent or is_resumed]:
         err.print(
-            f"this revokes the certificates of {', '.join(machines)}, unless the machine answers or has a replica. A "
-            "revoked machine stops its pods, keeps its volumes, and needs a new token to return"
+            f"this revokes the certificates of {', '.join(machines)}, unless the machine answers or has a "
+            "control-plane replica. A revoked machine stops its pods, keeps its volumes and needs a new token to return"
         )
     return machines

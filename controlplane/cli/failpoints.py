@@ -13,7 +13,7 @@ __all__ = ["failpoints"]
 @click.command()
 @output_option
 def failpoints(output: str) -> None:
-    """List the failpoints. Tests use them to make a replica fail at a certain point."""
+    """List the failpoints. Tests use them to make a control-plane replica fail at a certain point."""
     if output == "json":
         print_json([{"name": name, "moment": moment} for name, moment in FAILPOINTS.items()])
         return

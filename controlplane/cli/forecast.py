@@ -209,7 +209,7 @@ def lines(
 def _title(place: PlaceForecast) -> str:
     if place.kind == "zone":
         return f"{place.name} (zone of {some(list(dict.fromkeys((*place.nodes, *place.replicas))))})"
-    return f"{place.name} (replica)" if place.kind == "replica" else place.name
+    return f"{place.name} (control-plane replica)" if place.kind == "replica" else place.name
 
 
 def _all_clear(found: Forecast, *, only_lasting: bool = False) -> str:

@@ -186,7 +186,7 @@ def _pki_authority(context: click.Context) -> Use | Refusal:
     pki, tls = pki_of_command(context), settings_of(context).tls
     if _given_pki(context) is not None or (tls is not None and _is_copy(tls.ca, pki.ca)):
         return IRRELEVANT
-    return Refusal(f"it acts on the files in {pki.folder}", "Choose the authority with `qd certs --pki FOLDER`")
+    return Refusal(f"it acts on the files in {pki.folder}", "Choose the CA with `qd certs --pki FOLDER`")
 
 
 def _pki_endpoints(context: click.Context) -> Use | Refusal:
@@ -196,7 +196,7 @@ def _pki_endpoints(context: click.Context) -> Use | Refusal:
     is_own = _addresses(settings_of(context).endpoints) <= _endpoints_in(folder.parent)
     if is_own or _pki_authority(context) is IRRELEVANT:
         return IRRELEVANT
-    return _other_endpoints(folder, "Choose the authority with `qd certs --pki FOLDER`")
+    return _other_endpoints(folder, "Choose the CA with `qd certs --pki FOLDER`")
 
 
 # -- single commands ---------------------------------------------------------------------------------------------------

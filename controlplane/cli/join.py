@@ -57,7 +57,7 @@ __all__ = ["continue_as", "join", "survives"]
 @click.option(
     "--token", envvar="QD_JOIN_TOKEN", show_envvar=True, help="The token that `qd server` or `qd token create` prints."
 )
-@click.option("--node/--no-node", "only", default=None, help="Run only a node, or only a replica. Default: both.")
+@click.option("--node/--no-node", "only", default=None, help="Run only a node, or only the control plane, not both.")
 @click.option("--kubelet", is_flag=True, help="Run only the pod network, for a kubelet that joins afterwards.")
 @click.option(
     "--non-voting", is_flag=True, help="The replica serves the API, but never votes. A cluster may have four."
@@ -67,7 +67,7 @@ __all__ = ["continue_as", "join", "survives"]
     "--replace",
     "replaces",
     is_flag=True,
-    help="Take the place of a machine with this name and address that has lost its data.",
+    help="Replace a machine with this name and address that has lost its data.",
 )
 @click.option(
     "--rejoin",
@@ -89,7 +89,7 @@ async def join(
     rejoin: bool = False,
     **options: Any,
 ) -> None:
-    """Join the cluster of the machine at ADDRESS, and run a replica and a node here.
+    """Join the cluster of the machine at ADDRESS, and run a control-plane replica and a node here.
 
     If this machine has already joined, only run it, as `qd server` does. Then it needs no token, and ADDRESS
     tells it where its cluster has moved or was restored. If it runs, changed options apply without ending its pods.

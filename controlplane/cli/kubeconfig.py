@@ -105,7 +105,7 @@ def read_kubeconfig(files: str, tls: TlsFiles | None = None) -> KubeconfigCluste
         try:
             (Reloader if is_ours else client_context)(tls)
         except QuarterdeckError:
-            why = "the certificate has expired, does not match its key, or it or the authority is damaged"
+            why = "the certificate has expired, does not match its key, or it or the CA is damaged"
             raise user.fields.invalid(f"{why}. {_ADVICE}") from None
     endpoints = _replicas(context, cluster, entries, is_ours=is_ours)
     if not (is_ours or any(_is_quarterdeck(endpoint, tls) for endpoint in endpoints)):

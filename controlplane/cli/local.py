@@ -47,11 +47,11 @@ _SHARED_START_S = 30.0
 
 @click.group(cls=GroupWithAliases, aliases=("restore",))
 def local() -> None:
-    """Run a whole cluster on this machine, with one process for each replica and agent."""
+    """Run a whole cluster on this machine, with one process for each control-plane replica and agent."""
 
 
 @local.command()
-@click.option("--replicas", default=3, show_default=True, help="Number of replicas.")
+@click.option("--replicas", default=3, show_default=True, help="Number of control-plane replicas.")
 @click.option("--nodes", default=3, show_default=True, help="Number of nodes.")
 @click.option("--port-base", default=7400, show_default=True, help="First port of the cluster.")
 @click.option(
@@ -257,7 +257,7 @@ async def local_status(context: click.Context, output: str) -> None:
 @click.pass_context
 @coroutine
 async def start(context: click.Context, name: str) -> None:
-    """Start one replica or agent that is stopped."""
+    """Start one control-plane replica or agent that is stopped."""
     cluster = settings_of(context).local()
     refuse_broken(cluster.root)
     before = cluster.processes.pid(name)
@@ -283,7 +283,7 @@ async def _check_start(cluster: LocalCluster, name: str) -> None:
 @click.pass_context
 @coroutine
 async def stop(context: click.Context, name: str) -> None:
-    """Stop one replica or agent in good order (an agent stops its pods)."""
+    """Stop one control-plane replica or agent in good order (an agent stops its pods)."""
     killed = settings_of(context).local().stop(name)
     err.print(f"{name} had to be killed" if killed else f"{name} stopped")
 
@@ -297,7 +297,7 @@ async def stop(context: click.Context, name: str) -> None:
 @click.pass_context
 @coroutine
 async def kill(context: click.Context, name: str, with_pods: bool, signame: str) -> None:
-    """Kill one replica or agent without warning. An agent's pods run on unless --with-pods."""
+    """Kill one control-plane replica or agent without warning. An agent's pods run on unless --with-pods."""
     cluster = settings_of(context).local()
     if with_pods:
         err.print(f"{name} killed with {cluster.kill_node(name)} pods")

@@ -46,7 +46,7 @@ async def restore_local(
         force = True
     if dry_run:
         await asyncio.to_thread(_check, cluster, path, force=force)
-    action = f"replace the data of {len(cluster.spec.replicas)} replicas with {said}"
+    action = f"replace the data of {len(cluster.spec.replicas)} control-plane replicas with {said}"
     if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
         return
     kept = next_folder(cluster)

@@ -45,7 +45,7 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
     "forecast": ("controlplane.cli.forecast", "forecast", "Show what happens if a machine fails or is drained"),
     "rebalance": ("controlplane.cli.rebalance", "rebalance", "Spread the pods of Deployments over the nodes"),
     "images": ("controlplane.cli.images", "images", "List, pull and remove images of this machine's nodes"),
-    "status": ("controlplane.cli.status", "status", "Show replicas, nodes and pods of the cluster"),
+    "status": ("controlplane.cli.status", "status", "Show control-plane replicas, nodes and pods of the cluster"),
     "timeline": ("controlplane.cli.timeline", "timeline", "Show what has happened in the last 30 days"),
     "console": ("chaos.console", "console", "Show the cluster live in a browser"),
     "prometheus": ("controlplane.cli.prometheus", "prometheus", "Print a configuration for Prometheus, or run it"),
@@ -55,8 +55,8 @@ _COMMANDS: dict[str, tuple[str, str, str]] = {
         "recover",
         "Rebuild the cluster from a surviving replica after a majority is lost for good",
     ),
-    "member": ("controlplane.cli.member", "member", "List, add, remove and promote replicas"),
-    "leader": ("controlplane.cli.member", "leader", "Move the leader to another replica"),
+    "member": ("controlplane.cli.member", "member", "List, add, remove and promote control-plane replicas"),
+    "leader": ("controlplane.cli.member", "leader", "Move the leader to another control-plane replica"),
     "store": ("controlplane.cli.store", "store", "Move the cluster to etcd, or back to the built-in store"),
     "diff": ("controlplane.cli.diff", "diff", "Show how the cluster differs from a snapshot"),
     "backup": ("controlplane.cli.backup", "backup", "Back up the cluster with its volumes, and restore them"),
@@ -131,7 +131,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     envvar="QD_ENDPOINTS",
     show_envvar=True,
     metavar="HOST:PORT,...",
-    help="Client endpoints of the replicas. Default: the cluster of this folder, this machine or KUBECONFIG.",
+    help="Endpoints of the control-plane replicas. Default: the cluster of this folder, this machine or KUBECONFIG.",
 )
 @click.option(
     "--folder",
@@ -145,7 +145,7 @@ def _show_version(context: click.Context, _parameter: click.Parameter, asked: bo
     envvar=["QD_CACERT", "QUARTERDECK_CACERT"],
     show_envvar=True,
     type=_FILE,
-    help="Certificate authority of the replicas.",
+    help="CA certificate of the replicas.",
 )
 @click.option(
     "--cert",

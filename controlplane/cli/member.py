@@ -94,7 +94,7 @@ async def _find(
 
 @click.group()
 def member() -> None:
-    """List, add, move, remove and promote replicas while the cluster runs."""
+    """List, add, move, remove and promote control-plane replicas while the cluster runs."""
 
 
 @member.command("list")

@@ -62,7 +62,8 @@ async def prometheus(
 ) -> None:
     """Print a configuration for Prometheus, with the alert rules.
 
-    Prometheus then finds added and removed replicas and nodes by itself. A dead one remains a target that is down.
+    Prometheus then finds added and removed control-plane replicas and nodes by itself. A dead one remains a target that
+    is down.
     """
     if run and folder is not None:
         raise ConfigError("give either --run or --write")
@@ -112,7 +113,7 @@ def _reader_certificate(settings: CliSettings) -> TlsFiles | None:
     if machine is not None and not machine.cluster.private_metrics:
         return None
     if machine is None or not has_authority_key(folder):
-        err.print("if the cluster has private metrics, run this command on a machine with the authority's key")
+        err.print("if the cluster has private metrics, run this command on a machine with the CA's key")
         return None
     if not pki.is_current(_READER):
         pki.issue(_READER, days=CA_DAYS)
@@ -153,7 +154,9 @@ async def _discovery_of_machines(settings: CliSettings) -> Discovery:
     answers = await asyncio.gather(*(_status(settings, endpoint) for endpoint in endpoints))
     status = max(filter(None, answers), key=lambda one: one.applied_index, default=None)
     if status is None:
-        fail(await settings.obstacle() or f"no replica answers at {', '.join(endpoints)}", EXIT_UNREACHABLE)
+        fail(
+            await settings.obstacle() or f"no control-plane replica answers at {', '.join(endpoints)}", EXIT_UNREACHABLE
+        )
     address = await _api_address(settings) if tls is not None else ""
     if tls is not None and address and tls.ca.resolve().exists():  # an embedded authority has no file for Prometheus
         if await _http_status(f"https://{address}/prometheus/replicas", tls.ca) == 200:
@@ -237,7 +240,7 @@ async def _run(cluster: LocalCluster, config: Path) -> None:
                 click.echo(local_prometheus.graph_url(address))
                 err.print(f"Run `{hints.program()} chaos run leader-kill`, and reload the page.")
             if not is_ready and time.monotonic() > deadline_s:
-                fail("Prometheus has found no replica; restart the cluster if an older release started it")
+                fail("Prometheus found no control-plane replica; restart the cluster if an older release started it")
             await asyncio.sleep(_POLL_S)
     finally:
         if processes.pid(PROMETHEUS) == pid:

@@ -84,7 +84,7 @@ def _why_closed(endpoint: str, error: OSError) -> str:
     if isinstance(error, socket.gaierror):
         return f"{endpoint}: the host name cannot be resolved ({error.strerror})"
     if isinstance(error, ConnectionRefusedError):
-        return f"nothing listens at {endpoint}: check that the replica runs, and its client port"
+        return f"nothing listens at {endpoint}: check that the control-plane replica runs, and its client port"
     if isinstance(error, TimeoutError):
         return f"{endpoint} does not answer: the address is wrong, the machine is down, or a firewall blocks the port"
     return f"{endpoint} cannot be reached: {os.strerror(error.errno) if error.errno else error}"
@@ -144,9 +144,7 @@ def _why_not_trusted(host: str, error: ssl.SSLCertVerificationError) -> str:
             f"has a certificate that is not valid for {host}: use a name in the certificate, or make a new one "
             f"with --address {host}"
         )
-    return (
-        f"has a certificate of another authority than --ca, so it may belong to another cluster: {error.verify_message}"
-    )
+    return f"has a certificate of another CA than --ca, so it may belong to another cluster: {error.verify_message}"
 
 
 async def _plain_answer(host: str, port: int) -> bytes:

@@ -108,8 +108,8 @@ def machine_options(function: F) -> F:
                          help="Data directory. Default for root: /var/lib/quarterdeck."),
             click.option("--leave-pods/--stop-pods", default=None, help="Keep the pods running when this command "
                                                                         "ends."),
-            click.option("--replica-arg", multiple=True, metavar="FLAG=VALUE", help="Option for the replica; "
-                                                                                    "repeatable."),
+            click.option("--replica-arg", multiple=True, metavar="FLAG=VALUE",
+                         help="Option for the control-plane replica; repeatable."),
             click.option("--node-arg", multiple=True, metavar="FLAG=VALUE", help="Option for the agent; repeatable."),
             click.option("--install", "installs", is_flag=True, help="Install and start a systemd service."),
         )
@@ -247,7 +247,7 @@ async def until_stopped(
 
 @click.command()
 @machine_options
-@click.option("--no-node", "node", flag_value=False, type=bool, default=None, help="Run only a replica, without pods.")
+@click.option("--no-node", "node", flag_value=False, type=bool, default=None, help="Run only the control plane.")
 @click.option("--cluster-cidr", help="Address range for pods of a new cluster. Default for root: 10.42.0.0/16.")
 @click.option("--service-cidr", help="Address range for Services of a new cluster. With nftables: 10.43.0.0/16.")
 @click.option(
@@ -274,14 +274,14 @@ async def until_stopped(
     "--store", metavar="etcd://HOST:PORT,...", help="Keep the state of a new cluster in an etcd that you run."
 )
 @etcd_options
-@click.option("--restore", "source", metavar="PLACE", help="Create the cluster from these backups, or from a snapshot.")
+@click.option("--restore", "source", metavar="LOCATION", help="Create the cluster from these backups or a snapshot.")
 @click.option("--key-file", type=_FILE, help="With --restore: a file with the secret of the backups.")
 @click.option("--to-time", metavar="TIME", help="With --restore: the state at this time, not the newest.")
-@click.option("--cluster", "old_cluster", metavar="ID", help="With --restore: the cluster, if PLACE has several.")
+@click.option("--cluster", "old_cluster", metavar="ID", help="With --restore: the cluster, if LOCATION has several.")
 @click.option(
     "--keep-node", multiple=True, metavar="NAME", help="With --restore: this machine survived with its volumes."
 )
-@click.option("--cluster-keys", type=_FILE, help=f"With --restore: the file {KEYS_FILE}, if it is not in PLACE.")
+@click.option("--cluster-keys", type=_FILE, help=f"With --restore: the file {KEYS_FILE}, if it is not in LOCATION.")
 @click.option("--new-authority", is_flag=True, help="With --restore: refuse all certificates of the old cluster.")
 @coroutine
 async def server(
@@ -298,7 +298,7 @@ async def server(
 ) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
 
-    The command prints how other machines join. Ctrl-C stops the pods, the agent and the replica.
+    The command prints how other machines join. Ctrl-C stops the pods, the agent and the control-plane replica.
 
     The command can be repeated while the machine runs: changed options then apply without ending its pods.
     """
@@ -415,7 +415,7 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
         err.print(
             f"each machine archives the objects in {backups_of(folder)}; {pki_of(folder).folder / BACKUP_KEY} opens "
             "the archives on machines without a replica\nfor backups outside the cluster, with volumes: qd backup "
-            "enable PLACE"
+            "enable LOCATION"
         )
     if speaks_to_journal():
         return  # other users can read the journal, so do not print tokens there

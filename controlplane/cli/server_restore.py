@@ -57,7 +57,7 @@ async def restore_cluster(
     if not is_url(source.url) and not Path(source.url).exists():
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
     if new_authority and (pki := pki_of(folder)).exists:
-        raise ConfigError(f"{pki.folder} has a certificate authority: remove it, or use another --data-dir")
+        raise ConfigError(f"{pki.folder} has a CA: remove it, or use another --data-dir")
     from controlplane.machine.restore_steps import returning_bindings  # a slow import
 
     recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
@@ -145,8 +145,8 @@ def _find_keys(
     else:
         keys = choose_keys(_shared_keys(source, place), evidence, options, source.url)
     if "ca.key" not in keys.files or evidence.contradicts_authority(keys):
-        return keys, f"{_NEW_CERTIFICATES}, because {keys_file or source.url} lacks this cluster's authority"
-    return keys, _VALID_CERTIFICATES if evidence.authorities else "the certificates of the saved authority stay valid"
+        return keys, f"{_NEW_CERTIFICATES}, because {keys_file or source.url} lacks this cluster's CA"
+    return keys, _VALID_CERTIFICATES if evidence.authorities else "the certificates of the saved CA stay valid"
 
 
 def _shared_keys(source: Source, place: BackupPlace | None) -> Iterator[ClusterKeys]:

@@ -162,7 +162,7 @@ def _print(console: Console, text: str) -> None:
 @click.pass_context
 @coroutine
 async def status(context: click.Context, output: str, watch: bool, check: bool) -> None:
-    """Show replicas (leader marked with *), nodes, pods, and problems (marked with !) with their remedies.
+    """Show control-plane replicas (leader marked with *), nodes, pods, and problems (marked with !) with remedies.
 
     The exit code is 1 if no leader is known.
     """

@@ -50,13 +50,13 @@ async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]
 
 @token.command()
 @click.option(
-    "--replica", "role", flag_value=REPLICA, default=REPLICA, help="For a machine with a replica (the default)."
+    "--replica", "role", flag_value=REPLICA, default=REPLICA, help="For a control-plane machine (the default)."
 )
 @click.option(
     "--node",
     "role",
     flag_value=NODE,
-    help="For a machine that only runs a node. It never receives the authority's key.",
+    help="For a machine that only runs a node. It never receives the CA's key.",
 )
 @click.option("--kubelet", "role", flag_value=_KUBELET, help="For a machine with Kubernetes' kubelet (`kubeadm join`).")
 @click.option(
@@ -126,7 +126,7 @@ async def _endpoint_for_kubelets(settings: CliSettings) -> str:
     if late := await uncertified(replicas, host, credentials.client, SystemClock()):
         err.print(
             f"warning: kubelets will refuse {', '.join(late)}, because the certificate there is not valid for {host}. "
-            "Upgrade that machine. It or another one needs the authority's key, pki/ca.key"
+            "Upgrade that machine. It or another one needs the CA's key, pki/ca.key"
         )
     return address
 

@@ -26,7 +26,7 @@ from controlplane.transport.tls import Reloader
 
 __all__ = ["uninstall"]
 
-_EVERYTHING: Final = "the only replica, and with it ALL OBJECTS OF THE CLUSTER"
+_EVERYTHING: Final = "the only control-plane replica, and with it ALL OBJECTS OF THE CLUSTER"
 
 
 @click.command()
@@ -38,7 +38,7 @@ _EVERYTHING: Final = "the only replica, and with it ALL OBJECTS OF THE CLUSTER"
 async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, force: bool, dry_run: bool) -> None:
     """Remove Quarterdeck from this machine: its processes, pods, mounts, network settings, service and data.
 
-    A replica leaves its cluster first. The Python package and files of other programs stay.
+    A control-plane replica leaves its cluster first. The Python package and files of other programs stay.
     """
     folder = (data_dir or settings_of(context).folder or default_folder()).absolute()
     machine = MachineSettings.load(folder)
@@ -69,7 +69,7 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
                 f"qd delete node {machine.name}"
             ] * machine.node
             for command in commands:
-                err.print(f"if {condition}, run on a machine with a replica: {command}")
+                err.print(f"if {condition}, run on a machine with a control-plane replica: {command}")
     for path in delete_data(folder):
         err.print(f"kept, because it may belong to others: {path}")
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
@@ -104,9 +104,9 @@ def _losses(folder: Path, machine: MachineSettings, volumes: list[VolumeNote]) -
         "  the keys and the snapshots of this machine",
     ]
     if etcd_of(folder) is not None:
-        lines.append("  one replica; the cluster's objects, including its Secrets, stay in etcd")
+        lines.append("  one control-plane replica; the cluster's objects, including its Secrets, stay in etcd")
     elif machine.replica and not machine.endpoints:
         lines.append(f"  {_EVERYTHING}")
     elif machine.replica:
-        lines.append("  one replica; the others keep the cluster's objects")
+        lines.append("  one control-plane replica; the others keep the cluster's objects")
     return "\n".join(lines)

@@ -29,8 +29,8 @@ async def upgrade(context: click.Context, dry_run: bool, timeout_s: float) -> No
     """Upgrade this machine to the installed release.
 
     Install the new package, then run this command. It names the next machine, where you do the same. One machine is
-    upgraded at a time, and only while every replica is healthy. Clients are served and pods run all the time. If the
-    command is interrupted, run it again.
+    upgraded at a time, and only while every control-plane replica is healthy. Clients are served and pods run all the
+    time. If the command is interrupted, run it again.
     """
     folder = settings_of(context).folder or default_folder()
     machine = MachineSettings.load(folder)

@@ -81,7 +81,7 @@ async def wait_replicas(cluster: LocalCluster, waiter: Waiter) -> None:
 
         while True:
             answers = await asyncio.gather(*(ready(replica.metrics) for replica in cluster.spec.replicas))
-            if waiter.show("replicas ready", sum(answers), len(answers)):
+            if waiter.show("control-plane replicas ready", sum(answers), len(answers)):
                 return
             await asyncio.sleep(POLL_S)
 

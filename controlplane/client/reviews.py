@@ -81,4 +81,4 @@ class Reviews:
                 # The next review tries this replica last.
                 self._endpoints.remove(endpoint)
                 self._endpoints.append(endpoint)
-        raise ReviewError(f"no replica has answered the {kind} ({'; '.join(failures)})")
+        raise ReviewError(f"no control-plane replica has answered the {kind} ({'; '.join(failures)})")

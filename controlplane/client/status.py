@@ -32,8 +32,8 @@ def to_api_error(error: grpc.aio.AioRpcError, *, write: bool) -> ApiError:
     if code is Code.DEADLINE_EXCEEDED and "Deadline Exceeded" in message:
         # This text comes from the timer of gRPC, so no replica answered.
         message = (
-            "a replica accepted the request and has not answered in time; the replica may be disconnected from the "
-            "quorum"
+            "a control-plane replica accepted the request and has not answered in time; the replica may be "
+            "disconnected from the quorum"
         )
     converted = api_error(code, message, reason=details.reason, causes=causes, unknown_outcome=unknown)
     pushback_ms = _trailer(error, PUSHBACK_KEY)

@@ -64,10 +64,10 @@ async def _serve(endpoints: list[str], files: TlsFiles | None, provider: Callabl
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--endpoints", required=True, help="HOST:PORT of every replica, separated by commas.")
+@click.option("--endpoints", required=True, help="HOST:PORT of every control-plane replica, separated by commas.")
 @click.option("--provider", required=True, help="local, or MODULE:CLASS of a CloudProvider.")
 @click.option("--config", type=click.Path(path_type=Path), help="File with the provider's settings.")
-@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of the user that the process acts as.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
 @click.option("--log-level", default="info", show_default=True, type=click.Choice(LEVELS))

@@ -10,7 +10,7 @@ from controlplane.kube.backup_health import summary_of
 
 __all__ = ["NONE", "read_backups"]
 
-NONE: Final = "no copy outside the cluster, and volumes have none; run `qd backup enable PLACE`"
+NONE: Final = "no copy outside the cluster, and volumes have none; run `qd backup enable LOCATION`"
 
 
 async def read_backups(client: ApiClient, now_ms: int) -> dict[str, str] | None:

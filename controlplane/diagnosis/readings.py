@@ -60,12 +60,12 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         return timers - growth(since, _LAG, _LATE_S) > _LATE_SHARE * timers
 
     if growth(readings[0], _DIFFERENCES):
-        what = "two replicas had different states at one entry of the log, and the odd one has stopped"
+        what = "two control-plane replicas had different states at one entry of the log, and the odd one has stopped"
         remedy = "Replace it (qd member remove, add), and keep its data directory for a report"
         yield ClusterFinding("states_differ", what, remedy, critical=True)
     if now.get((_BRAKE, "")):
         what = "so many nodes are silent at once that no pod is evicted"
-        yield ClusterFinding("nodes_silent", what, "Check the network between nodes and replicas", critical=True)
+        yield ClusterFinding("nodes_silent", what, "Check the network between nodes and control plane", critical=True)
     if 0 < _FULL_SHARE * now.get((_QUOTA, ""), 0.0) < now.get((_SIZE, ""), 0.0):
         what = f"the store has more than {_FULL_SHARE:.0%} of its quota; a full store refuses writes"
         remedy = "Delete keys and compact, or start the replicas with a larger --quota-backend-bytes"
@@ -86,7 +86,7 @@ def of_readings(name: str, readings: Sequence[Reading], now_s: float) -> Iterato
         yield ClusterFinding("certificate_refused", what, "Its log says what is wrong (event=certificate_refused)")
     for label, whose, remedy in (
         ("leaf", f"the certificate of {name}", "Run `qd certs renew`"),
-        ("ca", "the certificate authority", "Run `qd certs rotate`, or without machines `qd certs init --force`"),
+        ("ca", "the CA", "Run `qd certs rotate`, or without machines `qd certs init --force`"),
     ):
         if (_EXPIRY, label) in now and (days := (now[_EXPIRY, label] - now_s) / 86_400) < EXPIRY_DAYS:
             when = f"expires in {days:.0f} days" if days > 0 else "has expired"

@@ -98,8 +98,8 @@ def _not_serving(node: Node, conditions: Mapping[str, NodeCondition]) -> Cluster
         remedy = f"{_DOCTOR}, and read the log of its {program}"
     else:
         remedy = (
-            f"Start its {program} again, or check the network between it and the replicas. If the machine is gone, run "
-            f"`qd delete node {node.metadata.name}`"
+            f"Start its {program} again, or check the network between it and the control-plane replicas. If the "
+            f"machine is gone, run `qd delete node {node.metadata.name}`"
         )
         if not node_is_out_of_service(node):
             taint = f"kubectl taint node {node.metadata.name} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"

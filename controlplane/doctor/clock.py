@@ -80,7 +80,7 @@ def certificates(role: MachineRole, host: Host, clock: Clock | None = None) -> C
             )
             remedy = f"{f'{certs} init --force && ' if one.is_authority else ''}{certs} renew"
             if not pki.admin.cert.exists():
-                remedy = "qd token create --node  # on a machine with a replica; run the printed command here"
+                remedy = "qd token create --node  # on a control-plane machine; run the printed command here"
             defects.append(Defect(what, remedy))
     first_s = min((issued.certificate.not_after_s for issued in found), default=None)
     return CheckReport("there are none yet" if first_s is None else f"valid until {_time(first_s)}", defects)

@@ -49,7 +49,7 @@ def membership(role: MachineRole, host: Host) -> CheckReport:
                 return CheckReport.bad(f"this machine was revoked or removed, so {entrance} refuses it", advice)
             accepting.append(entrance)
     if not machine.entrances:
-        return CheckReport("there is no other replica")
+        return CheckReport("there is no other control-plane replica")
     return CheckReport(f"accepted by {', '.join(accepting)}" if accepting else "unknown: no other replica confirms it")
 
 

@@ -121,7 +121,7 @@ def disk(role: MachineRole, host: Host, clock: Clock | None = None) -> CheckRepo
     move = "qd --folder DIR local up" if role.is_local else "qd server --data-dir DIR"
     defects = []
     if (free := shutil.disk_usage(folder).free) < _FREE_BYTES_MIN:
-        what = f"only {free // MIB} MiB are free in {folder}; a full disk stops the replica"
+        what = f"only {free // MIB} MiB are free in {folder}; a full disk stops the control-plane replica"
         defects.append(Defect(what, f"delete files there; to find them: du -xh {shlex.quote(str(folder))} | sort -h"))
     if role.replica and not role.is_local and _file_system(folder) in ("tmpfs", "ramfs"):
         defects.append(Defect(f"{folder} is in memory, so a reboot loses the replica's data", f"{move}  # on a disk"))

@@ -38,7 +38,7 @@ class VotingReplicas:
         if not heard:
             why = next((f": {one.error}" for one in answers if one.error), "")
             return VotingReplicas(
-                unread=f"cannot read the status of any replica, so a lost majority is not noticed{why}"
+                unread=f"cannot read the status of any control-plane replica, so a lost majority is not noticed{why}"
             )
         newest, up = max(heard, key=lambda one: (one.term, one.applied_index)), {one.name for one in heard}
         store = [one.reachable for one in newest.store_members]
@@ -54,7 +54,7 @@ class VotingReplicas:
         if self.store:
             if 2 * sum(self.store) <= len(self.store):
                 return f"only {sum(self.store)} of {len(self.store)} members of etcd are reachable"
-            return "" if left else "no replica is left"
+            return "" if left else "no control-plane replica is left"
         if not self.voters or 2 * len(left) > len(self.voters):
             return ""
         down = f" ({', '.join(sorted(self.down))} already down)" if self.down else ""

@@ -37,7 +37,7 @@ def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     if not plan.enabled:
         return
     if is_overdue(max(objects.checked_ms, plan.since_ms), OBJECTS_REPORT_S, now_ms):
-        what = "no replica reports that it archives the objects"
+        what = "no control-plane replica reports that it archives the objects"
         yield BackupProblem("backup_overdue", what, "Upgrade all replicas, and see the log of the leader")
     if volumes.waiting_since_ms and is_overdue(max(volumes.waiting_since_ms, plan.since_ms), plan.every_s, now_ms):
         what = f"a volume has had no backup since {moment_text(volumes.waiting_since_ms)}"
@@ -45,7 +45,7 @@ def problems_of(status: BackupStatus, now_ms: int) -> Iterator[BackupProblem]:
     for part, trial in status.trials.items():
         if trial.ended_ms and not trial.passed:
             what = f"the restore trial of the {part} failed: {trial.result}"
-            remedy = "Repair the place, or choose a new one with `qd backup enable`; then run `qd backup trial`"
+            remedy = "Repair the backup location, or choose another with `qd backup enable`; then run `qd backup trial`"
             if trial.intact:
                 remedy = "When that is fixed, run `qd backup now` and `qd backup trial`"
             yield BackupProblem("backup_trial_failed", what, remedy)

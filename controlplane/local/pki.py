@@ -81,8 +81,7 @@ class Pki:
         made = cls(folder, clock)
         if made.exists and not force:
             raise ConfigError(
-                f"{made.ca} exists. To replace this authority, use --force; both are then trusted until `qd certs "
-                "retire`"
+                f"{made.ca} exists. To replace this CA, use --force; both are then trusted until `qd certs retire`"
             )
         if days < 1:
             raise ConfigError(f"validity of {days} days: must be at least 1")
@@ -114,7 +113,7 @@ class Pki:
                 and not issued_by(newest, ssl.PEM_cert_to_DER_cert(issued.path.read_text()))]  # fmt: skip
         if left:
             raise ConfigError(
-                f"{', '.join(left)}: these still use certificates of an older authority and would be refused. First "
+                f"{', '.join(left)}: these still use certificates of an older CA and would be refused. First "
                 "run `qd certs renew`, and copy the new files to their machines"
             )
         if others and not dry_run:
@@ -128,10 +127,10 @@ class Pki:
             ConfigError: the authority is being replaced, or did not issue the certificate.
         """
         if len(self._authorities()) > 1:
-            raise ConfigError(f"{self.ca} contains several authorities; first finish the replacement: qd certs retire")
+            raise ConfigError(f"{self.ca} contains several CAs; first finish the replacement: qd certs retire")
         authority = self._authority()
         if not authority.issued(path.read_bytes()):
-            raise ConfigError(f"{path}: not a certificate of this authority")
+            raise ConfigError(f"{path}: not a certificate of this CA")
         known = authority.revoked(self.revoked.read_bytes()) if self.revoked.is_file() else set()
         known.add(self._read(path).serial)
         write_public(self.revoked, authority.revoke(sorted(known), now_ms=self._clock.wall_ms()))
@@ -192,7 +191,7 @@ class Pki:
         self, identity: Identity, names: Sequence[str], days: int, revocations: Revocations
     ) -> IssuedCertificate:
         if not self.exists:
-            raise ConfigError(f"no certificate authority in {self.folder}; make one with: qd certs init")
+            raise ConfigError(f"no CA in {self.folder}; make one with: qd certs init")
         pair = self._authority(revocations).issue(identity, names=names, now_ms=self._clock.wall_ms(), days=days)
         files = self.files(identity)
         pair.save(files.cert, files.key)

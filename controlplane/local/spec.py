@@ -241,7 +241,7 @@ class ClusterSpec:
         taken = {replica.name for replica in self.replicas}
         number = next(n for n in range(1, REPLICAS_MAX + 2) if f"r{n}" not in taken)
         if number > REPLICAS_MAX:
-            raise ConfigError(f"a local cluster has at most {REPLICAS_MAX} replicas")
+            raise ConfigError(f"a local cluster has at most {REPLICAS_MAX} control-plane replicas")
         replica = _replica(self.port_base, number, self.hosts)
         joined = (*(name for name in self.joined if name != replica.name), replica.name)
         return replace(self, replicas=(*self.replicas, replica), joined=joined), replica

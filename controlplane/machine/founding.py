@@ -90,7 +90,7 @@ def restore(
             raise ConfigError(f"the snapshot's objects have addresses in {keys.options[name]}: leave out --{option}")
     pki = pki_of(folder)
     if "ca.key" in keys.files and pki.exists and pki.ca.read_text() != keys.files.get("ca.crt"):
-        raise ConfigError(f"{pki.folder} has another certificate authority: move it away, or use another --data-dir")
+        raise ConfigError(f"{pki.folder} has another CA: move it away, or use another --data-dir")
     check_ports(machine)
     me = MemberConfig(machine.name, machine.peer, machine.client, machine.http)
     restore_member(snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token)

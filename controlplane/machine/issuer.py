@@ -59,7 +59,7 @@ class CertificateIssuer:
     async def check_token(self, token: JoinToken, role: str) -> StoredToken:
         if token.authority != authority_digest(self._pki.ca.read_bytes()):
             raise RefusedError(
-                "the token belongs to another cluster, or is older than this cluster's authority: make a new one"
+                "the token belongs to another cluster, or is older than this cluster's CA: make a new one"
             )
         found = await self._cluster.known(token)
         if found is None:
@@ -92,7 +92,7 @@ class CertificateIssuer:
     def check_key(self) -> None:
         if not has_authority_key(self._folder):
             raise RefusedError(
-                f"machine {self._machine.name} does not have the authority's key. Join through a machine that has it, "
+                f"machine {self._machine.name} does not have the CA's key. Join through a machine that has it, "
                 f"or put the key back meanwhile: {self._pki.ca.with_suffix('.key')}"
             )
 
@@ -164,7 +164,7 @@ class CertificateIssuer:
         if token is not None:
             await self.check_newer_than_revocation(await self.check_token(token, NODE), name, NODE)
         elif not is_proven:
-            raise RefusedError(f"the certificate of {name} is revoked, or its authority was replaced: {TOKEN_ADVICE}")
+            raise RefusedError(f"the certificate of {name} is revoked, or its CA was replaced: {TOKEN_ADVICE}")
         revocations, node = await self._cluster.revocations(), await self._cluster.node(name)
         is_proven = is_proven and not shown.is_revoked_by(revocations)
         if not is_proven or machine.address not in shown.names:

@@ -382,7 +382,7 @@ class JoinServer:
 
 
 def _taken(name: str, removal: str = "") -> RefusedError:
-    advice = f". If that machine is gone and this one takes its place, first run: {removal}" if removal else ""
+    advice = f". If that machine is gone and this one replaces it, first run: {removal}" if removal else ""
     return RefusedError(f"machine {name} exists already: give this one another name with --name{advice}", 409)
 
 

@@ -32,7 +32,7 @@ class NoReplicaError(MaintenanceError):
 async def move_store(admin: ClusterAdmin, request: MoveRequest, command: str, confirm: Callable[[], None]) -> None:
     """``confirm`` is called before the first change. Raises MaintenanceError and ApiError."""
     if not (before := await _statuses(admin, admin.endpoints)):
-        raise NoReplicaError("no replica answers; see `qd status`")
+        raise NoReplicaError("no control-plane replica answers; see `qd status`")
     if any(map(_is_moving, before.values())):
         admin.say("waiting for the end of an earlier move")
         before = await _settled(admin, before)

@@ -145,7 +145,7 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
         raise JoinError(f"{entrance} does not answer like `qd server`: {error!r}") from error
     if not same:
         raise JoinError(
-            f"the token does not belong to the cluster at {entrance}, or this cluster has replaced its authority "
+            f"the token does not belong to the cluster at {entrance}, or this cluster has replaced its CA "
             "since. Make a new token there: qd token create"
         )
     behind_ms = now_ms - clock.wall_ms()
@@ -363,7 +363,7 @@ def _replica_name(entrance: str, writer: asyncio.StreamWriter, revocations: Revo
     if revocations and shown.is_revoked_by(revocations):
         raise JoinError(f"the certificate of {entrance} was revoked, according to this machine's pki/ca.crt.revoked")
     if (who := shown.identity).kind is not IdentityKind.MEMBER:
-        raise JoinError(f"{entrance} has no replica: use the address of a machine with a replica")
+        raise JoinError(f"{entrance} has no control-plane replica: use the address of a machine with a replica")
     return who.name
 
 

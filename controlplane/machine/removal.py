@@ -113,7 +113,10 @@ async def revoke_absent(admin: ClusterAdmin, names: Sequence[str]) -> None:
         admin.say(f"warning: no certificate was revoked ({error.message}): use `qd certs revoke`")
         return
     for name in present.intersection(names):
-        admin.say(f"{name} still runs or has a replica, so it can register again. To end that: qd certs revoke {name}")
+        admin.say(
+            f"{name} still runs or has a control-plane replica, so it can register again. "
+            f"To end that: qd certs revoke {name}"
+        )
     if gone := [name for name in names if name not in present]:
         await revoke_machines(admin, gone)
 

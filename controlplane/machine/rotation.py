@@ -126,7 +126,7 @@ async def follow_rotation(
         return
     pki, new = pki_of(folder), rotation.certificate.encode()
     if not read_certificate(new).is_valid_at(SystemClock().wall_ms() / 1000):
-        raise ConfigError("the new authority is not valid yet: set the clocks of all machines")
+        raise ConfigError("the new CA is not valid yet: set the clocks of all machines")
     old = b"".join(one for one in split_certificates(pki.ca.read_bytes()) if one != new)
     if pki.revoked.is_file():
         _append_once(pki.revoked, rotation.revocation_list.encode())
@@ -157,7 +157,7 @@ async def _use_newest_authority(
         else:
             await renew(who)
         if not pki.is_current(who):
-            raise ConfigError(f"{who} has no valid certificate of the new authority yet")
+            raise ConfigError(f"{who} has no valid certificate of the new CA yet")
 
 
 def _append_once(path: Path, pem: bytes) -> None:

@@ -46,9 +46,9 @@ _FLAGS: Final = {
     "revoke_tokens": "--revoke-tokens",
 }
 _GOALS: Final = {
-    RotationStep.TRUST: "trust the new authority",
+    RotationStep.TRUST: "trust the new CA",
     RotationStep.SIGN: "use new certificates",
-    RotationStep.RETIRE: "refuse the old authority",
+    RotationStep.RETIRE: "refuse the old CA",
 }
 
 
@@ -251,7 +251,7 @@ class AuthorityRotation:
 def _obstacle(node: Node, *, is_first: bool) -> str:
     """Return why a node cannot follow. Once the steps have begun, a node that confirms them need not be ready."""
     if AGENT_HTTP_PORT not in node.metadata.annotations:
-        return "a kubelet must join again to get a new authority"
+        return "a kubelet must join again to get a new CA"
     if is_before_0_7(node.status.nodeInfo.kubeletVersion):
         return "it runs an earlier release"
     return "its agent does not answer" if is_first and node_is_silent(node) else ""

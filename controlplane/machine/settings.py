@@ -203,7 +203,7 @@ class MachineSettings:
         if self.address in ("0.0.0.0", "::"):
             raise ConfigError(f"address {self.address}: must be the address that other machines connect to")
         if not self.replica and not self.node:
-            raise ConfigError("this machine has neither a replica nor a node, so there is nothing to run")
+            raise ConfigError("this machine has neither a control-plane replica nor a node, so there is nothing to run")
         if self.kubelet and self.leave_pods:
             raise ConfigError("--leave-pods is for agents: the pods of a kubelet always keep running")
         if not 1 <= self.port <= 65_535 - _PORTS:

@@ -79,7 +79,7 @@ def plan(
     """
     own = next((part for part in parts if part.name == here), None)
     if own is None:
-        return UpgradePlan(refusals=(f"no replica at {here} answers: see `qd status`",))
+        return UpgradePlan(refusals=(f"no control-plane replica at {here} answers: see `qd status`",))
     if own.replica == build:
         # This replica has been replaced already. The state of the other machines does not matter for the remaining
         # steps.

@@ -395,7 +395,7 @@ async def _agent_alone(folder: Path, machine: MachineSettings, caller: UpgradeCa
         f"{at} ({one or 'no answer'})" for at, one in zip(replicas, runs, strict=True) if not is_installed_build(one)
     ]:
         raise MaintenanceError(
-            f"machines with a replica must be upgraded first, and some do not run {build} yet: {', '.join(old)}"
+            f"control-plane machines must be upgraded first, and some do not run {build} yet: {', '.join(old)}"
         )
     if dry_run:
         caller.show("1. replace the old agent with the new one; the pods continue to run")

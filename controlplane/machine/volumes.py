@@ -34,7 +34,7 @@ async def describe_volumes(api: ApiClient, fate: Callable[[PersistentVolume], st
     try:
         return [f"{fate(volume)} {note}" for volume, note in await _stored_volumes(api) if fate(volume)]
     except (StatusError, TimeoutError) as error:
-        return [f"cannot tell which volumes this affects: {str(error) or 'no replica answered in time'}"]
+        return [f"cannot tell which volumes this affects: {str(error) or 'no control-plane replica answered in time'}"]
 
 
 async def describe_volumes_on(api: ApiClient, machines: Collection[str]) -> list[str]:

@@ -118,8 +118,8 @@ async def _serve_alone(endpoints: str, tls_files: Sequence[Path | None], setting
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--endpoints", help="HOST:PORT of every replica, separated by commas.")
-@click.option("--tls-ca", type=click.Path(path_type=Path), help="Certificate authority (PEM); turns TLS on.")
+@click.option("--endpoints", help="HOST:PORT of every control-plane replica, separated by commas.")
+@click.option("--tls-ca", type=click.Path(path_type=Path), help="CA certificate (PEM); turns TLS on.")
 @click.option("--tls-cert", type=click.Path(path_type=Path), help="Certificate of an administrator.")
 @click.option("--tls-key", type=click.Path(path_type=Path), help="Key of that certificate.")
 @click.option("--name", default=socket.gethostname, help="Name in Leases and Events. Default: the host name.")

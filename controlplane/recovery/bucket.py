@@ -128,12 +128,12 @@ def _authorities_in(environment: Mapping[str, str]) -> str:
     found = [one for name, path in files if path.strip() for one in _read_certificates(name, path.strip())]
     bundle = "".join(dict.fromkeys(found))
     if len(bundle) > _BUNDLE_BYTES_MAX:
-        raise ConfigError(f"the certificates exceed {_BUNDLE_BYTES_MAX} bytes; give only the bucket's authority")
+        raise ConfigError(f"the certificates exceed {_BUNDLE_BYTES_MAX} bytes; give only the bucket's CA")
     return bundle
 
 
 def _read_certificates(variable: str, path: str) -> list[str]:
-    advice = "give the certificate of the bucket's authority in PEM format"
+    advice = "give the certificate of the bucket's CA in PEM format"
     try:
         bodies = _CERTIFICATE.findall(read_text(Path(path).expanduser(), bytes_max=4 * _BUNDLE_BYTES_MAX))
         found = [ssl.DER_cert_to_PEM_cert(base64.b64decode("".join(body.split()), validate=True)) for body in bodies]

@@ -44,8 +44,8 @@ _PART_BYTES: Final = 16 * MIB
 _PARTS_AT_ONCE: Final = 2
 #: Parts of a store's error messages, and the remedy for each.
 _ADVICE: Final = {
-    "CERTIFICATE_VERIFY_FAILED": "if the store has a private certificate authority, name its file in AWS_CA_BUNDLE",
-    "token has expired": "set new credentials, and for a place repeat `qd backup enable`",
+    "CERTIFICATE_VERIFY_FAILED": "if the store has a private CA, name its file in AWS_CA_BUNDLE",
+    "token has expired": "set new credentials, and for a backup location repeat `qd backup enable`",
 }
 
 

@@ -41,7 +41,7 @@ _SHARED_KEYS: Final = "cluster-keys.json.age"
 def place_named(text: str) -> str:
     """Return the place that a user means, with an absolute path. Raises ConfigError if the text is empty."""
     if not text.strip():
-        raise ConfigError("the place is empty; give a directory or s3://BUCKET/PREFIX")
+        raise ConfigError("the backup location is empty; give a directory or s3://BUCKET/PREFIX")
     text = text.removeprefix("file://")
     return text if is_url(text) else os.path.abspath(text)
 

@@ -90,7 +90,7 @@ class ExecClients:
         """
         start = _start(request, namespace, pod, attach=attach)
         if self._clients >= _CLIENTS_MAX:
-            text = f"{_CLIENTS_MAX} clients already run commands through this replica; use another replica"
+            text = f"{_CLIENTS_MAX} clients already run commands through this control-plane replica; use another"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
         self._clients += 1
         try:

@@ -124,7 +124,7 @@ class HttpFlow:
         caller = "" if ticket is None else ticket.request_class.caller
         own = self._streams_of[caller]
         if self._streams >= _STREAMS_MAX + (_RESERVED_STREAMS if own < _FEW_STREAMS else 0):
-            text = f"{self._streams} watches and logs are open on this replica, {own} of them by this caller"
+            text = f"{self._streams} watches and logs are open on this API server, {own} of them by this caller"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests", retry_after_s=10)
         response.headers.update(request.get(FLOW_HEADERS, {}))
         self._streams += 1

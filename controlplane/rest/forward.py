@@ -86,7 +86,7 @@ class PortForwards:
             ApiError: the client supports none of the protocols, or there are too many clients.
         """
         if self._clients >= _CLIENTS_MAX:
-            text = f"{_CLIENTS_MAX} clients already forward ports through this replica; use another replica"
+            text = f"{_CLIENTS_MAX} clients already forward ports through this control-plane replica; use another"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
         self._clients += 1
         try:

@@ -66,7 +66,7 @@ class Kubelets:
             try:
                 context.load_cert_chain(self._tls.files.cert, self._tls.files.key)
             except OSError as error:
-                raise unavailable(f"the replica cannot load its certificate: {error}") from error
+                raise unavailable(f"the control-plane replica cannot load its certificate: {error}") from error
             self._context = self._tls.certificate.serial, context
         return self._context[1]
 
@@ -162,7 +162,7 @@ def _refusal(node: str, status: int, body: bytes) -> ApiError:
         )
     if status == 400:
         return bad_request(text)
-    advice = "; its clientCAFile must contain the cluster's authority" if status == 401 else ""
+    advice = "; its clientCAFile must contain the cluster's CA" if status == 401 else ""
     return unavailable(f"the kubelet of node {node} answers with status {status}: {text}{advice}")
 
 

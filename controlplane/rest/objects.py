@@ -108,9 +108,9 @@ def _api_error(error: Exception, request: Request) -> ApiError:
     if isinstance(error, StatusError):
         return ApiError(error.code, error.message, unknown_outcome=error.unknown_outcome)
     if isinstance(error, StoppedError):
-        return ApiError(Code.UNAVAILABLE, "the replica is shutting down: try another replica")
+        return ApiError(Code.UNAVAILABLE, "the control-plane replica is shutting down: try another replica")
     _log.error("event=request_failed id=%s operation=%r", request.id, request.description, exc_info=error)
-    return ApiError(Code.INTERNAL, f"internal error; the replica's log has the details under the id {request.id}")
+    return ApiError(Code.INTERNAL, f"internal error; the API server's log has the details under the id {request.id}")
 
 
 class ObjectApi:

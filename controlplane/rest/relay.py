@@ -113,7 +113,7 @@ class HttpRelay:
         """Count a client's request to a server while the block runs. Raises ApiError (TooManyRequests) at a limit."""
         if self._open[server] >= _REQUESTS_TO_ONE_MAX or self._open.total() >= _REQUESTS_MAX:
             text = (
-                f"this replica forwards at most {_REQUESTS_TO_ONE_MAX} requests to {server} at once, and "
+                f"this control-plane replica forwards at most {_REQUESTS_TO_ONE_MAX} requests to {server} at once, and "
                 f"{_REQUESTS_MAX} to all servers; try again later"
             )
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
@@ -150,7 +150,7 @@ class HttpRelay:
         repeats = SENDS_MAX - 1 if outgoing.is_repeatable else 0
         while True:
             if self._http.closed:
-                raise unavailable("the replica is shutting down: try another replica")
+                raise unavailable("the control-plane replica is shutting down: try another replica")
             to = left.pop(0)
             to = replace(to, port=on_host(to.host, to.port)[1])
             try:

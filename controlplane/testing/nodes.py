@@ -193,7 +193,7 @@ class SimulatedNode:
 
     async def _read_node(self) -> Node:
         if self.is_cut or not self._replicas.running:
-            raise UnavailableError(Code.UNAVAILABLE, "no replica can be reached", reason="Unavailable")
+            raise UnavailableError(Code.UNAVAILABLE, "no control-plane replica can be reached", reason="Unavailable")
         return await self._replicas.one().app.client.get(Node, self.name)
 
     def _report(self, report: PodStatusReport) -> None:

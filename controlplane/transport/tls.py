@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 EXPIRY_SECONDS = Gauge(
     "quarterdeck_certificate_expiry_timestamp_seconds",
-    "When a certificate in use ends, seconds since 1970: this process's own (leaf) and its authority's (ca).",
+    "When a certificate in use ends, seconds since 1970: this process's own (leaf) and its CA's (ca).",
     ["certificate"],
 )
 RELOADS = Counter("quarterdeck_certificate_reloads_total", "Changed certificate files read, by result.", ["result"])
@@ -83,7 +83,7 @@ class TlsFiles:
         if ca is None and cert is None and key is None:
             return None
         if ca is None or cert is None or key is None:
-            raise ConfigError("TLS needs three files: the certificate authority, the certificate and its key")
+            raise ConfigError("TLS needs three files: the CA certificate, a certificate and its key")
         return cls(ca, cert, key)
 
     @property
@@ -338,7 +338,7 @@ class Reloader:
         not_after_s, issued = known
         if self._clock.wall_ms() / 1000 >= not_after_s:
             return "its certificate has expired"
-        return "" if same or issued else "its certificate was revoked, or the authority of it replaced"
+        return "" if same or issued else "its certificate was revoked, or its CA was replaced"
 
     def is_revoked(self, connection: ssl.SSLObject) -> bool:
         """Whether the peer's certificate has a revoked name."""
@@ -465,7 +465,7 @@ class Reloader:
         if issuers and not any(one.is_valid_at(self._clock.wall_ms() / 1000) for one in issuers):
             has_expired = issuers[0].not_after_s <= self._clock.wall_ms() / 1000
             command = "`qd certs init --force` with `qd certs renew`" if has_expired else "`qd certs renew`"
-            self._check_dates(self.files.ca, issuers[0], f"{command} makes the authority anew")
+            self._check_dates(self.files.ca, issuers[0], f"{command} makes the CA anew")
         return _Loaded(stamp, _authorities(self.files), ca, cert, key, leaf, authority, leaf.identity, client)
 
     def _check_dates(self, path: Path, certificate: Certificate, remedy: str) -> None:

@@ -390,7 +390,7 @@ class _OpenSession:
             await clock.sleep(max(0.001, due_s - clock.monotonic()))
         # After a goodbye, the replica answers no more heartbeats.
         await clock.sleep(_CONFIRM_MAX_S)
-        raise _TooSlowError(f"the replica has not confirmed the goodbye within {_CONFIRM_MAX_S:g} s")
+        raise _TooSlowError(f"the replica has not confirmed the agent's shutdown within {_CONFIRM_MAX_S:g} s")
 
     async def _send(self) -> None:
         session = self._session

@@ -71,7 +71,7 @@ class PodIPs:
         if uid in self._held:
             return self._held[uid]
         if not self._cidr:
-            raise NoAddressError("this node has no pod range yet, because no replica has accepted it")
+            raise NoAddressError("this node has no pod range yet, because no control-plane replica has accepted it")
         network = ipaddress.IPv4Network(self._cidr)
         # The first host address is reserved for the node itself, as with network bridges.
         first, count = int(network.network_address) + 2, network.num_addresses - 3

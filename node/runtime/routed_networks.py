@@ -124,7 +124,7 @@ class RoutedNetworks:
             await self._add(config, routing)
         isolate = routing.isolate if routing is not None and uid in self._unfiltered else None
         if isolate is not None and not await isolate(config.pod, config.ip):
-            why = "the pod waits until this node has applied its NetworkPolicies, which needs a replica"
+            why = "the pod waits until this node has applied its NetworkPolicies, which needs a control-plane replica"
             raise ContainerRuntimeError(NO_SANDBOX, why)
         self._unfiltered.discard(uid)
         return True

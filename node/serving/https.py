@@ -147,7 +147,7 @@ class HttpsApi:
                 return 403, f'User "{subject.name}" cannot get resource "nodes/{subresources[0]}"'
         except ReviewError as error:
             log.warning("event=review_failed why=%s", error)
-            return 503, "no replica can check the caller; try again later"
+            return 503, "no control-plane replica can check the caller; try again later"
         finally:
             del self._reviewing[access]
         if len(self._allowed_until_s) >= _ALLOWED_MAX:

@@ -50,7 +50,7 @@ def test_a_cluster_comes_up_is_found_again_and_goes_down(qd: Qd) -> None:
     assert len(pids) == 5
 
     again = qd.ok(*up())
-    assert "already running: 3 replicas, 2 nodes" in again.stderr
+    assert "already running: 3 control-plane replicas, 2 nodes" in again.stderr
     later = qd.status()
     assert {item["pid"] for item in (*later["replicas"], *later["nodes"])} == pids
 

@@ -295,7 +295,7 @@ def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     each_is_refused()
     nobody = qd.run("--endpoints", "127.0.0.1:1", "snapshot", "restore", str(file), "--yes")
     assert nobody.returncode == 2, nobody.stderr
-    assert "no replica answers (127.0.0.1:1)" in nobody.stderr
+    assert "no control-plane replica answers (127.0.0.1:1)" in nobody.stderr
     for name in "r1", "r2", "r3":
         qd.ok("local", "start", name)
     qd.wait_healthy()

@@ -121,7 +121,7 @@ async def test_an_agent_whose_replicas_are_all_gone_keeps_its_pods_and_says_so(
             async with asyncio.timeout(60):
                 while (await _get(http, "/readyz"))[0] == 200:  # noqa: ASYNC110 - until the agent has noticed
                     await asyncio.sleep(0.05)
-            assert "no session with any replica" in (await _get(http, "/readyz?verbose"))[1]
+            assert "no session with any control-plane replica" in (await _get(http, "/readyz?verbose"))[1]
             assert (await _get(http, "/livez"))[0] == 200
         assert alive(pid)
         process.send_signal(signal.SIGTERM)

@@ -35,7 +35,7 @@ def commands_page() -> Iterator[str]:
 
 
 def flags_page() -> Iterator[str]:
-    yield "# Flags of replicas and agents"
+    yield "# Flags of control-plane replicas and agents"
     yield (
         "`qd server` and `qd join` start a replica (`python -m controlplane`) and an agent (`python -m node`). Pass "
         "flags to them with `--replica-arg=FLAG` and `--node-arg=FLAG`, or "

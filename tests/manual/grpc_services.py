@@ -24,7 +24,7 @@ PACKAGE = "quarterdeck.v1"
 #: The headings of the page, with their files in ``quarterdeck/v1``.
 _SECTIONS = {
     "Objects": "api.proto",
-    "Replicas and snapshots": "operator.proto",
+    "Control-plane replicas and snapshots": "operator.proto",
     "Nodes and agents": "node.proto",
     "Backups of volumes": "backup.proto",
     "Faults": "chaos.proto",

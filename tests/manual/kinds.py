@@ -11,7 +11,7 @@ from tests.manual.markdown import code, table
 def page() -> Iterator[str]:
     yield "# Kinds"
     yield (
-        "The API validates and stores all of these kinds. Replicas or controllers act on most of them; the others are "
+        "The API validates and stores all of these kinds. The control plane acts on most of them; the others are "
         "for programs that you run. Agents with nftables also "
         "[enforce NetworkPolicies](../operating/services.md#networkpolicies)."
     )

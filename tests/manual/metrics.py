@@ -167,9 +167,9 @@ def _strings(node: ast.AST, constants: Mapping[str, ast.expr]) -> list[str]:
 def page() -> Iterator[str]:
     yield "# Metrics"
     yield (
-        "Replicas and agents serve `/metrics` on their [HTTP ports](ports.md). A replica includes the metrics of its "
-        "manager. Every process also has Prometheus' `process_*` metrics, and `*_healthcheck` for its health checks. "
-        "[Monitoring](../operating/monitoring.md) explains scraping and alerts."
+        "Control-plane replicas and agents serve `/metrics` on their [HTTP ports](ports.md). A replica includes the "
+        "metrics of its manager. Every process also has Prometheus' `process_*` metrics, and `*_healthcheck` for its "
+        "health checks. [Monitoring](../operating/monitoring.md) explains scraping and alerts."
     )
     metrics = declarations()
     for title, prefixes in SECTIONS.items():

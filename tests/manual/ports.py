@@ -12,7 +12,7 @@ from controlplane.network.plan import KUBELET_PORT, TUNNEL_PORT
 from tests.manual.markdown import table
 
 _CLIENT = "Kubernetes API, etcd API and the sessions of agents"
-_HTTP = "metrics and health of the replica, and the APIs over HTTP/1.1"
+_HTTP = "metrics and health of the control-plane replica, and the APIs over HTTP/1.1"
 _PEER = "Raft"
 _AGENT = "logs, `exec`, port forwarding, volumes and images of the agent"
 _AGENT_HTTP = "metrics and health of the agent"

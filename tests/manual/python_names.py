@@ -38,7 +38,7 @@ def page() -> Iterator[str]:
         "These are Quarterdeck's public Python names, which [stay compatible](releases.md#what-stays-compatible). "
         "Python's `help()` shows the types and the full texts."
     )
-    yield "This program lists the pods of `make cluster`. The client moves to another replica when one fails:"
+    yield "This program lists the pods of `make cluster`. The client uses another control-plane replica if one fails:"
     yield _EXAMPLE
     described: dict[object, str] = {}
     for module_name in MODULES:

@@ -19,6 +19,13 @@ def test_generated_page_is_up_to_date(name: str) -> None:
     assert (FOLDER / name).read_text(encoding="utf-8") == generated_page(GENERATORS[name]()), "run make docs"
 
 
+@pytest.mark.parametrize("name", GENERATORS)
+def test_generated_page_uses_the_words_of_kubernetes_users(name: str) -> None:
+    """Write "CA" and "backup location". Names such as --new-authority and the message Goodbye stay."""
+    text = re.sub(r"`[a-z-]+`|, goodbye,|#goodbye|in place\b", "", (FOLDER / name).read_text(encoding="utf-8"))
+    assert re.findall(r"\b(?:(?i:authority|authorities|places?|holders?|bids?)|goodbye)\b", text) == []
+
+
 def test_every_public_method_has_a_description() -> None:
     assert re.findall(r"^\| (.*) \|  \|$", "\n".join(python_names.page()), re.MULTILINE) == []
 

@@ -106,7 +106,7 @@ class _Lists:
             longest = self._longest.get(key, ())
             if found != longest[: len(found)]:
                 at = next(n for n, pair in enumerate(zip(found, longest, strict=False)) if pair[0] != pair[1])
-                broken.append(f"{where} shows {found[at]} at place {at + 1} of {key}; elsewhere it is {longest[at]}")
+                broken.append(f"{where} shows {found[at]} at position {at + 1} of {key}; elsewhere it is {longest[at]}")
         for key, longest in self._longest.items():
             for element in longest:
                 if (key, element) in self._refused:

@@ -174,7 +174,7 @@ class Admission:
         """
         webhook, begun_s, size_bytes = one.webhook, self._clock.monotonic(), len(new) + len(old)
         if self._calls >= CALLS_MAX or self._calls_bytes + size_bytes > CALLS_BYTES_MAX:
-            text = f"{self._calls} requests wait for admission webhooks on this replica: try again later"
+            text = f"{self._calls} requests wait for admission webhooks on this control-plane replica: try again later"
             raise ApiError(Code.RESOURCE_EXHAUSTED, text, reason="TooManyRequests")
         self._calls += 1
         self._calls_bytes += size_bytes

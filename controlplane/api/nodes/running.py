@@ -120,12 +120,12 @@ class RunningPods:
         if not has_kubelet(node):
             return agents
         if self.kubelets is None:
-            raise UnavailableError(Code.UNAVAILABLE, "this replica is still starting: try again", reason="Unavailable")
+            raise UnavailableError(Code.UNAVAILABLE, "this API server is starting: try again", reason="Unavailable")
         return self.kubelets
 
     def _reachable(self) -> AgentCalls:
         if self._agents is None:
-            raise ApiError(Code.UNIMPLEMENTED, "this replica cannot connect to agents", reason="NotImplemented")
+            raise ApiError(Code.UNIMPLEMENTED, "this API server cannot connect to agents", reason="NotImplemented")
         return self._agents
 
 

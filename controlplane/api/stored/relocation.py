@@ -153,7 +153,7 @@ class Relocation:
                 answer = await self._write([_move_op(kind, kv) for kv in some], fence)
                 for kv, done in zip(some, answer.responses, strict=True):
                     if not done.response_txn.succeeded and done.response_txn.responses[0].response_range.kvs:
-                        stuck[kv.key] = "there is another at its new place"
+                        stuck[kv.key] = "another object has its new key"
                 some = []
         return stuck
 

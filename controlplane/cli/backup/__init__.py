@@ -35,4 +35,4 @@ _VERBS = {
 
 @click.group(cls=LazyGroup, table=_VERBS)
 def backup() -> None:
-    """Back up the cluster with its volumes. After the loss of all machines, use `qd server --restore PLACE`."""
+    """Back up the cluster with its volumes. After the loss of all machines, use `qd server --restore LOCATION`."""

@@ -38,11 +38,13 @@ async def adopt(context: click.Context, cluster: str, yes: bool, dry_run: bool) 
     async with settings_of(context).connected() as client:
         is_suspended = SUSPENDED in (await current_status(client)).volumes.failures
         if (settings := await read_settings(client)) is None or not settings.cluster_id or is_suspended:
-            raise ConfigError("this cluster does not write to the place; run `qd backup enable` first")
+            raise ConfigError("this cluster does not write to the backup location; run `qd backup enable` first")
         with contextlib.closing(CatalogFiles(settings)) as files:
             others = [one for one in await files.clusters() if one != settings.cluster_id]
             if cluster not in others:
-                raise ConfigError(f"the place has no other cluster {cluster!r}; it has {', '.join(others) or 'none'}")
+                raise ConfigError(
+                    f"the location has no other cluster {cluster!r}; it has {', '.join(others) or 'none'}"
+                )
             backups = (await files.read(cluster)).backups.values()
             if dry_run:
                 click.echo(f"would adopt {len(backups)} backups of cluster {cluster} (dry run){context_note()}")
@@ -62,6 +64,6 @@ async def adopt(context: click.Context, cluster: str, yes: bool, dry_run: bool) 
                     break
                 await asyncio.sleep(1)
             else:
-                fail("the cluster has not listed the backups in the place; see `qd backup status`, and try again")
+                fail("the cluster has not listed the backups in the location; see `qd backup status`, and try again")
             await files.remove(cluster)
     click.echo(f"adopted {len(backups)} backups of cluster {cluster}")

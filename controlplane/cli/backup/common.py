@@ -33,7 +33,7 @@ async def current_status(client: Client) -> BackupStatus:
     """Return the state of the backups, or end the command if there are none."""
     status = await read_status(client)
     if status is None:
-        fail("backups are not enabled: no copy is outside the cluster; run `qd backup enable PLACE`")
+        fail("backups are not enabled: no copy is outside the cluster; run `qd backup enable LOCATION`")
     return status
 
 

@@ -39,7 +39,7 @@ _PERIOD: Final = Seconds("5s", "366d", is_whole=True)
 
 
 @click.command()
-@click.argument("place")
+@click.argument("place", metavar="LOCATION")
 @click.option("--every", type=_PERIOD, help="Time between two backups of a volume. Default: 1h.")
 @click.option("--trial-every", type=_PERIOD, help="Time between two restore trials. Default: 24h.")
 @click.option("--keep", metavar="RULES", help=f"Backups to keep. Default: {KEEP}.")
@@ -54,7 +54,7 @@ async def enable(
     keep: str | None,
     key_file: Path | None,
 ) -> None:
-    """Back up objects and volumes to PLACE: a directory that all machines mount at that path, or s3://BUCKET/PREFIX.
+    """Back up objects and volumes to LOCATION: a directory that all machines mount at that path, or s3://BUCKET/PREFIX.
 
     Prints the secret that opens the backups. Keep it outside the cluster. Run the command again to change settings or
     to see the secret; settings that you leave out stay. The credentials of a bucket come from AWS_ACCESS_KEY_ID and
@@ -76,8 +76,8 @@ async def enable(
         is_writing = before.place == place and before.is_active_in(settings.cluster_id)
         if not is_writing and (writer := await other_writer(BackupPlace(settings), cluster_id, SystemClock())):
             raise ConfigError(
-                f"the cluster {writer.shown} still writes to {place}. Choose an empty place for this copy. To replace "
-                "that cluster, first stop it, or run `qd backup disable` there"
+                f"the cluster {writer.shown} still writes to {place}. Choose an empty location for this copy. To "
+                "replace that cluster, first stop it, or run `qd backup disable` there"
             )
         if before.place == place and before.place_id != settings.place_id:
             err.print(
@@ -125,7 +125,7 @@ def _take_place(settings: BackupSettings, key_file: Path | None, lineage: str = 
     is_unknown = bool(place_id) and place_id != settings.place_id and bool(place.folders())
     key = given_secret(key_file, place.url) if key_file is not None else settings.key or new_identity()
     if place_id == settings.place_id and settings.key not in ("", key):
-        raise ConfigError(f"{place.url} has another secret than {key_file}; for a new secret, choose an empty place")
+        raise ConfigError(f"{place.url} has another secret than {key_file}; for a new secret, choose an empty location")
     settings = replace(settings, key=key, place_id=place_id or SystemRand().token(8).hex())
     if is_unknown:
         _check_own(settings, lineage, has_secret=key_file is not None)
@@ -139,7 +139,7 @@ def _check_own(settings: BackupSettings, lineage: str, *, has_secret: bool) -> N
     marked, archives = place.stored_lineage(), clusters(place)
     is_own = bool(marked) and marked == lineage
     is_own = is_own or any(f"{one.cluster_id:016x}" == settings.cluster_id for one in archives)
-    advice = "Choose an empty place. To restore these backups, run `qd server --restore` on a new machine"
+    advice = "Choose an empty location. To restore these backups, run `qd server --restore` on a new machine"
     foreign = ConfigError(f"{place.url} has the backups of another cluster. {advice}")
     if marked and not is_own:
         raise foreign

@@ -38,7 +38,7 @@ _DELETIONS_MAX: Final = 3
 
 async def open_history(cli: CliSettings, client: Client, encryption_config: Path | None) -> ClusterHistory:
     if (settings := await read_settings(client)) is None:
-        raise ConfigError("the Secret with the settings is missing; run `qd backup enable PLACE --key-file FILE`")
+        raise ConfigError("the Secret with the settings is missing; run `qd backup enable LOCATION --key-file FILE`")
     async with EtcdClient(cli.resolve_endpoints(), credentials=cli.credentials()) as store:
         found = await store.range(RangeRequest(key=FOUNDING_KEY))
     cluster = RunningCluster(

@@ -94,7 +94,8 @@ async def status(context: click.Context, output: str, check: bool) -> None:
         }  # fmt: skip
         click.echo(json.dumps(shown, indent=2))
     else:
-        lines = [f"{heading}: {text}" for heading, text in summary_of(state, now_ms).items()]
+        facts = summary_of(state, now_ms)
+        lines = [f"location: {facts.pop('place')}", *(f"{heading}: {text}" for heading, text in facts.items())]
         rows = [(claim_of(volume), node_of(volume) or "-", *_cells(backup, now_ms)) for volume, backup in current]
         if rows:
             lines += ["", table(("CLAIM", "NODE", "RECOVERY POINT", "AGE", "SIZE", "CONSISTENCY"), rows)]

@@ -93,9 +93,9 @@ async def restore(
     """Restore the state of a snapshot: a file, or the newest state in a folder or URL of backups, or that of a given
     time.
 
-    In a running cluster, all replicas replace their state at the same log entry. Clients stay connected, watchers must
-    list again, leases start anew, and pods that are in the snapshot continue to run. The present state is saved
-    first, and the command prints how to return to it. The restore is refused, and changes nothing, if the file is
+    In a running cluster, all control-plane replicas replace their state at the same log entry. Clients stay connected,
+    watchers must list again, leases start anew, and pods that are in the snapshot continue to run. The present state is
+    saved first, and the command prints how to return to it. The restore is refused, and changes nothing, if the file is
     damaged, if it belongs to another cluster (--force), or if a replica lacks space.
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
@@ -199,10 +199,10 @@ async def _serving(settings: CliSettings) -> list[str]:
 
 def _by_hand(said: str, settings: CliSettings) -> str:
     return (
-        f"no replica answers ({', '.join(settings.resolve_endpoints())}), and there is no local cluster to start. "
-        "To create a new cluster from the snapshot, run this on each member's machine:\n  qd snapshot restore "
-        f"{said} --name NAME --data-dir DIR \\\n    --initial-cluster NAME=PEER@CLIENT@METRICS,... --cluster-token "
-        "NEW-TOKEN\nthen start every member with the same --initial-cluster and --cluster-token"
+        f"no control-plane replica answers ({', '.join(settings.resolve_endpoints())}), and there is no local cluster "
+        "to start. To create a new cluster from the snapshot, run this on each member's machine:\n  qd snapshot "
+        f"restore {said} --name NAME --data-dir DIR \\\n    --initial-cluster NAME=PEER@CLIENT@METRICS,... "
+        "--cluster-token NEW-TOKEN\nthen start every member with the same --initial-cluster and --cluster-token"
     )
 
 
@@ -246,7 +246,7 @@ async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None
     from controlplane.client.backup_objects import are_volumes_settled  # a slow import
 
     client = settings.client()
-    why = "a volume is being restored or moved, or the place or the node of a replaced directory cannot be reached"
+    why = "a volume is being restored or moved, or the backup location or a replaced directory's node is unreachable"
     try:
         for waited_s in range(patience_s):
             if await are_volumes_settled(client):

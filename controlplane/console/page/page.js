@@ -39,19 +39,19 @@ const TROUBLE = { refused: "Access denied", certificate: "Wrong certificate", un
 
 /** A warning if too few replicas answer, or if the loss of one more replica would stop writes. */
 function risk({ answering, voters, needed, spare, external }) {
-  if (answering < needed) return ` Only ${answering} of ${voters} replicas answer this console.`;
+  if (answering < needed) return ` Only ${answering} of ${voters} control-plane replicas answer this console.`;
   if (voters === 1 && !external) return " Its loss stops writes.";
   return spare === 0 ? " One more loss stops writes." : "";
 }
 
 function showServing({ serving, replicas }) {
   const { trouble, answering, voters, needed, leader, spare } = replicas;
-  const count = `${answering} of ${counted(voters, "replica")} ${answering === 1 ? "answers" : "answer"}`;
+  const count = `${answering} of ${counted(voters, "control-plane replica")} ${answering === 1 ? "answers" : "answer"}`;
   const state = spare > 0 || voters === 1 ? "good" : "unsure";
   if (heard.isOld) {
     tile("serving", "Unknown", "This page gets no updates.");
   } else if (replicas.rows === undefined) {
-    tile("serving", "…", "The replicas are being asked.");
+    tile("serving", "…", "The control-plane replicas are being asked.");
   } else if (serving.serves) {
     tile("serving", "Yes", `Writes are answered; ${count}.${risk(replicas)}`, state);
   } else if (trouble) {
@@ -81,7 +81,7 @@ function showServing({ serving, replicas }) {
 function showLeader({ rows, leader, term, trouble, answering, voters, needed }) {
   if (rows === undefined) tile("leader", "…", "");
   else if (leader) tile("leader", leader, `Term ${term}: each election begins a new one.`);
-  else if (trouble) tile("leader", "Unknown", "No replica answers this console.", "bad");
+  else if (trouble) tile("leader", "Unknown", "No control-plane replica answers this console.", "bad");
   else if (answering < needed) tile("leader", "Unknown", `Only ${answering} of ${voters} replicas answer here.`, "bad");
   else tile("leader", "Nobody", "No majority of the replicas agrees on one.", "bad");
 }
@@ -323,7 +323,7 @@ function showCallers({ replicas }) {
 
 /** Show the recovery points of the backups, and the last restore trials. */
 function showBackups({ backups = {} }) {
-  const facts = Object.entries(backups);
+  const facts = Object.entries(backups).map(([key, text]) => [key === "place" ? "location" : key, text]);
   at("backups").hidden = facts.length === 0;
   sync(at("backups").querySelector("ul"), facts, {
     key: ([heading]) => heading,

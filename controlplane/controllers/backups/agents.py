@@ -108,10 +108,10 @@ class AgentJobs:
             elif now_s - job.advanced_s >= _STALLED_S:
                 job.fail(
                     f"no progress for {span_text(round(1000 * _STALLED_S))} ({job.status.progress}); check the disk of "
-                    f"{job.node}, and its access to the place"
+                    f"{job.node}, and its access to the backup location"
                 )
             elif now_s - job.began_s >= _DEADLINE_S:
-                job.fail(f"not done after {_DEADLINE_S / 3_600:g} h ({job.status.progress}); use a faster place")
+                job.fail(f"not done after {_DEADLINE_S / 3_600:g} h ({job.status.progress}); use a faster location")
 
     async def exchange(self, node: Node, repository: ResticRepository, fenced: Iterable[str]) -> None:
         """Send a node its jobs, and store their statuses. Raises ApiError."""

@@ -252,13 +252,13 @@ class BackupController(Controller):
                 why = "the cluster was restored, and makes no backups until you run `qd backup enable` again"
                 report.failures[SUSPENDED] = why
             elif catalog.failure:
-                report.failures["the list of backups"] = f"cannot be compared with the place: {catalog.failure}"
+                report.failures["the list of backups"] = f"cannot be compared with the location: {catalog.failure}"
         notes = report.notes
         opted_out = filter(inventory.has_opted_out, inventory.volumes().values())
         notes |= dict.fromkeys(map(claim_of, opted_out), "has opted out of backups")
         notes |= dict.fromkeys(inventory.foreign_claims(), "is not backed up: agents do not manage its volume")
         for other in catalog.others:
-            notes[f"cluster {other}"] = f"keeps backups in this place; if it is gone, run `qd backup adopt {other}`"
+            notes[f"cluster {other}"] = f"keeps backups in this location; if it is gone, run `qd backup adopt {other}`"
         backups = [(volume, catalog.current(volume)) for group in protected for volume in group]
         made = [backup for _, backup in backups if backup is not None]
         since = (

@@ -156,7 +156,7 @@ class VolumeFailovers:
         if not self._is_witnessed(node.metadata.name, failed_ms):
             return "the control plane was down when that node fell silent, so it may have been stopped on purpose"
         if term.catalog.histories is None:
-            return "the place cannot be read"
+            return "the backup location cannot be read"
         if len(backups) < len(group) or len({one.snapshot for one in backups}) > 1:
             return "no backup has all volumes of its pod"
         if is_overdue(backups[0].time_ms, term.settings.every_s, failed_ms):

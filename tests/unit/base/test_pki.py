@@ -68,7 +68,7 @@ def test_who_serves_needs_a_name(authority: Authority) -> None:
 
 
 def test_an_authority_speaks_for_nobody(authority: Authority) -> None:
-    with pytest.raises(IdentityError, match="authority"):
+    with pytest.raises(IdentityError, match="certificate of a CA"):
         _ = read_certificate(authority.pair.certificate).identity
 
 

@@ -118,7 +118,7 @@ def test_an_authority_is_replaced_while_everybody_goes_on(folder: Path) -> None:
     assert certs(folder, "retire").exit_code == 0
     assert not any(trusted(folder, shown) for shown in old.values())
     assert trusted(folder, (folder / "admin.crt").read_bytes())
-    assert "one authority" in certs(folder, "retire").output
+    assert "one CA" in certs(folder, "retire").output
 
 
 def test_a_revoked_certificate_stays_revoked(folder: Path) -> None:
@@ -205,7 +205,7 @@ def test_a_certificate_of_another_authority_is_neither_listed_nor_removed(folder
         certs(each, "issue", "user", "alice")
     (folder / "users/alice.crt").write_bytes((other / "users/alice.crt").read_bytes())
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-    assert "not a certificate of this authority" in certs(folder, "revoke", "alice").output
+    assert "not a certificate of this CA" in certs(folder, "revoke", "alice").output
     (folder / "ca.crt.revoked").unlink()
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 

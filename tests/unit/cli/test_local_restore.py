@@ -15,7 +15,7 @@ def test_local_restore_asks_first(cluster: LocalCluster, snapshot_file: Path) ->
     token = cluster.spec.token
     result = qd("local", "restore", str(snapshot_file), stdin="n\n")
     assert result.exit_code == 1
-    assert "Replace the data of 1 replicas" in result.stderr
+    assert "Replace the data of 1 control-plane replicas" in result.stderr
     assert LocalCluster.open(cluster.root).spec.token == token
 
 

@@ -84,7 +84,7 @@ async def test_a_certificate_of_another_authority_is_named(pki: TestPki, tmp_pat
     async with serving(Reloader(pki.files(member("r1")))) as endpoint:
         said = await obstacle([endpoint], Reloader(TestPki(tmp_path / "other").files(user("me"))), None)
         assert said is not None
-        assert "has a certificate of another authority than --ca" in said
+        assert "has a certificate of another CA than --ca" in said
 
 
 async def test_a_certificate_that_the_server_refuses_is_named(pki: TestPki, tmp_path: Path) -> None:

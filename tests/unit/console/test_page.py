@@ -164,7 +164,7 @@ def _check_problems(window: Browser) -> None:
     assert "ended with exit code 3" in problems
     assert " since " in problems
     assert "qd logs db-1 -n default --previous shows why it ended" in problems
-    window.until("return document.querySelector('#backups').innerText.includes('qd backup enable PLACE')")
+    window.until("return document.querySelector('#backups').innerText.includes('qd backup enable LOCATION')")
     assert "`" not in window.run("return document.querySelector('main').textContent")
     assert f"{MARKUP} (3 min)" in window.run("return document.querySelector('#timeline li').textContent")
     assert "1 caller are refused" in window.run("return document.querySelector('#busiest').innerText")

@@ -202,7 +202,7 @@ def test_with_etcd_one_replica_is_enough_and_the_rest_is_unknown() -> None:
     s, external = Sketch(), VotingReplicas(["n0", "n1"], store=[True, True, False])
     assert s.failure("n0", external) == []
     assert predict(s.objects, external, NOW_MS).notes[0].endswith("2 of 3 members are reachable, and 0 more may fail")
-    assert s.failure("n0", VotingReplicas(["n0"], store=[True]))[0].startswith("no replica is left")
+    assert s.failure("n0", VotingReplicas(["n0"], store=[True]))[0].startswith("no control-plane replica is left")
 
 
 def test_a_trial_of_the_simulation_with_a_new_node_leaves_nothing_behind() -> None:

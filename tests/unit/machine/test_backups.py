@@ -115,7 +115,7 @@ async def test_a_restore_can_replace_a_stolen_authority(old: Path, tmp_path: Pat
 @pytest.mark.usefixtures("state")
 async def test_a_new_authority_is_refused_in_a_folder_that_has_the_old_one(old: Path) -> None:
     """Regression: the restore said that machines need new certificates, and kept the stolen authority."""
-    with pytest.raises(ConfigError, match="has a certificate authority"):
+    with pytest.raises(ConfigError, match="has a CA"):
         await restore_cluster(Source(str(backups_of(old))), None, NEW, old, new_authority=True)
     assert not (old / "replica").exists()
 
@@ -256,7 +256,7 @@ async def test_a_restore_does_not_overwrite_another_authority(old: Path, tmp_pat
     new = tmp_path / "n1"
     other = Pki.create(new / "pki").folder
     before = {path: path.read_bytes() for path in other.rglob("*") if path.is_file()}
-    with pytest.raises(ConfigError, match="has another certificate authority"):
+    with pytest.raises(ConfigError, match="has another CA"):
         await restore_cluster(Source(str(backups_of(old))), None, NEW, new, new_authority=False)
     assert {path: path.read_bytes() for path in before} == before
     assert not (new / "replica").exists()

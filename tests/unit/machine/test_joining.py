@@ -392,7 +392,7 @@ async def test_a_node_that_poses_as_a_replica_is_not_shown_the_token(
     entrance = JoinServer(first, MachineSettings("m1", FIRST), cluster, clock=SystemClock())
     await entrance.start()
     try:
-        with pytest.raises(JoinError, match="has no replica"):
+        with pytest.raises(JoinError, match="has no control-plane replica"):
             await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
     finally:
         await entrance.stop()
@@ -427,7 +427,7 @@ async def test_who_has_given_the_key_away_lets_nobody_in(
     first: Path, cluster: Cluster, token: JoinToken, tmp_path: Path
 ) -> None:
     pki_of(first).ca.with_suffix(".key").unlink()
-    with pytest.raises(JoinError, match="does not have the authority's key"):
+    with pytest.raises(JoinError, match="does not have the CA's key"):
         await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
     assert cluster.added == []
 

@@ -42,7 +42,7 @@ def test_a_snapshot_comes_before_anything_that_changes_and_the_leader_hands_over
         ((M1, M2, M3), ("the clock of m3 is 9 s behind",), "the clock of m3 is 9 s behind"),
         ((replace(new(M1), ready=False), M2, M3), (), f"node m1 runs {NEW}, but is not Ready"),
         ((M1, replace(M2, replica="1.11.0+cccccccccc"), M3), (), "cannot read its files"),
-        ((M1, M3), (), "no replica at m2 answers"),
+        ((M1, M3), (), "no control-plane replica at m2 answers"),
     ],
 )
 def test_it_is_refused_while_anything_is_wrong(

@@ -109,7 +109,7 @@ async def test_an_unexpected_error_is_logged_with_the_id_that_the_client_gets(
     async with site.http.post(site.url(MAPS), json=config_map("a"), headers={"Audit-Id": "mine"}) as answer:
         told = await answer.json()
     assert (answer.status, told["reason"]) == (500, "InternalError")
-    assert told["message"] == "internal error; the replica's log has the details under the id mine"
+    assert told["message"] == "internal error; the API server's log has the details under the id mine"
     assert "event=request_failed id=mine operation='create configmaps default'" in caplog.text
 
 

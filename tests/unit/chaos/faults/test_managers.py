@@ -125,5 +125,5 @@ async def test_a_manager_is_told_of_failpoints_and_told_again_when_they_are_off(
 def test_what_has_no_manager_is_refused(on: tuple[TestCluster, rig.FakeCluster]) -> None:
     with pytest.raises(TargetError, match="r1 has no manager process on this machine now"):
         planned(on[0], "kill-manager", "r1")
-    with pytest.raises(ConfigError, match="node-1 is not a replica"):
+    with pytest.raises(ConfigError, match="node-1 is not a control-plane replica"):
         planned(on[0], "pause-manager", "node-1")

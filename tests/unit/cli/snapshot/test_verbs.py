@@ -160,7 +160,7 @@ def test_who_is_asked_before_replicas_are_replaced_reads_the_place_that_was_name
     restore = ["--folder", str(folder), "snapshot", "restore", str(life.root), "--to-revision", "2"]
     result = CliRunner().invoke(cli, restore, input="n\n")
     assert result.exit_code == 1, result.output
-    assert f"Replace the data of 1 replicas with {life.root} --to-revision 2? [y/N]" in result.stderr
+    assert f"Replace the data of 1 control-plane replicas with {life.root} --to-revision 2? [y/N]" in result.stderr
 
 
 def test_a_place_that_is_none_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
