@@ -1,8 +1,9 @@
-"""A cluster that several test modules share, because starting one takes seconds."""
+"""An empty folder for `qd`, and a cluster that several test modules share, because starting one takes seconds."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -23,4 +24,12 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
         yield made
     finally:
         made.clean_up()
+    assert made.processes() == []
+
+
+@pytest.fixture
+def qd(tmp_path: Path) -> Iterator[Qd]:
+    made = Qd(tmp_path)
+    yield made
+    made.clean_up()
     assert made.processes() == []

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import random
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -64,14 +63,7 @@ def program(log: Path, *argv: object) -> Iterator[subprocess.Popen[bytes]]:
 
 def eventually(holds: Callable[[], object]) -> None:
     """Wait for a condition. It is checked once a second, because each check starts a program."""
-
-    def paced() -> bool:
-        if holds():
-            return True
-        time.sleep(1)
-        return False
-
-    wait_until(paced, WAIT_S)
+    wait_until(holds, WAIT_S, period_s=1)
 
 
 def apply(kubectl: Kubectl, *objects: dict[str, Any]) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 
 from controlplane.local.cluster import LocalCluster
+from tests.waiting import wait_until as wait_until
 from tools.harness.cluster import ClusterUnderTest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -125,11 +126,3 @@ class Qd:
         """Stop the processes that a failed test has left."""
         if (self.root / "cluster.json").is_file():
             self.run("local", "down", "--destroy")
-
-
-def wait_until(holds: Callable[[], bool], timeout_s: float) -> None:
-    """Return once the condition holds. Raises AssertionError after the timeout."""
-    deadline_s = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline_s, f"not within {timeout_s:g} s"
-        time.sleep(0.02)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Self
 
 import pytest
@@ -18,14 +16,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.needs("kub
 
 PORT_BASE = 17900
 REPLICAS = ("r1", "r2", "r3")
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 class Background(Kubectl):

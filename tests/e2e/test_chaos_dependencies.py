@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,14 +20,6 @@ CAUSES = {
     "probed": "liveness-needs-dependency",
     "stormy": "retry-storm",
 }
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 def experiment(qd: Qd, func: str, **arguments: Any) -> list[str]:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import urllib.request
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -42,14 +40,6 @@ kind: Service
 metadata: {name: first}
 spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 8080}]}
 """
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 def address(kubectl: Kubectl, service: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,14 +15,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.needs("chr
 #: JavaScript for the page: the current leader, and whether writes succeed.
 LEADS = "const leads = document.querySelector('#leader .figure').textContent;"
 SERVES = "document.querySelector('#serving .figure').textContent === 'Yes'"
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 def state(name: str) -> str:

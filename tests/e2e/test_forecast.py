@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -57,14 +56,6 @@ MANIFESTS = (
     + app("db", "StatefulSet", 1, "nodeSelector: {kubernetes.io/hostname: node-2}")
     + BUDGET
 )
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 def items(qd: Qd, kind: str) -> list[Any]:

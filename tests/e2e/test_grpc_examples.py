@@ -28,6 +28,7 @@ from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.e2e.support import PATIENCE_S, REPOSITORY, Qd
 from tests.ports import free_port
+from tests.waiting import settle
 
 pytestmark = [
     pytest.mark.long,
@@ -115,17 +116,11 @@ class Relay:
 
     async def close(self) -> None:
         """Close all sockets. The program must have exited."""
-        await settle()  # asyncio leaks a connection that it is accepting while the server closes
+        await settle(20)  # asyncio leaks a connection that it is accepting while the server closes
         for server in self._servers:
             server.close()
         self.reset()
-        await settle()
-
-
-async def settle() -> None:
-    """Let asyncio finish opening and closing sockets. On a busy machine, a short sleep may be one turn of the loop."""
-    for _ in range(20):
-        await asyncio.sleep(0)
+        await settle(20)
 
 
 class Program:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -13,14 +11,6 @@ from tests.e2e.support import WEB, Qd
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 PORT_BASE = 13400
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 def up(port_base: int = PORT_BASE, *, replicas: int = 3, nodes: int = 2) -> list[str]:

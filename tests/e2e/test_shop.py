@@ -6,7 +6,6 @@ import http.client
 import re
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
 from urllib.parse import urlencode
@@ -22,14 +21,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400), pytest.mark.needs("kub
 
 PORT_BASE = 27500
 SHOP = str(REPOSITORY / "examples" / "shop")
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 class Customer:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -14,14 +12,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.needs("etc
 
 PORT_BASE = 15400
 ACTS = ("leader-kill", "store-leader-kill", "node-kill", "scaling", "noisy-program", "disaster", "autoscaling")
-
-
-@pytest.fixture
-def qd(tmp_path: Path) -> Iterator[Qd]:
-    made = Qd(tmp_path)
-    yield made
-    made.clean_up()
-    assert made.processes() == []
 
 
 @pytest.mark.long

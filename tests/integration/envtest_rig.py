@@ -5,7 +5,6 @@ import http.client
 import json
 import ssl
 import tempfile
-import time
 from contextlib import closing
 
 from cryptography import x509
@@ -72,13 +71,6 @@ def grant(admin, user, *rules):
     admin.create(f"{RBAC}/clusterroles", {"metadata": {"name": user}, "rules": list(rules)})
     role, subject = {"kind": "ClusterRole", "name": user}, {"kind": "User", "name": user}
     admin.create(f"{RBAC}/clusterrolebindings", {"metadata": {"name": user}, "roleRef": role, "subjects": [subject]})
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "the condition has not become true"
-        time.sleep(0.05)
 
 
 def _certificate_and_key(authority, name, groups):

@@ -10,7 +10,8 @@ import psutil
 import pytest
 import yaml
 
-from tests.integration.envtest_rig import CONFIG_MAPS, PODS, EnvtestUser, admin_of, wait_for
+from tests.integration.envtest_rig import CONFIG_MAPS, PODS, EnvtestUser, admin_of
+from tests.waiting import wait_until
 from tools.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 
 QD = (sys.executable, "-c", "from controlplane.cli.main import main; main()", "envtest")
@@ -55,9 +56,9 @@ def test_objects_survive_a_restart_and_only_a_cluster_acts_on_them(tmp_path):
         admin = admin_of(run)
         assert admin.get(f"{SETS}/db")["metadata"]["uid"] == made["metadata"]["uid"]
         assert admin.names("/api/v1/nodes") == ["node-1", "node-2", "node-3"]
-        wait_for(lambda: admin.get(f"{SETS}/db")["status"].get("readyReplicas") == 2)
+        wait_until(lambda: admin.get(f"{SETS}/db")["status"].get("readyReplicas") == 2)
         admin.ask("DELETE", "/api/v1/namespaces/team")
-        wait_for(lambda: "team" not in admin.names("/api/v1/namespaces"))
+        wait_until(lambda: "team" not in admin.names("/api/v1/namespaces"))
 
 
 @pytest.mark.long
@@ -73,7 +74,7 @@ def test_a_real_etcd_can_hold_the_objects_and_any_user_can_be_allowed_everything
 def test_the_programs_end_with_a_killed_suite_and_remove_its_folders(tmp_path):
     suite = subprocess.run([sys.executable, "-uc", KILLED_SUITE, tmp_path], stdout=subprocess.PIPE, check=False)
     assert suite.returncode == -signal.SIGKILL
-    wait_for(lambda: all(has_ended(int(pid)) for pid in suite.stdout.split()))
+    wait_until(lambda: all(has_ended(int(pid)) for pid in suite.stdout.split()))
     assert list(tmp_path.glob("k8s_test_framework_*")) == []
 
 

@@ -7,7 +7,8 @@ import pytest
 
 from tests.api_diff.launch import HOW_TO_INSTALL, find_apiserver
 from tests.conftest import not_run
-from tests.integration.envtest_rig import CONFIG_MAPS, PODS, RBAC, EnvtestUser, admin_of, grant, pod_named, wait_for
+from tests.integration.envtest_rig import CONFIG_MAPS, PODS, RBAC, EnvtestUser, admin_of, grant, pod_named
+from tests.waiting import wait_until
 from tools.bench.envtest import EnvtestPrograms, our_programs, started_like_envtest
 
 pytestmark = pytest.mark.needs("etcd", "etcd-server")
@@ -35,10 +36,10 @@ def both(tmp_path_factory):
             for programs in (EnvtestPrograms("etcd", apiserver), our_programs(folder))
         ]
         # Unlike ours, kube-apiserver can be healthy before it has all its objects.
-        wait_for(lambda: len(admin_of(runs[0]).names("/api/v1/configmaps")) == 2)
-        wait_for(lambda: len(admin_of(runs[0]).names("/api/v1/namespaces")) == 4)
-        wait_for(lambda: admin_of(runs[0]).names("/apis/coordination.k8s.io/v1/leases"))
-        wait_for(lambda: admin_of(runs[0]).names("/api/v1/services"))
+        wait_until(lambda: len(admin_of(runs[0]).names("/api/v1/configmaps")) == 2)
+        wait_until(lambda: len(admin_of(runs[0]).names("/api/v1/namespaces")) == 4)
+        wait_until(lambda: admin_of(runs[0]).names("/apis/coordination.k8s.io/v1/leases"))
+        wait_until(lambda: admin_of(runs[0]).names("/api/v1/services"))
         yield runs
 
 
@@ -130,8 +131,8 @@ def test_a_deleted_definition_disappears_but_a_deleted_namespace_stays(both):
         admin.create("/api/v1/namespaces", {"metadata": {"name": "team"}})
         admin.ask("DELETE", "/api/v1/namespaces/team")
         admin.create(DEFINITIONS, {"metadata": {"name": "bs.a.example"}, "spec": spec})
-        wait_for(lambda: admin.ask("DELETE", f"{DEFINITIONS}/bs.a.example")[0] != 409)
-        wait_for(lambda: "bs.a.example" not in admin.names(DEFINITIONS))
+        wait_until(lambda: admin.ask("DELETE", f"{DEFINITIONS}/bs.a.example")[0] != 409)
+        wait_until(lambda: "bs.a.example" not in admin.names(DEFINITIONS))
         return admin.get("/api/v1/namespaces/team")["status"]
 
     assert agreed(both, observe) == {"phase": "Terminating"}
@@ -153,7 +154,7 @@ def test_an_apply_fails_if_the_version_of_another_manager_lacks_a_field(both):
             path = f"/apis/c.example/{version}/ds/d?fieldManager={manager}"
             return admin.ask("PATCH", path, body, f"application/{how}")
 
-        wait_for(lambda: patch("v1", "first", "apply-patch+yaml", old="a")[0] == 201)
+        wait_until(lambda: patch("v1", "first", "apply-patch+yaml", old="a")[0] == 201)
         known, unknown = (
             patch("v2", "second", "apply-patch+yaml", **fields) for fields in ({"old": "a"}, {"new": "b"})
         )
@@ -168,7 +169,7 @@ def test_owner_references_need_permissions(both):
         rule = {"apiGroups": [""], "resources": ["configmaps"], "verbs": ["get", "create", "update"]}
         grant(admin_of(run), "owner", rule)
         user = EnvtestUser(run, "owner")
-        wait_for(lambda: user.ask("GET", f"{CONFIG_MAPS}/child")[0] == 404)
+        wait_until(lambda: user.ask("GET", f"{CONFIG_MAPS}/child")[0] == 404)
         owner = {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "1"}
         asked = [("POST", "", {**owner, "blockOwnerDeletion": True}), ("POST", "", owner), ("PUT", "/child", owner),
                  ("PUT", "/child", {**owner, "uid": "2"})]  # fmt: skip

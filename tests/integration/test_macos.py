@@ -15,7 +15,8 @@ import pytest
 
 from controlplane.cli.main import _COMMANDS
 from tests.fakes.macos import macos_environment
-from tests.integration.envtest_rig import CONFIG_MAPS, admin_of, wait_for
+from tests.integration.envtest_rig import CONFIG_MAPS, admin_of
+from tests.waiting import wait_until
 from tests.work.http2 import Http2Client
 from tools.bench.envtest import our_programs, started_like_envtest
 
@@ -122,7 +123,7 @@ async def test_envtest_serves_definitions_watches_and_slow_readers(tmp_path, mac
         admin = admin_of(run)
         assert admin.get("/version")["platform"].startswith("darwin/")
         admin.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", DEFINITION)
-        wait_for(lambda: admin.ask("GET", WIDGETS)[0] == 200)
+        wait_until(lambda: admin.ask("GET", WIDGETS)[0] == 200)
         for name, value in LARGE.items():
             admin.create(CONFIG_MAPS, {"metadata": {"name": name}, "data": {"value": value}})
 

@@ -25,7 +25,7 @@ from controlplane.server import manager_process
 from controlplane.server.manager_process import ManagerProcess
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.slow
 

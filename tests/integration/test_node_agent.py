@@ -21,11 +21,12 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import AgentStub
 from node.agent import Agent
 from node.config import AgentConfig
 from node.link.session import AgentSession, SessionEndedError
-from node.runtime import procs
 from node.runtime.base import ContainerState
 from tests.integration.node_agent_support import an_agent
 from tests.ports import free_port
-from tests.unit.node.support import FakeReplica, eventually, make_pod, python
+from tests.unit.node.runtime.process_support import alive
+from tests.unit.node.support import FakeReplica, make_pod, python
+from tests.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -50,10 +51,6 @@ def pids(agent: Agent, uid: str) -> list[int]:
         for info in agent.runtime.list_containers()
         if info.pod_uid == uid and info.state is ContainerState.RUNNING
     ]
-
-
-def alive(pid: int) -> bool:
-    return procs.identity_of(pid) is not None
 
 
 async def test_an_assigned_pod_becomes_ready_with_an_address_of_its_own(tmp_path: Path, replica: FakeReplica) -> None:

@@ -14,9 +14,10 @@ import aiohttp
 import pytest
 
 from node.layout import read_json
-from node.runtime import procs
 from tests.ports import free_port
-from tests.unit.node.support import FakeReplica, eventually, make_pod
+from tests.unit.node.runtime.process_support import alive
+from tests.unit.node.support import FakeReplica, make_pod
+from tests.waiting import eventually
 
 
 async def start(*argv: str) -> asyncio.subprocess.Process:
@@ -56,10 +57,6 @@ def container_pid(state_dir: Path, uid: str) -> int:
     record = read_json(path)
     assert record is not None
     return int(record["pid"])
-
-
-def alive(pid: int) -> bool:
-    return procs.identity_of(pid) is not None
 
 
 @pytest.mark.slow

@@ -15,7 +15,8 @@ from controlplane.client.interface import NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.testing.cluster import Cluster, cluster
 from tests.integration.node_agent_support import an_agent
-from tests.unit.node.support import FakeReplica, eventually
+from tests.unit.node.support import FakeReplica
+from tests.waiting import eventually
 
 MANIFEST = """
 apiVersion: v1

@@ -22,12 +22,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
-
-
-async def settle(rounds: int = 60) -> None:
-    """Run all tasks until each of them waits."""
-    for _ in range(rounds):
-        await asyncio.sleep(0)
+from tests.waiting import settle
 
 
 class Agent:

@@ -14,11 +14,6 @@ from tests.unit.api.server_bind_support import bind, binding
 from tests.unit.api.support import Cluster, node, pod
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_a_bound_pod_has_its_node_and_the_condition(cluster: Cluster) -> None:
     await cluster.create(pod("a"))
     assert await bind(cluster, binding("a")) == ["bound"]

@@ -17,11 +17,6 @@ from tests.unit.api.extensions.custom_resources_support import created, definiti
 from tests.unit.api.support import Cluster, config_map, node, pod
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 def deployment(name: str = "web") -> Deployment:
     made = Deployment()
     made.metadata.name, made.metadata.namespace = name, "default"

@@ -12,11 +12,6 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_an_object_without_finalizers_is_deleted_at_once(cluster: Cluster) -> None:
     made = await cluster.create(config_map("c", k="1"))
     last = await cluster.delete("configmaps", "c")

@@ -15,11 +15,6 @@ from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.api.support import Cluster, config_map, pod, service
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def page(cluster: Cluster, **request: object) -> api_pb2.ListResponse:
     return await cluster.api.list(api_pb2.ListRequest(resource="configmaps", **request))  # type: ignore[arg-type]
 

@@ -14,11 +14,6 @@ from tests.unit.api.server_watch_support import watch
 from tests.unit.api.support import Cluster, config_map, pod
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_a_new_watch_sends_the_existing_objects_and_then_the_changes(cluster: Cluster) -> None:
     made = await cluster.create(config_map("a"))
     async with watch(cluster) as events:

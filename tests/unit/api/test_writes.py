@@ -16,11 +16,6 @@ from tests.unit.api.support import Cluster, config_map, pod
 RID = bytes(range(16))
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_concurrent_patches_all_take_effect(cluster: Cluster) -> None:
     await cluster.create(config_map("c"))
     await asyncio.gather(*(cluster.patch("configmaps", "c", {"data": {f"k{i}": "v"}}) for i in range(8)))

@@ -11,6 +11,7 @@ from controlplane.base.clock import ManualClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client.fenced import NotLeadingError
 from controlplane.client.workqueue import WorkQueue
+from tests.waiting import settle
 
 
 async def forever() -> None:
@@ -36,16 +37,11 @@ async def with_failing_cleanup(work) -> None:
             await fail()
 
 
-async def settle() -> None:
-    for _ in range(30):
-        await asyncio.sleep(0)
-
-
 async def ends_as_cancelled(work) -> bool:
     task = asyncio.create_task(work)
-    await settle()
+    await settle(30)
     assert task.cancel()
-    await settle()
+    await settle(30)
     return task.cancelled()
 
 
@@ -124,7 +120,7 @@ async def test_a_group_can_be_cancelled_while_it_stops_after_a_failure(body_wait
         try:
             await forever()
         finally:
-            await settle()
+            await settle(30)
 
     assert await ends_as_cancelled(in_group(stop_slowly(), fail(), body_waits=body_waits))
 
@@ -159,7 +155,7 @@ async def test_a_work_queue_does_not_continue_with_fewer_workers():
     queue = WorkQueue("dies", ManualClock())
     queue.add("a")
     running = asyncio.create_task(queue.run_workers(work, 2))
-    await settle()
+    await settle(30)
     assert "dies-worker-0 was cancelled" in repr(running.exception())
 
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from controlplane.base.clock import ManualClock, SystemClock, run_until_first, wait_event
+from tests.waiting import settle
 
 
 def test_the_machines_clock_goes_forward_and_tells_the_date() -> None:
@@ -30,11 +31,6 @@ def test_a_manual_clock_moves_when_told_both_hands_together() -> None:
     assert (clock.monotonic(), clock.wall_ms()) == (7.5, 1_002_500)
 
 
-async def _turns(count: int = 5) -> None:
-    for _ in range(count):
-        await asyncio.sleep(0)
-
-
 async def test_sleepers_wake_when_their_time_has_come_the_earliest_first() -> None:
     clock = ManualClock()
     woken: list[str] = []
@@ -44,12 +40,12 @@ async def test_sleepers_wake_when_their_time_has_come_the_earliest_first() -> No
         woken.append(name)
 
     tasks = [asyncio.ensure_future(sleeper(name, seconds)) for name, seconds in (("c", 3), ("a", 1), ("b", 2))]
-    await _turns()
+    await settle(5)
     clock.advance(0.999)
-    await _turns()
+    await settle(5)
     assert woken == []
     clock.advance(1.001)
-    await _turns()
+    await settle(5)
     assert woken == ["a", "b"]
     clock.advance(1)
     await asyncio.gather(*tasks)
@@ -64,7 +60,7 @@ async def test_no_time_is_no_wait() -> None:
 async def test_a_sleeper_that_was_cancelled_is_passed_over() -> None:
     clock = ManualClock()
     task = asyncio.ensure_future(clock.sleep(1))
-    await _turns()
+    await settle(5)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     clock.advance(2)
@@ -74,11 +70,11 @@ async def test_a_sleeper_that_was_cancelled_is_passed_over() -> None:
 async def test_an_event_is_waited_for_as_long_as_the_clock_says() -> None:
     clock, event = ManualClock(), asyncio.Event()
     waiting = asyncio.ensure_future(wait_event(event, clock, 5.0))
-    await _turns()
+    await settle(5)
     clock.advance(5.0)
     assert await waiting is False
     waiting = asyncio.ensure_future(wait_event(event, clock, 5.0))
-    await _turns()
+    await settle(5)
     event.set()
     assert await waiting is True
     assert await wait_event(event, clock, 0.0) is True
@@ -125,7 +121,7 @@ async def test_cancelling_cancels_all_and_waits_for_them() -> None:
             ended.append(name)
 
     task = asyncio.ensure_future(run_until_first(slow_to_leave("a"), slow_to_leave("b")))
-    await _turns()
+    await settle(5)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled()
@@ -136,7 +132,7 @@ async def test_waiting_by_the_machines_clock_ends_with_the_event_the_timeout_or_
     clock, event = SystemClock(), asyncio.Event()
     assert not await wait_event(event, clock, 0.001)
     cancelled, woken = (asyncio.ensure_future(wait_event(event, clock, 3_600)) for _ in range(2))
-    await _turns()
+    await settle(5)
     cancelled.cancel()
     event.set()
     assert await woken

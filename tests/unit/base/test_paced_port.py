@@ -7,7 +7,7 @@ import random
 import select
 import socket
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from controlplane.base.paced_transport import PacedTransport
 from controlplane.base.pacing import Lane
 from controlplane.transport.tls import client_context, server_context
 from tests.fakes.pki import TestPki
+from tests.waiting import eventually, settle
 
 
 class Served(asyncio.Protocol):
@@ -71,7 +72,7 @@ class Rig:
         writer.write(b"!")
         served = await self._made.get()
         served.reader, served.writer = reader, writer
-        await until(lambda: served.received == b"!")
+        await eventually(lambda: served.received == b"!")
         served.received.clear()
         return served
 
@@ -79,12 +80,6 @@ class Rig:
         reader, writer = await asyncio.open_connection(*self.address)
         self.writers.append(writer)
         return reader
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - polls the port's progress
-            await asyncio.sleep(0.001)
 
 
 @pytest.fixture(params=["epoll", "portable"])
@@ -114,7 +109,7 @@ async def test_writes_of_all_sizes_arrive_in_order_before_the_close(rig: Rig, id
     assert served.is_paused
     served.transport.close()
     assert await served.reader.read() == b"".join(pieces)
-    await until(lambda: served.is_lost)
+    await eventually(lambda: served.is_lost)
     assert not served.is_paused
 
 
@@ -123,7 +118,7 @@ async def test_everything_is_read_before_the_end_of_the_connection(rig: Rig, ide
     served, data = await rig.connect(identity), random.Random(2).randbytes(3 * MIB + 1)
     served.writer.write(data)
     served.writer.close()
-    await until(lambda: served.is_lost)
+    await eventually(lambda: served.is_lost)
     assert served.received == data
 
 
@@ -135,7 +130,7 @@ async def test_a_paused_connection_reads_and_buffers_nothing(rig: Rig, identity:
     await rig.connect(identity)
     assert (served.received, served.transport.held_bytes()) == (b"", 0)
     served.transport.resume_reading()
-    await until(lambda: len(served.received) == MIB)
+    await eventually(lambda: len(served.received) == MIB)
 
 
 @pytest.mark.parametrize("is_closing", [False, True], ids=["paused", "closing"])
@@ -148,10 +143,9 @@ async def test_a_stalled_connection_does_not_keep_the_loop_busy(rig: Rig, is_clo
     served.writer.write(b"last words")
     served.writer.write_eof()
     loop, descriptor = asyncio.get_running_loop(), served.transport.socket.fileno()
-    await until(lambda: select.select([descriptor], [], [], 0)[0] == [descriptor])
-    for _ in range(200):
-        await asyncio.sleep(0)
-    await until(lambda: not served.transport.is_waiting)
+    await eventually(lambda: select.select([descriptor], [], [], 0)[0] == [descriptor])
+    await settle(200)
+    await eventually(lambda: not served.transport.is_waiting)
     assert not loop.remove_reader(descriptor)
     served.writer.transport.resume_reading()
     assert len(await served.reader.readexactly(16 * MIB)) == 16 * MIB
@@ -163,7 +157,7 @@ async def test_a_bug_of_a_protocol_ends_only_its_connection(rig: Rig, caplog: py
     broken.received = None
     broken.writer.write(b"x")
     other.writer.write(b"x")
-    await until(lambda: broken.is_lost and other.received == b"x")
+    await eventually(lambda: broken.is_lost and other.received == b"x")
     assert "event=connection_failed" in caplog.text
 
 
@@ -183,7 +177,7 @@ async def test_a_failure_to_create_one_protocol_does_not_stop_the_accepting(capl
     address = sockets[0].getsockname()
     with socket.create_connection(address), socket.create_connection(address), closing(port):
         port.start(sockets, None)
-        await until(lambda: "a bug" in caplog.text and not made.empty())
+        await eventually(lambda: "a bug" in caplog.text and not made.empty())
         assert [one.get_protocol() for one in port.connections()] == [made.get_nowait()]
 
 

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from controlplane.base.tether import tethered
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 async def test_a_program_reports_its_output_its_errors_and_its_exit_code():

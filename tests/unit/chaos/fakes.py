@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from controlplane.base.clock import ManualClock
+from controlplane.base.clock import ManualClock, SystemClock
 from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.client import UnavailableError
@@ -57,3 +57,10 @@ class FakeKeyValue:
             found = [kv for kv in found if kv.mod_revision <= request.revision]
         shown = found[: request.limit] if request.limit else found
         return rpc_pb2.RangeResponse(header=header, kvs=shown, more=len(shown) < len(found), count=len(found))
+
+
+class NoSleepClock(SystemClock):
+    """The real time, but sleeps return at once."""
+
+    async def sleep(self, seconds: float) -> None:
+        return

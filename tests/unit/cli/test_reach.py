@@ -22,6 +22,7 @@ from controlplane.transport.server import listen, new_server
 from controlplane.transport.tls import Reloader
 from tests.fakes.pki import TestPki
 from tests.unit.cli.commands import qd
+from tests.waiting import eventually
 
 
 @pytest.fixture(autouse=True)
@@ -51,9 +52,7 @@ async def until_closed() -> None:
     """Wait until TLS connections are closed, which takes several iterations of the event loop. A connection that is
     open when the loop ends makes another test fail."""
     loop: Any = asyncio.get_running_loop()
-    async with asyncio.timeout(60):
-        while any(transport._sock is not None for transport in list(loop._transports.values())):  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
+    await eventually(lambda: not any(transport._sock is not None for transport in list(loop._transports.values())))
 
 
 async def test_a_port_with_tls_is_named_to_who_has_no_certificate(pki: TestPki) -> None:

@@ -16,7 +16,8 @@ from controlplane.local.processes import ProcessError
 from controlplane.local.spec import plan
 from controlplane.pb.etcd.rpc_pb2 import Member
 from tests.unit.cli.commands import PORT_BASE
-from tests.unit.local.support import script, until
+from tests.unit.local.support import script
+from tests.waiting import wait_until
 
 #: As r2, the program prints the message in a file and exits, but only once. As any other replica, it sleeps.
 PROGRAM = (
@@ -76,7 +77,7 @@ def start(cluster: LocalCluster, refusal: str) -> None:
     (cluster.root / "refusal").write_text(refusal)
     for name in cluster.names:
         cluster.start(name)
-    until(lambda: cluster.processes.pid("r2") is None, "r2 ends")
+    wait_until(lambda: cluster.processes.pid("r2") is None)
 
 
 @pytest.mark.parametrize(

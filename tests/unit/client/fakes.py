@@ -11,12 +11,7 @@ from typing import Any, cast
 from controlplane.base.clock import ManualClock
 from controlplane.client.interface import ApiClient, ApiError, ListResult, WatchEvent, WatchType
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-
-
-async def settle(rounds: int = 20) -> None:
-    """Run all tasks until each of them waits."""
-    for _ in range(rounds):
-        await asyncio.sleep(0)
+from tests.waiting import settle
 
 
 class SlowClock(ManualClock):

@@ -14,7 +14,8 @@ from controlplane.client.events import EVENTS_WAITING_MAX, ComponentEvents, Even
 from controlplane.client.interface import UnavailableError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Node
 from tests.fakes.api import FakeApi
-from tests.unit.client.fakes import pod, settle
+from tests.unit.client.fakes import pod
+from tests.waiting import settle
 
 
 @pytest.fixture

@@ -11,7 +11,8 @@ from controlplane.etcd.calls import Caller
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.kv import PatientCaller
-from tests.unit.etcd.fakes import Replica, settle
+from tests.unit.etcd.fakes import Replica
+from tests.waiting import settle
 
 
 class HeldBack(LocalKV):

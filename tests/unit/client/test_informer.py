@@ -15,7 +15,8 @@ from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiError, ExpiredError, ListResult, UnavailableError
 from controlplane.client.shared import SharedInformers
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from tests.unit.client.fakes import ScriptedApi, added, bookmark, deleted, modified, pod, settle
+from tests.unit.client.fakes import ScriptedApi, added, bookmark, deleted, modified, pod
+from tests.waiting import settle
 
 Change = tuple[str | None, str | None]
 

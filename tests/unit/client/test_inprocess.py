@@ -25,7 +25,7 @@ from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
-from tests.unit.client.fakes import settle
+from tests.waiting import settle
 
 
 @dataclass

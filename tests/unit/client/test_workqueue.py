@@ -15,7 +15,7 @@ from controlplane.base.errors import Code
 from controlplane.client import metrics
 from controlplane.client.interface import ConflictError
 from controlplane.client.workqueue import WorkQueue
-from tests.unit.client.fakes import settle
+from tests.waiting import settle
 
 
 class Bench:

@@ -23,6 +23,7 @@ from tests.sim.volumes.clock import VirtualLoop
 from tests.unit.api.support import Cluster
 from tests.unit.cloud.scaling_support import node
 from tests.unit.controllers.real_api_support import Replica, web
+from tests.waiting import eventually
 
 _FENCE_KEY = b"/quarterdeck/test-leader"
 QUICK = NodeGroup("g", (), 1, 5, 1, 1, 5, 5, 0.5, 30, 20)
@@ -185,9 +186,7 @@ class Site:
             await self.client.patch(Deployment, name, {"spec": {"replicas": replicas}}, namespace="default")
 
     async def until(self, condition, seconds):
-        async with asyncio.timeout(seconds):
-            while not condition():  # noqa: ASYNC110
-                await asyncio.sleep(0.25)
+        await eventually(condition, timeout_s=seconds, period_s=0.25)
 
     async def stop(self):
         await self.stop_leaders(keep=0)

@@ -18,7 +18,8 @@ from controlplane.base.rand import SeededRand
 from controlplane.console.machine import FolderCluster
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import plan
-from tests.unit.local.support import ENVIRONMENT, SLEEPER, until
+from tests.unit.local.support import ENVIRONMENT, SLEEPER
+from tests.waiting import wait_until
 
 FULL = Injection("disk-full", ("r1",), {}, (Undo("disk-full", {"name": "r1"}),), False, "the disk of r1 is full")
 
@@ -61,7 +62,7 @@ async def test_replicas_and_nodes_are_killed_and_it_is_said_what_runs(
 
 async def test_a_frozen_process_is_told_from_one_that_runs(cluster: LocalCluster, machine: FolderCluster) -> None:
     cluster.kill("r1", signal.SIGSTOP)
-    until(lambda: machine.view()["processes"]["r1"] == "frozen", "r1 frozen")
+    wait_until(lambda: machine.view()["processes"]["r1"] == "frozen")
 
 
 async def test_what_is_no_process_of_the_cluster_is_refused(machine: FolderCluster) -> None:

@@ -20,7 +20,7 @@ from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
-__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refused", "settle"]
+__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refused"]
 
 
 @dataclass
@@ -86,12 +86,6 @@ class FakeContext:
         copy = type(message)()
         copy.CopyFrom(message)
         self.written.put_nowait(copy)
-
-
-async def settle() -> None:
-    """Run all tasks that can proceed without time passing."""
-    for _ in range(50):
-        await asyncio.sleep(0)
 
 
 async def put(kv: LocalKV, key: bytes, value: bytes = b"v", lease: int = 0) -> int:

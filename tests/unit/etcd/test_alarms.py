@@ -13,7 +13,8 @@ from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.maintenance import MaintenanceService
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
-from tests.unit.etcd.fakes import FakeContext, Replica, put, settle
+from tests.unit.etcd.fakes import FakeContext, Replica, put
+from tests.waiting import settle
 
 PLAIN: Any = FakeContext()
 CORRUPT = (Code.DATA_LOSS, "etcdserver: corrupt cluster")

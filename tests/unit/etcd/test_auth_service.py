@@ -22,7 +22,8 @@ from controlplane.pb.etcd import auth_pb2, v3election_pb2, v3lock_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
 from controlplane.raft.types import Outcome
-from tests.unit.etcd.fakes import FakeContext, InlineExecutor, Replica, put, settle
+from tests.unit.etcd.fakes import FakeContext, InlineExecutor, Replica, put
+from tests.waiting import settle
 
 P = auth_pb2.Permission
 NOBODY: Any = FakeContext()

@@ -13,7 +13,8 @@ import pytest
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import Retention, parse_retention
 from controlplane.etcd.compaction import AutoCompactor
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import settle
 
 
 @asynccontextmanager

@@ -13,7 +13,8 @@ from controlplane.etcd.locks import ElectionService, LockService
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import v3election_pb2 as ve
 from controlplane.pb.etcd import v3lock_pb2 as vl
-from tests.unit.etcd.fakes import FakeContext, Replica, settle
+from tests.unit.etcd.fakes import FakeContext, Replica
+from tests.waiting import settle
 
 CONTEXT: Any = FakeContext()
 

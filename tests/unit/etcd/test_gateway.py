@@ -23,6 +23,7 @@ from controlplane.server.backend import required_certificate
 from controlplane.transport.handlers import HandlerTable
 from controlplane.transport.interceptors import StatusInterceptor
 from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import eventually
 
 
 def b64(text: str) -> str:
@@ -258,9 +259,7 @@ async def test_closing_a_websocket_ends_its_watch(site: Site) -> None:
         await socket.send_json({"create_request": {"key": b64("k")}})
         await socket.receive_json()
         assert WATCH_STREAMS.count == 1
-    async with asyncio.timeout(30):
-        while WATCH_STREAMS.count:  # noqa: ASYNC110 - no event signals this
-            await asyncio.sleep(0.001)
+    await eventually(lambda: not WATCH_STREAMS.count, timeout_s=30)
 
 
 async def test_a_websocket_needs_a_certificate_too() -> None:

@@ -6,7 +6,8 @@ import pytest
 
 from controlplane.etcd.history_limit import HistoryLimiter
 from controlplane.pb.etcd.rpc_pb2 import CompactionRequest
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import settle
 
 LIMIT = 1_000_000
 

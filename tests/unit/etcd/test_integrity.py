@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.integrity import EVERY_S, CorruptMemberError, Integrity, judge
 from controlplane.pb.etcd import rpc_pb2 as e
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import settle
 
 A, B, C = b"a", b"b", b"c"
 

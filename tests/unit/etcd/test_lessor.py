@@ -12,7 +12,8 @@ from controlplane.etcd.lessor import KEEP_ALIVE_BATCH_CHANNEL
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, Reply
 from controlplane.raft.types import Applied, Outcome
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import settle
 
 
 class Pair:

@@ -15,12 +15,8 @@ from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.raft.types import RaftHandle
 from controlplane.store.kv import KVStore
-from tests.unit.etcd.fakes import Replica, WorkClock, put, refused, settle
-
-
-@pytest.fixture
-async def replica() -> Replica:
-    return Replica()
+from tests.unit.etcd.fakes import Replica, WorkClock, put, refused
+from tests.waiting import settle
 
 
 def test_local_kv_and_the_fake_raft_implement_their_protocols() -> None:
@@ -310,5 +306,4 @@ async def test_a_transaction_that_writes_may_read_only_as_much_as_fits_in_one_st
 
 async def settle_little() -> None:
     """Let a read begin, but not finish."""
-    for _ in range(3):
-        await asyncio.sleep(0)
+    await settle(3)

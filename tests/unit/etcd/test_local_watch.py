@@ -4,15 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from controlplane.pb.etcd import rpc_pb2 as e
-from tests.unit.etcd.fakes import Replica, put, settle
-
-
-@pytest.fixture
-async def replica() -> Replica:
-    return Replica()
+from tests.unit.etcd.fakes import Replica, put
+from tests.waiting import settle
 
 
 async def test_a_watch_delivers_later_changes(replica: Replica) -> None:

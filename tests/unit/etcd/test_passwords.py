@@ -12,7 +12,8 @@ import pytest
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.auth import LOG2_COST, Passwords
-from tests.unit.etcd.fakes import InlineExecutor, settle
+from tests.unit.etcd.fakes import InlineExecutor
+from tests.waiting import settle
 
 
 def cheap() -> Passwords:

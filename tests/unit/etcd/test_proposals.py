@@ -11,14 +11,10 @@ from controlplane.base.limits import REQUEST_BYTES_MAX
 from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
-from tests.unit.etcd.fakes import Replica, put, refused, settle
+from tests.unit.etcd.fakes import Replica, put, refused
+from tests.waiting import settle
 
 ID = bytes(range(16))
-
-
-@pytest.fixture
-async def replica() -> Replica:
-    return Replica()
 
 
 async def test_the_proposer_stamps_the_time_and_a_request_id(replica: Replica) -> None:

@@ -16,7 +16,8 @@ from controlplane.etcd.streams import serve, served
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import v3election_pb2 as ve
 from controlplane.transport.handlers import HandlerTable
-from tests.unit.etcd.fakes import FakeContext, Replica, put, settle
+from tests.unit.etcd.fakes import FakeContext, Replica, put
+from tests.waiting import settle
 
 
 async def _renewals() -> AsyncIterator[e.LeaseKeepAliveRequest]:

@@ -19,7 +19,8 @@ from controlplane.etcd.metrics import StateMetrics
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.applied_log import Dedup
 from controlplane.store.wire import plain_put
-from tests.unit.etcd.fakes import FakeContext, Replica, put, settle
+from tests.unit.etcd.fakes import FakeContext, Replica, put
+from tests.waiting import settle
 
 PLAIN: Any = FakeContext()
 

@@ -9,8 +9,9 @@ import pytest
 from controlplane.pb.etcd import auth_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import AuthEnable, Command
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
 from tests.unit.etcd.watch_service_support import Client
+from tests.waiting import settle
 
 DENIED_TEXT = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 EMPTY_TEXT = "rpc error: code = InvalidArgument desc = etcdserver: user name is empty"

@@ -13,13 +13,9 @@ from controlplane.etcd import watch
 from controlplane.etcd.watch import fragments
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
-from tests.unit.etcd.fakes import Replica, put, settle
+from tests.unit.etcd.fakes import Replica, put
 from tests.unit.etcd.watch_service_support import Client
-
-
-@pytest.fixture
-async def replica() -> Replica:
-    return Replica()
+from tests.waiting import settle
 
 
 @pytest.fixture

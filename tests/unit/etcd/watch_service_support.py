@@ -9,7 +9,8 @@ from typing import Any
 from controlplane.etcd.calls import LeaderGuard
 from controlplane.etcd.watch import WatchService
 from controlplane.pb.etcd import rpc_pb2 as e
-from tests.unit.etcd.fakes import FakeContext, Replica, settle
+from tests.unit.etcd.fakes import FakeContext, Replica
+from tests.waiting import settle
 
 
 class Client:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
-__all__ = ["ENVIRONMENT", "IGNORING_TERM", "SLEEPER", "script", "until", "zombie"]
+from tests.waiting import wait_until
+
+__all__ = ["ENVIRONMENT", "IGNORING_TERM", "SLEEPER", "script", "zombie"]
 
 ENVIRONMENT = {"PATH": os.environ["PATH"]}
 SLEEPER = ["sleep", "60"]
@@ -18,16 +18,6 @@ IGNORING_TERM = [
     sys.executable, "-ISc",
     "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('ready', flush=True); time.sleep(60)",
 ]  # fmt: skip
-
-
-def until(condition: Callable[[], bool], what: str) -> None:
-    """Wait for a condition that depends on another process, which signals no event.
-
-    This fails after a minute, because the machine may be busy."""
-    deadline = time.monotonic() + 60.0
-    while not condition():
-        assert time.monotonic() < deadline, f"not within 60 s: {what}"
-        time.sleep(0.005)
 
 
 def script(path: Path, body: str) -> str:
@@ -40,5 +30,5 @@ def script(path: Path, body: str) -> str:
 def zombie() -> subprocess.Popen[bytes]:
     """Return a process that has ended and was not waited for. Wait for it at the end of the test."""
     child = subprocess.Popen(["true"])
-    until(lambda: Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z", "a zombie")
+    wait_until(lambda: Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z")
     return child

@@ -17,7 +17,8 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.containerd import ContainerdError
 from controlplane.local.processes import ProcessError
 from controlplane.local.spec import plan
-from tests.unit.local.support import script, until
+from tests.unit.local.support import script
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -38,7 +39,7 @@ def test_replicas_and_agents_are_started_with_their_flags_and_no_foreign_environ
 ) -> None:
     monkeypatch.setenv("SECRET_TOKEN", "shh")
     start_all(cluster)
-    until(lambda: all("token=" in cluster.processes.log_tail(n) for n in cluster.names), "their output")
+    wait_until(lambda: all("token=" in cluster.processes.log_tail(n) for n in cluster.names))
     replica, node = cluster.processes.log_tail("r2"), cluster.processes.log_tail("node-1")
     assert replica.startswith(f"-m controlplane --name r2 --data-dir {cluster.replica_dir('r2')} --initial-cluster r1=")
     assert f"--cluster-token {cluster.spec.token}" in replica
@@ -53,7 +54,7 @@ def test_only_current_agents_of_a_new_cluster_are_strict(cluster: LocalCluster, 
     elif case == "earlier agent":
         cluster.sources["node-1"] = tmp_path / "old"
     cluster.start("node-1")
-    until(lambda: "token=" in cluster.processes.log_tail("node-1"), "its output")
+    wait_until(lambda: "token=" in cluster.processes.log_tail("node-1"))
     assert ("--strict-pods" in cluster.processes.log_tail("node-1")) == (case == "new")
 
 
@@ -88,7 +89,7 @@ def test_replicas_are_told_where_to_back_up_to(
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "from-outside")
     cluster.python = script(cluster.root / "shows-key", 'echo "$@"; echo "key=$AWS_ACCESS_KEY_ID"; exec sleep 60')
     cluster.start("r1")
-    until(lambda: "key=" in cluster.processes.log_tail("r1"), "its output")
+    wait_until(lambda: "key=" in cluster.processes.log_tail("r1"))
     shown = cluster.processes.log_tail("r1")
     assert f"--archive {where.format(root=cluster.root.resolve())} --archive-keep last=8" in shown
     assert "key=from-outside" in shown
@@ -96,7 +97,7 @@ def test_replicas_are_told_where_to_back_up_to(
 
 def test_without_an_archive_they_are_told_nothing(cluster: LocalCluster) -> None:
     cluster.start("r1")
-    until(lambda: "token=" in cluster.processes.log_tail("r1"), "its output")
+    wait_until(lambda: "token=" in cluster.processes.log_tail("r1"))
     assert "--archive" not in cluster.processes.log_tail("r1")
 
 
@@ -107,7 +108,7 @@ def test_a_process_may_run_another_source_tree_and_only_that_one_does(
     cluster.python = script(tmp_path / "shows-path", 'echo "path=$PYTHONPATH."; exec sleep 60')
     cluster.sources["r2"] = tmp_path / "old"
     start_all(cluster)
-    until(lambda: all("path=" in cluster.processes.log_tail(n) for n in cluster.names), "their output")
+    wait_until(lambda: all("path=" in cluster.processes.log_tail(n) for n in cluster.names))
     assert {n: cluster.processes.log_tail(n) for n in ("r1", "r2", "node-1")} == {
         "r1": f"path={tmp_path / 'compiled'}.",
         "r2": f"path={tmp_path / 'old'}.",
@@ -155,7 +156,7 @@ def test_a_name_that_is_not_there_is_told_with_those_that_are(cluster: LocalClus
 def test_a_process_that_ended_is_told_with_the_end_of_its_log(cluster: LocalCluster, tmp_path: Path) -> None:
     cluster.python = script(tmp_path / "failing", "echo the port is taken; exit 1")
     cluster.start("r1")
-    until(lambda: not cluster.running(), "its end")
+    wait_until(lambda: not cluster.running())
     with pytest.raises(ProcessError, match=r"r1 ended; the last lines of (?s:.*)the port is taken"):
         cluster.check_alive(cluster.names)
 

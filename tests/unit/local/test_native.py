@@ -14,7 +14,8 @@ from controlplane.local.cluster import LocalCluster
 from controlplane.local.procfs import stat_of
 from controlplane.local.programs import environment
 from controlplane.local.spec import plan
-from tests.unit.local.support import script, until
+from tests.unit.local.support import script
+from tests.waiting import wait_until
 
 FILES = {"controlplane/store/store.py": "a = 1", "controlplane/api/kinds.zip": "zip", "node/__main__.py": "b = 1"}
 
@@ -94,12 +95,12 @@ def test_a_cluster_that_goes_down_takes_the_compiler_with_it(tmp_path: Path) -> 
     compiler = script(tmp_path / "compiler", "sleep 60 & echo $!; wait")
     processes = cluster.processes
     pid = processes.start(native.COMPILER, [compiler], env=os.environ, cwd=tmp_path)
-    until(lambda: processes.log_tail(native.COMPILER).strip().isdigit(), "what it starts")
+    wait_until(lambda: processes.log_tail(native.COMPILER).strip().isdigit())
     started = int(processes.log_tail(native.COMPILER))
     assert cluster.running() == []
     cluster.down()
     assert processes.pid(native.COMPILER) is None
-    until(lambda: not any(map(runs, (pid, started))), "their end")
+    wait_until(lambda: not any(map(runs, (pid, started))))
 
 
 def runs(pid: int) -> bool:

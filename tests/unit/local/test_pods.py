@@ -14,7 +14,8 @@ import pytest
 
 from controlplane.local.pods import kill_all, running
 from controlplane.local.procfs import boot_id, stat_of
-from tests.unit.local.support import until, zombie
+from tests.unit.local.support import zombie
+from tests.waiting import wait_until
 
 
 class Node:
@@ -69,10 +70,10 @@ def members(group: int) -> list[int]:
 
 def test_every_process_of_every_pod_is_killed(node: Node) -> None:
     first, second, third = node.container("u1", "c1"), node.container("u1", "c2"), node.container("u2")
-    until(lambda: all(len(members(g.pid)) >= 2 for g in node.groups), "the containers")
+    wait_until(lambda: all(len(members(g.pid)) >= 2 for g in node.groups))
     assert running(node.root) == {"u1": [first.pid, second.pid], "u2": [third.pid]}
     assert kill_all(node.root) == 2
-    until(lambda: not any(members(g.pid) for g in node.groups), "the end of all")
+    wait_until(lambda: not any(members(g.pid) for g in node.groups))
     for group in node.groups:
         group.wait()
     assert running(node.root) == {}

@@ -19,7 +19,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.local import processes as processes_module
 from controlplane.local.processes import ProcessError, Processes
 from controlplane.local.procfs import boot_id, stat_of
-from tests.unit.local.support import ENVIRONMENT, IGNORING_TERM, SLEEPER, until, zombie
+from tests.unit.local.support import ENVIRONMENT, IGNORING_TERM, SLEEPER, zombie
+from tests.waiting import wait_until
 
 
 @pytest.fixture
@@ -51,7 +52,7 @@ def test_a_process_runs_in_a_session_of_its_own_with_the_environment_given(
 ) -> None:
     pid = start(processes, "a", ["sh", "-c", "env; echo problem >&2; exec sleep 60"])
     assert os.getsid(pid) == pid
-    until(lambda: "problem" in processes.log_tail("a"), "output in the log")
+    wait_until(lambda: "problem" in processes.log_tail("a"))
     assert not any(line.startswith("HOME=") for line in processes.log_tail("a", 100).splitlines())
     assert processes.log_path("a") == tmp_path / "logs" / "a.log"
 
@@ -97,7 +98,7 @@ def test_stop_ends_it_and_forgets_it(processes: Processes) -> None:
 def test_what_does_not_stop_in_time_is_killed_and_named(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     start(processes, "stubborn", IGNORING_TERM)
     start(processes, "willing", SLEEPER)
-    until(lambda: "ready" in processes.log_tail("stubborn"), "the signal handler")
+    wait_until(lambda: "ready" in processes.log_tail("stubborn"))
 
     def now_s() -> float:
         """The timeout ends when the process "willing" has ended, however long that takes on a busy machine."""
@@ -111,7 +112,7 @@ def test_what_does_not_stop_in_time_is_killed_and_named(processes: Processes, mo
 def test_a_paused_process_runs_and_can_be_stopped_without_killing(processes: Processes) -> None:
     pid = start(processes, "a", SLEEPER)
     assert processes.signal("a", signal.SIGSTOP)
-    until(lambda: _state(pid) == "T", "the pause")
+    wait_until(lambda: _state(pid) == "T")
     assert processes.pid("a") == pid
     assert processes.stop(["a"], timeout_s=60.0) == []
 
@@ -137,7 +138,7 @@ def test_a_process_that_ended_does_not_run_even_before_anybody_waited_for_it(tmp
 
 def test_our_own_ended_child_is_waited_for(processes: Processes) -> None:
     pid = start(processes, "a", ["true"])
-    until(lambda: processes.pid("a") is None, "its end")
+    wait_until(lambda: processes.pid("a") is None)
     with pytest.raises(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
 
@@ -145,7 +146,7 @@ def test_our_own_ended_child_is_waited_for(processes: Processes) -> None:
 def test_a_name_can_be_started_again_after_its_end_and_the_log_goes_on(processes: Processes) -> None:
     for word in ("one", "two"):
         start(processes, "a", ["echo", word])
-        until(lambda: processes.pid("a") is None, "its end")
+        wait_until(lambda: processes.pid("a") is None)
     assert processes.log_tail("a") == "one\ntwo"
 
 
@@ -173,7 +174,7 @@ def test_who_stood_still_while_a_process_ended_does_not_say_that_it_runs(
         looks += 1
         if looks == 3:
             os.kill(pid, signal.SIGKILL)
-            until(lambda: _state(pid) in {"Z", ""}, "its end")
+            wait_until(lambda: _state(pid) in {"Z", ""})
         return 0.0 if looks < 3 else 60.0
 
     monkeypatch.setattr(processes_module, "time", SimpleNamespace(monotonic=now_s, sleep=lambda _: None))
@@ -257,7 +258,7 @@ def test_a_process_has_not_ended_while_one_of_its_threads_still_holds_its_port(p
         stat = stat_of(pid)
         return stat is not None and stat.state == "Z"
 
-    until(first_thread_has_ended, "the end of the first thread")
+    wait_until(first_thread_has_ended)
     assert processes.pid("a") == pid
     processes.release("a")
     processes.wait_gone("a", timeout_s=60.0)
@@ -294,6 +295,6 @@ def test_whoever_is_killed_between_starting_and_recording_leaves_nobody_behind(t
     )  # fmt: skip
     assert starter.returncode == -signal.SIGKILL, starter.stderr
     pid = int(starter.stdout)
-    until(lambda: (stat := stat_of(pid)) is None or not stat.alive, "the process ends by itself")
+    wait_until(lambda: (stat := stat_of(pid)) is None or not stat.alive)
     assert not mark.exists()
     assert again(tmp_path).pid("a") is None

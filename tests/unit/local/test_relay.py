@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from controlplane.local.relay import LinkShape, Relay, RelayFiles, shape_of
+from tests.waiting import eventually
 
 AB = ("a", "b")
 
@@ -94,12 +95,6 @@ class Rig:
         await self.relay.look()
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not holds():  # noqa: ASYNC110 - the relay sets no event
-            await asyncio.sleep(0.005)
-
-
 async def echoed(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, data: bytes) -> float:
     """Send the data, and return the seconds until it came back."""
     began = time.monotonic()
@@ -124,7 +119,7 @@ async def test_what_a_cut_link_was_given_arrives_when_it_is_healed(tmp_path: Pat
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.1):
                 await reader.read(1)
-        await until(lambda: rig.files.stats()["f"].get("held_bytes") == 4)
+        await eventually(lambda: rig.files.stats()["f"].get("held_bytes") == 4)
         rig.files.remove("f")
         await rig.relay.look()
         assert await reader.readexactly(4) == b"held"
@@ -135,7 +130,7 @@ async def test_a_cut_of_the_way_back_lets_the_way_there_through(tmp_path: Path) 
         await echoed(reader, writer, b"before")
         await rig.strike("cut", ("b", "a"))
         writer.write(b"heard")
-        await until(lambda: rig.relay._stats["f"] == {"bytes": 5, "held_bytes": 5, "delayed_ms_max": 0})
+        await eventually(lambda: rig.relay._stats["f"] == {"bytes": 5, "held_bytes": 5, "delayed_ms_max": 0})
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.1):
                 await reader.read(1)

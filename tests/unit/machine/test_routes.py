@@ -12,8 +12,8 @@ from controlplane.machine import routes
 from controlplane.machine.routes import check_tunnel, network_flags, watch_network
 from controlplane.machine.settings import MachineSettings
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
-from tests.unit.api.session_rig import settle
 from tests.unit.network.plan_support import UPLINK
+from tests.waiting import settle
 
 
 @pytest.mark.parametrize(

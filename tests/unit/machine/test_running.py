@@ -178,7 +178,7 @@ def test_an_agent_that_leaves_its_pods_hears_when_the_whole_machine_goes_down(
     assert told.read_text() == str(int(said))
 
 
-class QuickClock(SystemClock):
+class SleepDrivenClock(SystemClock):
     """A clock whose time advances only by sleeps."""
 
     now_s = 1000.0
@@ -194,7 +194,7 @@ class QuickClock(SystemClock):
 async def test_a_replica_that_ends_again_and_again_does_not_take_the_pods_with_it(tmp_path: Path) -> None:
     """Regression: if the replica ended twice within ten seconds, the command ended, and with it the agent and all
     pods."""
-    clock = QuickClock()
+    clock = SleepDrivenClock()
     said: list[str] = []
     thrice = asyncio.Event()
 
@@ -244,7 +244,7 @@ async def test_a_full_disk_does_not_end_the_pods(tmp_path: Path, monkeypatch: py
     def full(*_: object, **_options: object) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), "on a disk")
 
-    clock = QuickClock()
+    clock = SleepDrivenClock()
     said: list[str] = []
     twice = asyncio.Event()
 
@@ -316,7 +316,7 @@ async def test_a_replica_that_has_served_is_started_again_however_soon_it_ends(t
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         http = server.sockets[0].getsockname()[1]
-        with MachineProcesses(tmp_path, say=print, clock=QuickClock()) as running:
+        with MachineProcesses(tmp_path, say=print, clock=SleepDrivenClock()) as running:
             running._start(REPLICA, SLEEP)
             await running.ready(replace(FOUNDER, address="127.0.0.1", port=http - 2))
             running.processes.stop([REPLICA])
@@ -464,7 +464,7 @@ async def test_a_service_that_is_stopped_after_a_crash_leaves_nothing_running(
         return states.pop(0)
 
     try:
-        assert await end_if_stopped(folder, FOUNDER, state, QuickClock()) == ended
+        assert await end_if_stopped(folder, FOUNDER, state, SleepDrivenClock()) == ended
         assert is_left(folder, FOUNDER) != ended
     finally:
         processes.stop([REPLICA, AGENT])

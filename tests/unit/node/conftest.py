@@ -13,6 +13,7 @@ from node.layout import Layout
 from node.runtime import procs
 from node.runtime.base import ContainerState
 from node.runtime.process import ProcessRuntime
+from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.pod_bench import Bench
 
 
@@ -42,3 +43,10 @@ async def bench(layout: Layout) -> AsyncIterator[Bench]:
     yield made
     for worker in made.workers:
         await worker.abandon()
+
+
+@pytest.fixture
+async def machine(layout: Layout) -> AsyncIterator[Machine]:
+    made = Machine(layout)
+    yield made
+    await made.pods.abandon()

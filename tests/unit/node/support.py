@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -33,7 +33,7 @@ from controlplane.pb.quarterdeck.v1.node_pb2_grpc import NodesServicer, add_Node
 from node.kubelet.probes import ProbeResult, ProbeTarget
 from node.storage.pod_sources import BoundVolume, Credential, NotNowError, TrustBundle
 
-__all__ = ["AlwaysHealthy", "FakeReplica", "NoSources", "RecordedEvents", "eventually", "make_pod"]
+__all__ = ["AlwaysHealthy", "FakeReplica", "NoSources", "RecordedEvents", "make_pod"]
 
 
 def make_pod(
@@ -111,15 +111,6 @@ class RecordedEvents:
     def of(self, reason: str) -> list[str]:
         """Messages of the events with this reason."""
         return [message for _, said, message in self.said if said == reason]
-
-
-async def eventually(condition: Callable[[], Any], *, timeout_s: float = 60.0) -> None:
-    """Return when the condition holds; fail after a generous time limit. Real processes do not run in virtual time."""
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    while not condition():
-        assert loop.time() < deadline, f"not within {timeout_s:g} s"
-        await asyncio.sleep(0.01)
 
 
 class FakeReplica(NodesServicer):

@@ -17,7 +17,7 @@ from node.agent_network import AgentNetwork
 from node.config import AgentConfig
 from node.network.podips import PodIPs
 from tests.fakes.api import FakeApi
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 TABLE = "quarterdeck_m1"
 

@@ -22,7 +22,7 @@ from tests.fakes.api import FakeApi
 from tests.unit.network.follower_support import FakeMachine
 from tests.unit.network.plan_support import CLUSTER, node
 from tests.unit.node.proxy.table_support import endpoint_slice
-from tests.unit.node.support import eventually
+from tests.waiting import eventually, settle
 
 
 class Rig:
@@ -45,8 +45,7 @@ class Rig:
     async def live(self) -> None:
         for _ in range(3):
             self.clock.advance(1)
-            for _ in range(40):
-                await asyncio.sleep(0)
+            await settle(40)
 
 
 @pytest.fixture

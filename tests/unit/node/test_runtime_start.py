@@ -15,8 +15,9 @@ from node.config import AgentConfig
 from node.link.session import AgentSession
 from node.runtime_start import standing_by
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
-from tests.unit.node.support import FakeReplica, eventually, make_pod
+from tests.unit.node.support import FakeReplica, make_pod
 from tests.unit.node.virtual import VirtualClock
+from tests.waiting import eventually, settle
 
 DOWN = "container runtime is down"
 
@@ -68,8 +69,7 @@ class SlowRuntime:
     trouble = ""
 
     async def start(self) -> None:
-        for _ in range(20):
-            await asyncio.sleep(0)
+        await settle(20)
 
 
 async def test_an_agent_that_is_stopped_while_it_starts_knows_its_pods_first_and_can_end_them() -> None:

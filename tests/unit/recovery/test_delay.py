@@ -6,19 +6,15 @@ import asyncio
 
 from controlplane.base.clock import ManualClock
 from controlplane.recovery.delay import AttemptDelay
-
-
-async def _settle():
-    for _ in range(10):
-        await asyncio.sleep(0)
+from tests.waiting import settle
 
 
 async def test_an_attempt_that_began_before_the_skip_does_not_count():
     delay = AttemptDelay(ManualClock())
     skipping = asyncio.create_task(delay.skip())
-    await _settle()
+    await settle(10)
     await asyncio.wait_for(delay.sleep(30), 5)  # the earlier attempt has ended
-    await _settle()
+    await settle(10)
     assert not skipping.done()
     await delay.sleep(0)
     await asyncio.wait_for(skipping, 5)
@@ -27,7 +23,7 @@ async def test_an_attempt_that_began_before_the_skip_does_not_count():
 async def test_a_skip_gives_up_on_an_attempt_that_hangs():
     clock = ManualClock()
     skipping = asyncio.create_task(AttemptDelay(clock).skip())
-    await _settle()
+    await settle(10)
     assert not skipping.done()
     clock.advance(120)
     await asyncio.wait_for(skipping, 5)

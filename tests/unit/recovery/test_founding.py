@@ -18,6 +18,7 @@ from controlplane.recovery.names import ClusterName
 from tests.fakes.raft import FakeRaft
 from tests.unit.etcd.fakes import Replica
 from tests.unit.recovery.support import FakeLog, Life
+from tests.waiting import settle
 
 CLUSTER_ID = FakeRaft.CLUSTER_ID
 
@@ -51,11 +52,9 @@ class Rig:
 
     async def passes(self, seconds: int) -> None:
         for _ in range(seconds):
-            for _ in range(10):
-                await asyncio.sleep(0)
+            await settle(10)
             self.replica.clock.advance(1)
-        for _ in range(10):
-            await asyncio.sleep(0)
+        await settle(10)
 
 
 async def test_two_foundings_with_the_same_names_and_token_have_folders_of_their_own() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -13,12 +12,6 @@ from tests.unit.rest.server_support import TABLE, Site
 GROUP = "/apis/apiregistration.k8s.io/v1"
 SERVICES = f"{GROUP}/apiservices"
 LOCAL = {key: value for key, value in SPEC.items() if key not in ("service", "insecureSkipTLSVerify")}
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def test_a_client_finds_lists_and_watches_api_services(site: Site) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import io
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -19,12 +18,6 @@ from controlplane.rest.bodies import JSON, PROTOBUF
 from tests.unit.kube.encoding.envelope_support import RECORDED, envelope
 from tests.unit.rest.server_support import MAPS, Site, config_map
 from tests.unit.rest.special_writes_support import PEM
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def test_whatever_kubectl_makes_is_taken(site: Site) -> None:

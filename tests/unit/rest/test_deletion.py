@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -19,12 +18,6 @@ from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_
 from tests.unit.rest.stored_kinds_support import JOB, JOBS
 
 PODS = "/api/v1/namespaces/default/pods"
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def evict(site: Site, **options: Any) -> tuple[int, Any]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
 
 from controlplane.api.flow.report import DUMP_PREFIX, CallerLoads
 from controlplane.base.clock import ManualClock
 from controlplane.rest import flow
 from tests.unit.rest.server_support import Site
+from tests.waiting import eventually
 
 MAPS = "/api/v1/namespaces/default/configmaps"
 
@@ -20,9 +20,7 @@ async def test_an_answer_names_its_flow_schema_and_frees_its_seat() -> None:
                 await answer.read()
                 assert "X-Kubernetes-PF-FlowSchema-UID" in answer.headers
         level = site.api._flow._control.levels["exempt"]
-        async with asyncio.timeout(30):
-            while level.seats:  # noqa: ASYNC110 - the last request ends after its answer was sent
-                await asyncio.sleep(0.01)
+        await eventually(lambda: not level.seats, timeout_s=30)
         assert level.dispatched == 3
 
 

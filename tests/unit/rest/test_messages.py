@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import aiohttp
@@ -17,12 +16,7 @@ from tests.unit.api.support import Cluster, node, pod
 from tests.unit.rest.exec_support import leave_cleanly, vanish
 from tests.unit.rest.logs_support import PATH, NotingAgents
 from tests.unit.rest.server_support import MAPS, Site, config_map
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
+from tests.waiting import eventually
 
 
 def connected(site: Site, path: str, **options: Any) -> Any:
@@ -51,9 +45,7 @@ async def test_a_watch_ends_when_its_client_goes(site: Site, leave: Callable[...
         await socket.receive()
         assert site.api._flow._streams == 1
         await leave(socket)
-        async with asyncio.timeout(30):
-            while site.api._flow._streams:  # noqa: ASYNC110 - until the replica has noticed the disconnection
-                await asyncio.sleep(0.01)
+        await eventually(lambda: not site.api._flow._streams, timeout_s=30)
 
 
 async def test_a_watch_closes_its_socket_when_its_time_is_over(site: Site) -> None:

@@ -24,12 +24,6 @@ QUEUE = {"type": "External", "external": {"metric": {"name": "queue"}, "target":
 TAINT = {"key": "example.com/broken", "effect": "None"}
 
 
-@pytest.fixture
-async def site():
-    async with Site() as site:
-        yield site
-
-
 @pytest.mark.parametrize(
     ("path", "spec", "error"),
     [

@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from tests.unit.rest.server_support import Site
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 MERGE = "application/merge-patch+json"
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def test_string_data_becomes_data(site: Site) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -15,12 +14,6 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace
 from controlplane.pb.k8s.runtime_pb2 import TypeMeta, Unknown
 from tests.unit.api.support import pod
 from tests.unit.rest.server_support import AGGREGATED, DEPLOYMENTS, MAPS, TABLE, WEB, Site, config_map
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def test_both_forms_of_discovery_name_every_kind(site: Site) -> None:

@@ -16,12 +16,6 @@ PODS = "/api/v1/namespaces/default/pods"
 REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 
 
-@pytest.fixture
-async def site():
-    async with Site() as site:
-        yield site
-
-
 async def bind(site: Site, node: str, **metadata: Any) -> tuple[int, Any]:
     target = {"apiVersion": "v1", "kind": "Node", "name": node}
     body = {"apiVersion": "v1", "kind": "Binding", "metadata": {"name": "p", **metadata}, "target": target}

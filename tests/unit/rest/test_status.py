@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 
 from prometheus_client import REGISTRY
@@ -11,6 +10,7 @@ from controlplane.api.metrics import REQUESTS
 from controlplane.pb.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 from tests.unit.api.support import Cluster
 from tests.unit.rest.server_support import MAPS, Site, config_map
+from tests.waiting import eventually
 
 SERVICES = "/api/v1/namespaces/default/services"
 
@@ -63,9 +63,7 @@ async def test_every_request_counts_once_with_its_code() -> None:
         await site.ask("GET", f"{MAPS}/a/invented")
         await site.ask("GET", "/api/v1/namespaces/default/pods/p/log")  # this replica has no agents
         (await site.http.get(site.url("/api/v1/watch/configmaps"))).close()
-        async with asyncio.timeout(30):
-            while (requests() - before).total() < 7:  # noqa: ASYNC110 - no event signals the disconnect
-                await asyncio.sleep(0.001)
+        await eventually(lambda: (requests() - before).total() >= 7, timeout_s=30)
     assert requests() - before == {
         "POST configmaps/ 201": 2, "POST configmaps/ 400": 1, "DELETE configmaps/ 200": 1, "GET / 404": 1,
         "CONNECT pods/log 501": 1, "WATCH configmaps/ 200": 1,

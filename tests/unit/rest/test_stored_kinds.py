@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
-
-import pytest
 
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 from tests.unit.rest.server_support import TABLE, Site
@@ -13,12 +10,6 @@ from tests.unit.rest.stored_kinds_support import JOB, JOBS
 
 SECRETS = "/api/v1/namespaces/default/secrets"
 SECRET = {"metadata": {"name": "token", "labels": {"a": "b"}}, "type": "Opaque", "data": {"key": "dmFsdWU="}}
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 async def test_a_secret_is_stored_read_changed_and_removed(site: Site):

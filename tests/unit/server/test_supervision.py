@@ -13,6 +13,7 @@ import pytest
 from controlplane.base.clock import ManualClock
 from controlplane.base.errors import ConfigError, CorruptStateError, QuarterdeckError, StorageError
 from controlplane.server.supervision import ROOM_BYTES, supervise
+from tests.waiting import settle
 
 
 class FakeLife:
@@ -74,11 +75,9 @@ class World:
 
     async def pass_time(self, seconds: int) -> None:
         for _ in range(seconds * 2):
-            for _ in range(10):
-                await asyncio.sleep(0)
+            await settle(10)
             self.clock.advance(0.5)
-        for _ in range(10):
-            await asyncio.sleep(0)
+        await settle(10)
 
 
 def eio() -> StorageError:

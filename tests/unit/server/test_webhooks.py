@@ -23,6 +23,7 @@ from controlplane.server.webhooks import WebhookConfigurations
 from tests.fakes.pki import TestPki
 from tests.unit.api.support import service
 from tests.unit.rest.server_support import DEPLOYMENTS, MAPS, WEB, Site, config_map
+from tests.waiting import eventually
 
 Answer = Callable[[dict[str, Any]], dict[str, Any]]
 CONFIGURATIONS = "/apis/admissionregistration.k8s.io/v1"
@@ -115,9 +116,7 @@ async def configure(site: Site, configuration: dict[str, Any]) -> None:
     names = {webhook["name"] for webhook in configuration["webhooks"]}
     status, made = await site.ask("POST", f"{CONFIGURATIONS}/{configuration['kind'].lower()}s", configuration)
     assert status == 201, made
-    async with asyncio.timeout(60):
-        while not names <= {webhook.name for webhook in admission.webhooks}:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.005)
+    await eventually(lambda: names <= {webhook.name for webhook in admission.webhooks})
 
 
 async def test_a_webhook_refuses_a_config_map_in_kubernetes_words(site: Site, hook: Hook) -> None:

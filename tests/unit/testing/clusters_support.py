@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
 from typing import Any
 
 from controlplane.testing.cluster import Cluster
@@ -21,11 +19,3 @@ def ask(of: Cluster, path: str, body: dict[str, Any] | None = None, method: str 
     )
     with urllib.request.urlopen(request, timeout=30) as answer:
         return json.loads(answer.read())
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 60
-    while not (found := condition()):
-        assert time.monotonic() < deadline, "not within a minute"
-        time.sleep(0.01)
-    return found

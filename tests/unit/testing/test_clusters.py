@@ -17,7 +17,8 @@ from controlplane.client import EtcdClient, GrpcClient
 from controlplane.local.procfs import stat_of
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.testing.cluster import Cluster, cluster
-from tests.unit.testing.clusters_support import PODS, ask, until
+from tests.unit.testing.clusters_support import PODS, ask
+from tests.waiting import wait_until
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 
@@ -50,13 +51,15 @@ def containers(of: Cluster) -> list[Any]:
 def test_a_deployment_is_ready_at_once(quarterdeck: Cluster) -> None:
     deploy(quarterdeck)
     quarterdeck.pods("app=web").wait_ready(2)
-    until(lambda: ask(quarterdeck, f"{DEPLOYMENTS}/web")["status"].get("readyReplicas") == 2)
+    wait_until(lambda: ask(quarterdeck, f"{DEPLOYMENTS}/web")["status"].get("readyReplicas") == 2)
 
 
 def test_pods_fail_until_they_are_told_to_run(quarterdeck: Cluster) -> None:
     web = quarterdeck.pods("app=web").fail(exit_code=3)
     deploy(quarterdeck, 1)
-    (status,) = until(lambda: [s for s in containers(quarterdeck) if "waiting" in s["state"] and s["restartCount"]])
+    (status,) = wait_until(
+        lambda: [s for s in containers(quarterdeck) if "waiting" in s["state"] and s["restartCount"]]
+    )
     assert status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
     assert status["lastState"]["terminated"]["exitCode"] == 3
     web.run()
@@ -69,7 +72,7 @@ def test_pods_run_and_are_not_ready(quarterdeck: Cluster) -> None:
     web = quarterdeck.pods("app=web")
     web.wait_ready(2)
     web.unready()
-    until(lambda: not any(status["ready"] for status in containers(quarterdeck)))
+    wait_until(lambda: not any(status["ready"] for status in containers(quarterdeck)))
     assert all("running" in status["state"] for status in containers(quarterdeck))
     with pytest.raises(TimeoutError, match="0 ready, want 2"):
         web.wait_ready(2, timeout=0)
@@ -84,7 +87,7 @@ def test_who_waits_in_vain_is_told_why(quarterdeck: Cluster, monkeypatch: pytest
     web = quarterdeck.pods("app=web").fail(exit_code=3).log("cannot open config.yaml")
     deploy(quarterdeck, 1)
     # The event and the pod's status are separate writes, in either order.
-    until(lambda: all(text in quarterdeck.unready_pods() for text in ("event BackOff: ", "CrashLoopBackOff")))
+    wait_until(lambda: all(text in quarterdeck.unready_pods() for text in ("event BackOff: ", "CrashLoopBackOff")))
     with pytest.raises(TimeoutError) as caught:
         web.wait_ready(1, timeout=0)
     for expected in ("CrashLoopBackOff", "ended with exit code 3", "event BackOff: ", "    cannot open config.yaml"):
@@ -119,7 +122,7 @@ def test_the_report_of_a_failed_test_says_why_its_pods_are_not_ready(tmp_path: P
 def test_pods_get_ready_after_a_while(quarterdeck: Cluster) -> None:
     web = quarterdeck.pods("app=web").ready(after="1m")
     deploy(quarterdeck, 1)
-    until(lambda: any("running" in status["state"] for status in containers(quarterdeck)))
+    wait_until(lambda: any("running" in status["state"] for status in containers(quarterdeck)))
     assert not containers(quarterdeck)[0]["ready"]
     quarterdeck.advance("1m")
     web.wait_ready(1)
@@ -130,7 +133,7 @@ def test_a_crash_restarts_containers_once(quarterdeck: Cluster) -> None:
     web = quarterdeck.pods("app=web")
     web.wait_ready(1)
     web.crash(exit_code=9)
-    until(lambda: [s["restartCount"] for s in containers(quarterdeck)] == [1])
+    wait_until(lambda: [s["restartCount"] for s in containers(quarterdeck)] == [1])
     web.wait_ready(1)
     assert containers(quarterdeck)[0]["lastState"]["terminated"]["exitCode"] == 9
 
@@ -154,7 +157,7 @@ def test_the_api_outlives_its_leader(quarterdeck: Cluster) -> None:
     quarterdeck.pods("app=web").wait_ready(2)
     quarterdeck.heal()
     quarterdeck.kill_leader()  # this needs the first replica back, or there would be no majority
-    assert until(lambda: read(quarterdeck, f"{DEPLOYMENTS}/web"))["spec"]["replicas"] == 2
+    assert wait_until(lambda: read(quarterdeck, f"{DEPLOYMENTS}/web"))["spec"]["replicas"] == 2
 
 
 async def test_grpc_and_etcd_have_the_same_address(quarterdeck: Cluster) -> None:
@@ -194,7 +197,7 @@ def test_pods_of_a_node_that_is_cut_off_are_replaced(quarterdeck: Cluster) -> No
         living = [pod for pod in ask(quarterdeck, PODS)["items"] if "deletionTimestamp" not in pod["metadata"]]
         return len(living) == 3 and all(pod["spec"].get("nodeName") in ("node-2", "node-3") for pod in living)
 
-    until(is_replaced)
+    wait_until(is_replaced)
     quarterdeck.heal()
     quarterdeck.pods("app=web").wait_ready(3)
     with pytest.raises(ValueError, match="there are: node-1, node-2, node-3"):
@@ -269,7 +272,7 @@ def test_pods_of_a_real_node_are_processes() -> None:
             with urllib.request.urlopen(f"{real.url}{PODS}/one/log", timeout=30) as log:
                 return log.read()
 
-        assert until(printed).startswith(b"I am ")
+        assert wait_until(printed).startswith(b"I am ")
         with pytest.raises(ValueError, match="pods are real processes"):
             real.pods().fail()
 
@@ -301,8 +304,8 @@ def test_a_test_run_that_is_killed_leaves_no_files_and_no_processes(nodes: int |
     assert done.returncode < 0
     *pids, folder = done.stdout.split()
     assert len(pids) == (2 if nodes == "real" else 0)
-    until(lambda: not Path(folder).exists())
-    until(lambda: not any(is_alive(int(pid)) for pid in pids))
+    wait_until(lambda: not Path(folder).exists())
+    wait_until(lambda: not any(is_alive(int(pid)) for pid in pids))
 
 
 def is_alive(pid: int) -> bool:

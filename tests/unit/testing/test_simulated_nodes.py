@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controlplane.testing.cluster import cluster
-from tests.unit.testing.clusters_support import PODS, ask, until
+from tests.unit.testing.clusters_support import PODS, ask
+from tests.waiting import wait_until
 
 
 @pytest.mark.slow
@@ -25,5 +26,5 @@ def test_pods_with_volumes_of_a_kubelet_run_and_a_named_node_checks_its_labels()
         def phases():
             return {pod["metadata"]["name"]: pod["status"]["phase"] for pod in ask(made, PODS)["items"]}
 
-        until(lambda: "Pending" not in phases().values())
+        wait_until(lambda: "Pending" not in phases().values())
         assert phases() == {"nfs": "Running", "csi": "Running", "linux": "Running", "zoned": "Failed"}

@@ -17,6 +17,7 @@ from controlplane.transport.peer_connection import HEADER_BYTES, decode, encode,
 from tests.unit.raft.replica_support import free_ports
 from tests.unit.transport.hellos import hello
 from tests.unit.transport.peer_support import Events, forward
+from tests.waiting import eventually, settle
 
 
 class Pair:
@@ -147,19 +148,11 @@ async def test_a_guest_that_leaves_is_looked_for_no_more(pair: Pair) -> None:
         await newcomer.stop()
         await pair.events[1].until(lambda visit=visit: pair.events[1].down.count(99) == visit)  # type: ignore[misc]
         assert not ours.send(99, forward(1))
-        async with asyncio.timeout(60):
-            while 99 in ours._newcomers:  # noqa: ASYNC110 - the replica may notice the disconnection later
-                await asyncio.sleep(0)
-        await _turns(100)
+        await eventually(lambda: 99 not in ours._newcomers, period_s=0)
+        await settle(100)
         waits = len(clock.waits_s)
-        await _turns(500)
+        await settle(500)
         assert len(clock.waits_s) == waits
-
-
-async def _turns(count: int) -> None:
-    """Run the event loop this many times. In each iteration, a failing connection attempt advances by one step."""
-    for _ in range(count):
-        await asyncio.sleep(0)
 
 
 async def test_a_guest_whose_address_no_resolver_takes_is_tried_again_like_any_other(pair: Pair) -> None:

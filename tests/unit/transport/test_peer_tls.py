@@ -24,6 +24,7 @@ from controlplane.transport.tls import Reloader, TlsFiles, client_context
 from tests.fakes.pki import TestPki
 from tests.unit.raft.replica_support import free_ports
 from tests.unit.transport.peer_support import Events, forward
+from tests.waiting import eventually, settle
 
 
 @pytest.fixture
@@ -188,10 +189,8 @@ async def test_stop_closes_what_was_accepted_last(
     async with replica(1, addresses, pki.files(member("r1")) if encrypted else None):
         await asyncio.sleep(0.01)
         raw = socket.create_connection(addresses[1].split())
-        for _ in range(turns):
-            await asyncio.sleep(0)
-    for _ in range(100):
-        await asyncio.sleep(0)
+        await settle(turns)
+    await settle(100)
     with raw:
         raw.settimeout(10)  # the event loop does not run meanwhile
         with contextlib.suppress(ConnectionResetError):
@@ -208,7 +207,5 @@ async def test_a_revoked_member_loses_both_links_and_gets_no_new_one(pki, addres
         links._tls.learn(Revocations({member("r2").common_name: 1}))
         await events.until(lambda: events.down)
         await theirs.until(lambda: theirs.down)
-        async with asyncio.timeout(60):
-            while "your certificate was revoked" not in caplog.text:  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await eventually(lambda: "your certificate was revoked" in caplog.text)
         assert (events.up, theirs.up) == ([2], [1])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +15,10 @@ from controlplane.client.interface import InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Event, Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from tests.unit.api.access.access_support import Gate, RefusedError
-from tests.unit.api.session_rig import Rig, running
+from tests.unit.api.session_rig import Rig
 from tests.unit.api.support import Cluster, pod
 
 RESTRICTED = "node-restriction.kubernetes.io/finance"
-
-
-@pytest.fixture
-async def rig() -> AsyncIterator[Rig]:
-    async with running() as rig:
-        yield rig
 
 
 async def test_a_node_cannot_end_the_pod_of_another_node_with_a_report(rig: Rig) -> None:

@@ -30,11 +30,6 @@ ABSENT = {"key": "app", "operator": "DoesNotExist"}
 
 
 @pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
-@pytest.fixture
 def hooks(cluster: Cluster) -> Hooks:
     return Hooks(cluster.api.admission)
 

@@ -31,11 +31,6 @@ from tests.unit.api.support import Cluster
 IS_ONE = "object.data.x == '1'"
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 DENIED = "configmaps \"c\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'b' denied request: "
 
 

@@ -50,11 +50,6 @@ def appending(letter: str) -> str:
     return f"Object{{data: {{'x': object.data.x + '{letter}'}}}}"
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def data(cluster: Cluster, **given: str) -> dict[str, str]:
     """Write a ConfigMap and return its stored data."""
     await cluster.apply(config_map(**given))

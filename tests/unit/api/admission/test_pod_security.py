@@ -214,11 +214,6 @@ def test_all_kinds_of_containers_are_checked() -> None:
 
 
 @pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
-@pytest.fixture
 def remarks(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> RequestWarnings:
     """The warnings that a client receives."""
     made, new_request = RequestWarnings(), cluster.api._own_request

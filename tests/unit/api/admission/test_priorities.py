@@ -29,11 +29,6 @@ def pod(name: str = "one", class_name: str = "", *, owned: bool = False, **spec:
     return made
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_a_pod_gets_the_priority_of_its_class(cluster: Cluster) -> None:
     await cluster.apply(priority_class("high", 1000))
     assert (await cluster.create(pod("a", "high"))).spec.priority == 1000

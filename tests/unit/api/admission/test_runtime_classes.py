@@ -39,11 +39,6 @@ def owned(made: Pod) -> Pod:
     return made
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_a_pod_gets_the_overhead_and_scheduling_rules_of_its_class(cluster: Cluster) -> None:
     assert not (await cluster.apply(runtime_class(**KATA, **PLACES))).warnings
     wanted = of_class()

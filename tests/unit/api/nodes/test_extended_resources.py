@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Hello
-from tests.unit.api.nodes.sessions_support import rig
-
-__all__ = ["rig"]
 
 STICK = "example.com/stick"
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import AgentMessage, Heartbeat
-from tests.unit.api.nodes.sessions_support import rig
 from tests.unit.api.session_rig import Rig
-
-__all__ = ["rig"]
 
 
 async def test_a_problem_is_a_condition_without_a_taint_until_it_ends(rig: Rig) -> None:

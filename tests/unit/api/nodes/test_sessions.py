@@ -16,10 +16,8 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from controlplane.raft.types import AddMember, RemoveMember
-from tests.unit.api.nodes.sessions_support import rig
-from tests.unit.api.session_rig import Replica, Rig, running, settle
-
-__all__ = ["rig"]
+from tests.unit.api.session_rig import Replica, Rig, running
+from tests.waiting import settle
 
 
 @pytest.fixture

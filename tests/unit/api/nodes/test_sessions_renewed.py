@@ -3,8 +3,6 @@ breaks."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from controlplane.client.interface import NotFoundError
@@ -12,7 +10,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command, RestoreBegin, RestoreChunk, RestoreCommit
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.store.snapshot import NO_DIGEST, chained, load, split_state
-from tests.unit.api.session_rig import Rig, running
+from tests.unit.api.session_rig import Rig
 
 ID = b"0123456789abcdef"
 
@@ -37,12 +35,6 @@ class Saved:
             await kv.restore(Command(restore_chunk=RestoreChunk(id=ID, number=n, records=piece)))
         commit = RestoreCommit(id=ID, digest=digest, revision_bump=1_000)
         await kv.restore(Command(restore_commit=commit))
-
-
-@pytest.fixture
-async def rig() -> AsyncIterator[Rig]:
-    async with running() as rig:
-        yield rig
 
 
 async def test_after_a_restore_agents_get_the_restored_pods_and_are_asked_for_all_statuses(rig: Rig) -> None:

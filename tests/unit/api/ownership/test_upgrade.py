@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -17,7 +16,6 @@ from controlplane.api.ownership.go_values import go_values, schema_of
 from controlplane.api.ownership.upgrade import LAST_APPLIED
 from controlplane.api.registry import built_in
 from controlplane.api.stored import storage
-from tests.unit.rest.server_support import Site
 
 APPLY = "application/apply-patch+yaml"
 MERGE = "application/merge-patch+json"
@@ -43,12 +41,6 @@ def deployment(*, replicas=None, **container):
 
 def container_of(obj):
     return obj["spec"]["template"]["spec"]["containers"][0]
-
-
-@pytest.fixture
-async def site() -> AsyncIterator[Site]:
-    async with Site() as site:
-        yield site
 
 
 def url_of(manifest):

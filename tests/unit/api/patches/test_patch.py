@@ -50,11 +50,6 @@ def manifests_of(name: str) -> list[dict[str, Any]]:
     return load_manifests(FILES[name])
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 @pytest.mark.parametrize(
     ("target", "patch", "result"),  # the examples of RFC 7386, appendix A
     [

@@ -32,7 +32,7 @@ from controlplane.store.kv import KVStore
 from tests.unit.api.stored.encryption_at_rest_support import IDENTITY, KEY, OTHER, encryption, provider, rule
 from tests.unit.api.stored.watch_support import unshared_watch
 from tests.unit.api.support import Cluster, node, service
-from tests.unit.etcd.fakes import settle
+from tests.waiting import settle
 
 #: Namespaces whose names also occur in other keys.
 NAMESPACES = ("default", "endpoints", "specs")

@@ -16,11 +16,6 @@ from tests.unit.api.support import Cluster
 from tests.unit.etcd.fakes import WorkClock
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 def secret(name: str, **data: str) -> bytes:
     meta = {"name": name, "namespace": "default", "uid": name}
     return json.dumps({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "data": data}).encode()

@@ -18,8 +18,9 @@ from controlplane.pb.etcd import rpc_pb2 as etcd
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 from tests.unit.api.server_watch_support import watch
-from tests.unit.api.session_rig import running, settle
+from tests.unit.api.session_rig import running
 from tests.unit.api.support import Cluster, config_map, pod
+from tests.waiting import settle
 
 MAPS = kind_of_resource("configmaps")
 ODD = b"/registry/configmaps/default/odd"
@@ -38,11 +39,6 @@ def latin_1(obj: Any) -> bytes:
     """The object's bytes, with the word café in Latin-1 instead of UTF-8."""
     raw: bytes = obj.SerializeToString()
     return raw.replace(b"caf3", "caf\xe9".encode("latin-1"))
-
-
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
 
 
 @pytest.mark.parametrize("value", VALUES.values(), ids=VALUES)

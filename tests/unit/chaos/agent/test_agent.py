@@ -29,6 +29,7 @@ from controlplane.pb.quarterdeck.v1 import chaos_pb2 as pb
 from controlplane.pb.quarterdeck.v1.chaos_pb2_grpc import ChaosAgentStub
 from controlplane.raft.snapshots import SNAPSHOT_DIR
 from controlplane.transport.tls import Reloader
+from tests.waiting import eventually
 
 SLEEP = "import time\nwhile True: time.sleep(1)"
 #: The states of a running process. A process that has just been started may still wait for the disk.
@@ -123,9 +124,7 @@ def order(act: str, *, order_id: str = "o1", deadline_ms: int = 60_000, **fields
 
 
 async def until_state(rig: Rig, *states: str) -> None:
-    async with asyncio.timeout(60):
-        while rig.state not in states:  # noqa: ASYNC110 - the kernel sets no event
-            await asyncio.sleep(0.01)
+    await eventually(lambda: rig.state in states)
 
 
 ADMIN = identity.user("admin", (identity.ADMINS,))
@@ -237,9 +236,7 @@ async def test_who_is_slow_to_stop_is_not_taken_for_healed(rig: Rig, cut_short: 
         if cut_short:
             striking.cancel()
         await asyncio.gather(striking, return_exceptions=True)
-        async with asyncio.timeout(60):
-            while orders.in_force:  # noqa: ASYNC110 - the agent heals it in a task of its own
-                await asyncio.sleep(0.01)
+        await eventually(lambda: not orders.in_force)
         # The order was not healed while the old process still ran: a new process was started after the old one had
         # ended.
         assert int(rig.pid_file.read_text()) != child.pid
@@ -308,9 +305,7 @@ async def test_orders_of_the_format_before_are_healed_too(rig: Rig) -> None:
     rig.server = ChaosAgentServer(rig.config, Reloader(files), SystemClock())
     assert list(rig.server.orders.in_force) == ["o1"]
     async with rig.serving():
-        async with asyncio.timeout(60):
-            while rig.server.orders.in_force:  # noqa: ASYNC110 - the agent heals it in a task of its own
-                await asyncio.sleep(0.01)
+        await eventually(lambda: not rig.server.orders.in_force)
 
 
 async def test_what_an_agent_that_died_has_left_is_healed_by_the_next(rig: Rig) -> None:

@@ -15,11 +15,11 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError, Injection
 from chaos.faults import fault_named, members
-from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from tests.unit.chaos.fakes import NoSleepClock
 from tests.unit.chaos.faults.objects_support import FakeApi, rig
 from tests.unit.chaos.faults.rig import PODS, cluster
 
@@ -138,7 +138,7 @@ async def test_a_rolling_restart_waits_while_another_fault_has_the_quorum_at_its
         return replace(whole, down=frozenset({active} - {""}))
 
     monkeypatch.setattr(TestCluster, "look", look)
-    on.clock = QuickClock()
+    on.clock = NoSleepClock()
     await fault_named("rolling-restart").inject(on, injection)
     assert local.calls == [
         "down: ", "stop r1", "start r1", "down: r2", "down: r2", "down: ", "stop r3", "start r3",
@@ -217,13 +217,6 @@ class Serving:
 
     async def status(self, name: str) -> Any:
         return SimpleNamespace(ready=True, leader="r2")
-
-
-class QuickClock(SystemClock):
-    """A clock whose sleeps return at once."""
-
-    async def sleep(self, seconds: float) -> None:
-        return
 
 
 def test_through_agents_replicas_are_restarted_in_turn_and_nodes_are_not(tmp_path: Path) -> None:

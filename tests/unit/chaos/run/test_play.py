@@ -33,7 +33,7 @@ from controlplane.base.rand import SeededRand
 from tests.unit.chaos.faults.rig import FakeCluster, cluster
 
 
-class QuickClock(SystemClock):
+class ShortSleepClock(SystemClock):
     """A clock whose sleeps last only long enough to let other tasks run."""
 
     async def sleep(self, seconds: float) -> None:
@@ -58,7 +58,7 @@ class FakeLookout:
         return "r3", 5
 
     def leads_since_s(self, leader: str, term: int) -> float:
-        return QuickClock().monotonic()
+        return ShortSleepClock().monotonic()
 
 
 class FakeReplicas:
@@ -77,7 +77,7 @@ class Rig:
 
     def __init__(self, folder: Path, *, whole: str = "", allow: bool = False) -> None:
         self.cluster, self.local = cluster(folder)
-        self.cluster.clock = QuickClock()
+        self.cluster.clock = ShortSleepClock()
         self.replicas = FakeReplicas()
         self.cluster.replicas = cast(Any, self.replicas)
         self.said: list[str] = []

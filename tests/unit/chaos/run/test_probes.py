@@ -15,21 +15,13 @@ from chaos.cluster.observe import ObservedPod
 from chaos.cluster.undo import DeviationError
 from chaos.run.probes import PROBES, within
 from chaos.run.trial import Trial
-from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.runtime_pb2 import Unknown
-from tests.unit.chaos.fakes import JumpingClock
+from tests.unit.chaos.fakes import JumpingClock, NoSleepClock
 from tests.unit.chaos.faults.rig import PODS, cluster
-
-
-class QuickClock(SystemClock):
-    """A clock whose sleeps return at once."""
-
-    async def sleep(self, seconds: float) -> None:
-        return
 
 
 class Answering:
@@ -67,7 +59,7 @@ async def test_states_agree_if_every_replica_was_compared(
     tmp_path: Path, turns: dict[str, list[tuple[int, str] | None]], agree: bool
 ) -> None:
     on, _ = cluster(tmp_path)
-    on.clock = QuickClock()
+    on.clock = NoSleepClock()
     on.replicas = cast(Any, Answering(**turns))
     assert await PROBES["states_agree"].ask(SimpleNamespace(cluster=on)) is agree
 

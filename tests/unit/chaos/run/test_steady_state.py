@@ -17,6 +17,7 @@ from chaos.run.trial import Trial
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SeededRand
 from tests.unit.chaos.faults.rig import cluster
+from tests.waiting import settle
 
 STEADY = Activity("probe", "it serves", "leader_known", {}, "steady-state-hypothesis.probes[0]", tolerance=True)
 
@@ -47,8 +48,7 @@ async def test_every_answer_is_recorded_and_a_refusal_is_a_deviation_of_the_mome
     on, _ = cluster(tmp_path)
     trial = Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run")
     async with SteadyStateWatch(trial, [STEADY]) as seen:
-        for _ in range(5):
-            await asyncio.sleep(0)
+        await settle(5)
     assert asked == [True]
     assert [[played.tolerated for played in sample] for sample in seen.samples] == [[tolerated]]
     assert seen.summary()["probes"]["it serves"]["deviated"] == int(not tolerated)
@@ -74,7 +74,6 @@ async def test_an_error_of_ours_in_a_probe_is_raised_and_not_lost(
     on, _ = cluster(tmp_path)
     during = SteadyStateWatch(Trial(on, cast(Any, None), "mine", 1, SeededRand(1), 6, "run"), [STEADY])
     await during.__aenter__()
-    for _ in range(5):
-        await asyncio.sleep(0)
+    await settle(5)
     with pytest.raises(ZeroDivisionError):
         await during.__aexit__(None, None, None)

@@ -25,6 +25,7 @@ from chaos.workload.urls import UrlClients, UrlUser
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.local.pki import Pki
+from tests.waiting import eventually
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -184,9 +185,7 @@ async def test_the_history_tells_urls_apart_without_their_queries(tmp_path: Path
         asked = [TargetUrl(f"http://shop/?token=secret{n}", closed.getsockname()) for n in (1, 2)]
         clients = UrlClients(asked, None, recorder, clock, 10)
         running = asyncio.gather(*await clients.start(stopping))
-        async with asyncio.timeout(30):
-            while len({op.key for op in load(recorder.path).ops}) < 2:  # noqa: ASYNC110 - the file has no event
-                await asyncio.sleep(0.05)
+        await eventually(lambda: len({op.key for op in load(recorder.path).ops}) >= 2, timeout_s=30, period_s=0.05)
         stopping.set()
         await running
     assert "secret" not in recorder.path.read_text()

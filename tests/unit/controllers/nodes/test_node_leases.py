@@ -13,8 +13,8 @@ from controlplane.kube.tolerations import patient_toleration_s
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Fence
-from tests.unit.api.session_rig import settle
 from tests.unit.controllers.nodes.node_leases_support import FENCE, LEASE, NAMESPACE, leader
+from tests.waiting import settle
 
 UNREACHABLE = ["unreachable:NoExecute", "unreachable:NoSchedule"]
 

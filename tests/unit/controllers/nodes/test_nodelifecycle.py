@@ -31,7 +31,8 @@ from controlplane.kube.objects import BAD_DISK
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Node, Pod
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport
 from controlplane.pb.quarterdeck.v1 import api_pb2
-from tests.unit.api.session_rig import Agent, Rig, running, settle
+from tests.unit.api.session_rig import Agent, Rig, running
+from tests.waiting import settle
 
 
 class RecordedEvents:

@@ -19,7 +19,7 @@ from node.images.store import Image, ImageStore
 from node.runtime.base import ContainerConfig, ImageError
 
 
-class QuickClock(SystemClock):
+class SkippingClock(SystemClock):
     """The machine's clock, but sleeps return at once. ``skipped_s`` is the number of seconds by which it is ahead."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ class Node:
         self.folder = folder
         self.events: list[str] = []
         self.settings = folder / "registries.yaml"
-        self.clock = QuickClock()
+        self.clock = SkippingClock()
         self.store = self.an_agent()
 
     def an_agent(self) -> ImageStore:

@@ -29,7 +29,7 @@ from tests.unit.node.images.node import Neighbour, Node, configuration, refused
 from tests.unit.node.images.registry import INDEX, MANIFEST, FakeRegistry, refusal, serving
 from tests.unit.node.images.store_support import a_disk
 from tests.unit.node.images.support import Made, digest, layer, save, tar
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 @pytest.fixture

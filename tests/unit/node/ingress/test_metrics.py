@@ -14,7 +14,7 @@ from node.ingress.metrics_link import MetricsLink, answer_agent
 from tests.unit.node.ingress.served import Site
 from tests.unit.node.ingress.support import rule
 from tests.unit.node.stats.support import repeat, values
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 REQUESTS = "quarterdeck_ingress_requests_total"
 DURATION = "quarterdeck_ingress_request_duration_seconds"

@@ -20,13 +20,6 @@ UID = "uid-a"
 PROBE = {"handler": {"tcpSocket": {}}, "periodSeconds": 1, "failureThreshold": 30}
 
 
-@pytest.fixture
-async def machine(layout):
-    made = Machine(layout)
-    yield made
-    await made.pods.abandon()
-
-
 async def failing(*_):
     return ProbeResult(ok=False)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -11,16 +10,8 @@ from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments
-from node.layout import Layout
 from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
-
-
-@pytest.fixture
-async def machine(layout: Layout) -> AsyncIterator[Machine]:
-    made = Machine(layout)
-    yield made
-    await made.pods.abandon()
 
 
 def set_ready(machine: Machine, *uids: str) -> None:

@@ -4,7 +4,6 @@ assignments."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -12,16 +11,8 @@ from controlplane.kube.objects import pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from node import metrics
 from node.kubelet.container_config import ContainerConfigs
-from node.layout import Layout
 from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
-
-
-@pytest.fixture
-async def machine(layout: Layout) -> AsyncIterator[Machine]:
-    made = Machine(layout)
-    yield made
-    await made.pods.abandon()
 
 
 async def test_the_probe_series_of_a_deleted_pod_disappear(machine: Machine) -> None:

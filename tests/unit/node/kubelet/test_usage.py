@@ -12,7 +12,8 @@ import pytest
 from controlplane.base.clock import ManualClock
 from node.kubelet.usage import UsageMeter
 from node.runtime.base import ContainerInfo, ContainerState
-from tests.unit.node.support import eventually, make_pod
+from tests.unit.node.support import make_pod
+from tests.waiting import eventually
 
 TICKS_S = os.sysconf("SC_CLK_TCK")
 MIB = 1 << 20

@@ -13,6 +13,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
 from node.network import host_ports
 from node.network.host_ports import HostPorts, taken_port
 from tests.unit.node.proxy.relay_support import free_port
+from tests.waiting import eventually
 
 POD_IP, HOST = "127.77.1.1", "127.0.0.1"
 
@@ -149,9 +150,7 @@ async def test_a_port_that_somebody_else_has_is_said_of_the_pod(ports: HostPorts
     host_port, port = free_port(HOST), free_port(POD_IP)
     taken, server = await serve(HOST, host_port), await serve(POD_IP, port)
     ports.follow(pod("p", host_port, port), status())
-    async with asyncio.timeout(60):
-        while not said:  # noqa: ASYNC110 - as above
-            await asyncio.sleep(0.01)
+    await eventually(lambda: said)
     assert said == [f"p: hostPort {host_port} cannot be opened on {HOST}: Address already in use"]
     taken.close()
     server.close()

@@ -34,7 +34,7 @@ from tests.fakes.api import FakeApi
 from tests.unit.node.proxy.relay_support import free_port
 from tests.unit.node.proxy.table_support import endpoint_slice, service
 from tests.unit.node.proxy.userspace_support import answers, until
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 VIP = "10.96.0.1"
 PORT = 8080

@@ -18,7 +18,7 @@ from tests.fakes.api import FakeApi
 from tests.unit.node.proxy.relay_support import free_port
 from tests.unit.node.proxy.table_support import endpoint_slice, service
 from tests.unit.node.proxy.userspace_support import VIP, until
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 async def _name(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

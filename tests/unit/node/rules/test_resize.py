@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Pod, PodStatus
-from node.layout import Layout
 from tests.unit.node.kubelet.pods_support import Machine
 from tests.unit.node.support import make_pod
 
 MIB = 2**20
-
-
-@pytest.fixture
-async def machine(layout: Layout) -> AsyncIterator[Machine]:
-    made = Machine(layout)
-    yield made
-    await made.pods.abandon()
 
 
 def sized(name: str = "a", *, cpu: str = "500m", memory: str = "100Mi", restart_for: str = "") -> Pod:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.unit.node.runtime.pod_networks_support import FIRST, SECOND, Host, host, serves
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 __all__ = ["host"]
 

@@ -20,7 +20,7 @@ from node.runtime.process import ProcessRuntime
 from node.runtime.procs import MARKER
 from node.runtime.run_limits import RunLimits
 from tests.unit.node.runtime.process_support import UID, alive, run
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 @pytest.fixture(params=[True, False], ids=["mounts", "no-mounts"])

@@ -16,7 +16,7 @@ from node.runtime import logs, stdio, terminal_helper
 from node.runtime.cri import logs as cri_logs
 from node.runtime.log_times import times_file
 from node.runtime.log_watcher import LogWatcher
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 class PlainLog:

@@ -21,7 +21,8 @@ from node.runtime import memory
 from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, SandboxConfig
 from node.runtime.control_groups import ControlGroups, pods_group_of, was_out_of_memory
 from node.runtime.process import ProcessRuntime
-from tests.unit.node.support import eventually, python
+from tests.unit.node.support import python
+from tests.waiting import eventually
 
 LIMIT = 64 * 2**20
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import shutil
@@ -21,6 +20,7 @@ from node.runtime.base import ContainerConfig, SandboxConfig
 from node.runtime.process import ProcessRuntime
 from node.runtime.terminal_helper import CriLogCopy
 from tests.e2e.support import wait_until
+from tests.waiting import eventually
 
 POD = Pod(metadata={"namespace": "shop", "name": "web", "uid": "u1"})
 COPY = "log/pods/shop_web_u1/main/0.log"
@@ -86,9 +86,7 @@ async def test_copying_needs_no_agent_and_cleanup_removes_only_our_files(runtime
     await runtime.close()
     (tmp_path / "go").touch()
     try:
-        async with asyncio.timeout(30):
-            while records(tmp_path / COPY) != [b"stdout F alone"]:  # noqa: ASYNC110 - another process writes it
-                await asyncio.sleep(0.02)
+        await eventually(lambda: records(tmp_path / COPY) == [b"stdout F alone"], timeout_s=30)
     finally:
         await remove_pods(new_runtime(layout, mounts=False), layout)
     assert set(tmp_path.glob("log/*/*")) == foreign

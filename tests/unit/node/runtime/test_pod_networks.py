@@ -22,7 +22,7 @@ from node.runtime.base import ContainerRuntimeError, ContainerState
 from node.runtime.pod_networks import PodNetworks, has_own_network
 from node.runtime.procs import ProcessIdentity
 from tests.unit.node.runtime.pod_networks_support import FIRST, SECOND, Host, echo, host, page, serves
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 __all__ = ["host"]
 SERVER = "echo $0 > /index.html; exec busybox httpd -f -p {port} -h /"

@@ -30,7 +30,8 @@ from node.runtime.base import (
 )
 from node.runtime.process import ProcessRuntime
 from tests.unit.node.runtime.process_support import UID, alive, run
-from tests.unit.node.support import eventually, make_pod, python
+from tests.unit.node.support import make_pod, python
+from tests.waiting import eventually
 
 
 def _bytes(path: str) -> bytes:

@@ -32,7 +32,7 @@ from tests.unit.node.images.support import Made, save
 from tests.unit.node.policy.support import app, policy, running
 from tests.unit.node.runtime.image_containers_support import AS_ROOT, image_layer
 from tests.unit.node.runtime.pod_networks_support import echo, serves
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow, pytest.mark.needs("busybox", "busybox-static")]
 

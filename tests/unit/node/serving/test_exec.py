@@ -19,7 +19,8 @@ from node.runtime.base import ContainerConfig, SandboxConfig
 from node.runtime.process import ProcessRuntime
 from node.serving import exec as serving
 from node.serving.exec import ExecServer
-from tests.unit.node.support import eventually, python
+from tests.unit.node.support import python
+from tests.waiting import eventually
 
 
 class Client:

@@ -12,7 +12,7 @@ import pytest
 
 from node.stats import collector
 from tests.unit.node.stats.support import INTERFACES, FakeNode, values, write
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 VERSION_1 = {
     "cpu/pods/id-web/cpu.cfs_quota_us": "20000\n",

@@ -11,7 +11,7 @@ import pytest
 from node.serving import usage_paths
 from node.stats import disks
 from tests.unit.node.stats.support import FakeNode, repeat, values, write
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 async def test_a_claim_uses_its_own_files_and_has_the_size_of_its_file_system(node: FakeNode) -> None:

@@ -23,7 +23,7 @@ from node.storage.device_volumes import FileSystem, release_devices
 from node.storage.pod_sources import BoundVolume
 from node.storage.volumes import PodVolumes, VolumeError, mounts_of
 from tests.unit.node.storage.volumes_support import FACTS, Objects
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.hosts  # mounting needs root
 

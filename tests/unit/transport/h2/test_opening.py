@@ -23,6 +23,7 @@ from controlplane.transport.tls import Reloader, client_context
 from tests.fakes.pki import TestPki
 from tests.unit.transport.h2.opening_support import BODY_BYTES_MAX, Port, answered, connect, http, running
 from tests.unit.transport.h2.support import Client, call, request_block
+from tests.waiting import eventually, settle
 
 
 async def read_and_call(port: Port) -> None:
@@ -191,8 +192,7 @@ async def test_a_stream_over_http2_waits_for_its_reader_and_ends_with_him() -> N
         received = 0
         while received < frames.WINDOW_DEFAULT:
             received += len((await client.until(FrameKind.DATA, 1))[1])
-        for _ in range(100):
-            await asyncio.sleep(0)
+        await settle(100)
         assert port.flooded < 400_000
         client.send(frames.window_update(0, 100_000), frames.window_update(1, 100_000))
         await client.until(FrameKind.DATA, 1)
@@ -368,9 +368,7 @@ async def test_a_refused_handshake_is_counted(
                 writer.close()
             except OSError:
                 pass  # with TLS 1.3, the client learns of the refusal later
-        async with asyncio.timeout(10):
-            while (refused("client"), refused("http")) != (before[0] + 1, before[1] + 1):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
+        await eventually(lambda: (refused("client"), refused("http")) == (before[0] + 1, before[1] + 1), timeout_s=10)
 
 
 def refused(port: str) -> float:

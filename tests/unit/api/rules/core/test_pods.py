@@ -30,11 +30,6 @@ async def refused_fields(write: Any) -> set[str]:
     return {cause.field for cause in caught.value.causes}
 
 
-@pytest.fixture
-async def cluster() -> Cluster:
-    return await Cluster().start()
-
-
 async def test_a_network_volume_is_stored_and_does_not_become_an_empty_directory(cluster: Cluster) -> None:
     volume = {"name": "data", "nfs": {"server": "nfs.example.com", "path": "/exports"}}
     await cluster.create(manifest(volumes=[volume]))

@@ -2,18 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.unit.rest.server_support import Site
-
 CLAIMS = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims"
 NAMESPACE = "/api/v1/namespaces/default"
-
-
-@pytest.fixture
-async def site():
-    async with Site() as site:
-        yield site
 
 
 def claim(**more):

@@ -7,9 +7,10 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos.history import Event, History, Listing
+from chaos.history import Event, Listing
 from chaos.judge.checks import Lineage, Restore, check_all
-from chaos.judge.findings import Finding, Verdict
+from chaos.judge.findings import Verdict
+from tests.unit.chaos.judge.checks.contests import broken, findings
 from tests.unit.chaos.stories import Story, change_row
 
 LOST = "no acknowledged write lost"
@@ -22,14 +23,6 @@ WATCH_ALL = "no watch event missing"
 RELIST = "watchers list again after a restore, only then"
 EMPTY = "the prefix was empty at the start"
 POINT = "the snapshot holds every write before it"
-
-
-def findings(history: History) -> dict[str, Finding]:
-    return {finding.rule: finding for finding in check_all(history)}
-
-
-def broken(history: History) -> set[str]:
-    return {finding.rule for finding in check_all(history) if finding.verdict is Verdict.FAIL}
 
 
 def story() -> Story:

@@ -36,7 +36,8 @@ from node.runtime.cri.image_volumes import has_image_volumes
 from node.runtime.cri.leftovers import is_in_group_of, is_shim_of
 from node.runtime.cri.runtime import CriRuntime
 from tests.unit.node.runtime.cri.fake_cri import FakeCri
-from tests.unit.node.support import eventually, make_pod
+from tests.unit.node.support import make_pod
+from tests.waiting import eventually
 
 IMAGE = "example.com/web:1"
 

@@ -24,7 +24,7 @@ from tests.conftest import not_run
 from tests.unit.node.images.support import Made, directory, save, tar
 from tests.unit.node.runtime.image_containers_support import AS_ROOT, UID, Host, image_layer
 from tests.unit.node.runtime.mounts_support import KINDS
-from tests.unit.node.support import eventually
+from tests.waiting import eventually
 
 
 @pytest.fixture
