@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.support import Qd
+from tests.e2e.support import Qd, cluster_up
 
 SHARED_PORT_BASE = 18_400
 
@@ -18,13 +18,10 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
 
     Each test leaves all replicas healthy, and uses names for its objects that no other test uses.
     """
-    made = Qd(tmp_path_factory.mktemp("shared"))
-    try:
-        made.ok("local", "up", "--replicas", "3", "--nodes", "2", "--port-base", str(SHARED_PORT_BASE))
+    with cluster_up(
+        tmp_path_factory.mktemp("shared"), "--replicas", "3", "--nodes", "2", "--port-base", str(SHARED_PORT_BASE)
+    ) as made:
         yield made
-    finally:
-        made.clean_up()
-    assert made.processes() == []
 
 
 @pytest.fixture

@@ -9,7 +9,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -126,3 +127,15 @@ class Qd:
         """Stop the processes that a failed test has left."""
         if (self.root / "cluster.json").is_file():
             self.run("local", "down", "--destroy")
+
+
+@contextmanager
+def cluster_up(folder: Path, *options: str) -> Iterator[Qd]:
+    """Run ``qd local up`` with these options. Afterwards remove the cluster, and check that no process is left."""
+    qd = Qd(folder)
+    try:
+        qd.ok("local", "up", *options)
+        yield qd
+    finally:
+        qd.clean_up()
+    assert qd.processes() == []

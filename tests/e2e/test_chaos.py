@@ -15,7 +15,7 @@ import yaml
 from chaos.experiment.file import FOLDER
 from controlplane.local.procfs import stat_of
 from tests.e2e.chaos_support import chaos_run, undo_list
-from tests.e2e.support import PATIENCE_S, QD, SLACK, WEB, Qd, wait_until
+from tests.e2e.support import PATIENCE_S, QD, SLACK, WEB, Qd, cluster_up, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -25,13 +25,8 @@ PORT_BASE = 12900
 @pytest.fixture(scope="module")
 def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
     """One cluster for all tests."""
-    found = Qd(tmp_path_factory.mktemp("chaos"))
-    try:
-        found.ok("local", "up", "--port-base", str(PORT_BASE), "--apply", str(WEB))
+    with cluster_up(tmp_path_factory.mktemp("chaos"), "--port-base", str(PORT_BASE), "--apply", str(WEB)) as found:
         yield found
-    finally:
-        found.clean_up()
-    assert found.processes() == []
 
 
 def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refuses_until_then(qd: Qd) -> None:
@@ -85,17 +80,12 @@ def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
 
 def test_the_real_chaos_run_restores_the_snapshot_that_an_earlier_action_saved(tmp_path: Path) -> None:
     """Regression: each action forgot the snapshot, so the loss of the control plane was refused."""
-    qd = Qd(tmp_path)
-    try:
-        qd.ok("local", "up", "--port-base", str(PORT_BASE + 200), "--apply", str(WEB))
+    with cluster_up(tmp_path, "--port-base", str(PORT_BASE + 200), "--apply", str(WEB)) as qd:
         journal = chaos_run(qd, str(FOLDER / "disaster.yaml"), QD_CHAOS_ALLOW_QUORUM_LOSS="1")
         assert (journal["status"], journal["deviated"]) == ("completed", False), journal
         assert [activity["status"] for activity in journal["run"] + journal["rollbacks"]] == ["succeeded"] * 5
         assert journal["run"][2]["output"]["revision"] > journal["run"][0]["output"]["revision"]
         assert undo_list(qd) == []
-    finally:
-        qd.clean_up()
-    assert qd.processes() == []
 
 
 def random_faults(qd: Qd, **arguments: Any) -> str:

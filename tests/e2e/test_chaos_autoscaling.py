@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.chaos_support import undo_list
-from tests.e2e.support import QD, WEB, Qd, wait_until
+from tests.e2e.support import QD, WEB, Qd, cluster_up, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -40,17 +40,12 @@ def state(qd: Qd) -> dict[str, Any]:
 @pytest.fixture
 def qd(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Qd]:
     """A cluster that must be as before after the test."""
-    qd = Qd(tmp_path)
-    try:
-        qd.ok("local", "up", "--port-base", str(PORT_BASE), "--apply", str(WEB), *getattr(request, "param", ()))
+    with cluster_up(tmp_path, "--port-base", str(PORT_BASE), "--apply", str(WEB), *getattr(request, "param", ())) as qd:
         with (qd.root / "cloud.yaml").open("a") as settings:
             settings.write("# the user's comment\n")
         before = state(qd)
         yield qd
         assert state(qd) == before
-    finally:
-        qd.clean_up()
-    assert qd.processes() == []
 
 
 @pytest.mark.parametrize("qd", [pytest.param((), id="embedded"), ETCD], indirect=True)

@@ -9,23 +9,18 @@ import pytest
 from chaos.judge.findings import Verdict
 from tests.broken import BUILDS, play
 from tests.e2e.kubelets import NEEDS_KUBELET, need_kubelets
-from tests.e2e.support import SLACK, WEB, Qd
+from tests.e2e.support import SLACK, WEB, cluster_up
 
 pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(1500), NEEDS_KUBELET]
 
 
 def test_the_pod_of_a_silent_kubelet_moves_while_the_agents_serve(tmp_path: Path) -> None:
     need_kubelets(tmp_path)
-    qd = Qd(tmp_path)
-    try:
-        qd.ok("local", "up", "--hosts", "netns", "--port-base", "20400", "--apply", str(WEB))
+    with cluster_up(tmp_path, "--hosts", "netns", "--port-base", "20400", "--apply", str(WEB)) as qd:
         for name in ("kubelet-kill", "kubelet-cut-off"):
             said = qd.ok("chaos", "run", "-v", name, *SLACK, timeout_s=600.0).stdout
             assert f"{name}: pods Ready elsewhere within" in said
             assert "verdict: PASS" in said
-    finally:
-        qd.clean_up()
-    assert qd.processes() == []
 
 
 async def test_a_leader_that_gives_a_kubelet_up_early_fails(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from chaos.judge.findings import Verdict
 from chaos.report import render
 from chaos.run.actions import catalogue
 from tests.broken import BUILDS, play
-from tests.e2e.support import WEB, Qd
+from tests.e2e.support import WEB, Qd, cluster_up
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
@@ -23,13 +23,8 @@ OVERLOAD = [found for found in (read(name, catalogue()) for name in names()) if 
 
 @pytest.fixture(scope="module")
 def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
-    made = Qd(tmp_path_factory.mktemp("overload"))
-    try:
-        made.ok("local", "up", "--port-base", "11000", "--apply", str(WEB))
+    with cluster_up(tmp_path_factory.mktemp("overload"), "--port-base", "11000", "--apply", str(WEB)) as made:
         yield made
-    finally:
-        made.clean_up()
-    assert made.processes() == []
 
 
 @pytest.mark.parametrize("name", [found.name for found in OVERLOAD if "set" in found.tags])

@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.chaos_support import leftovers
 from tests.e2e.stalls import measured_stalls
-from tests.e2e.support import REPOSITORY, WEB, Qd
+from tests.e2e.support import REPOSITORY, WEB, Qd, cluster_up
 
 pytestmark = [pytest.mark.promise, pytest.mark.timeout(900)]
 
@@ -31,13 +31,8 @@ NEVER_EXCUSED = "state hashes agree"
 
 @pytest.fixture(scope="module")
 def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
-    made = Qd(tmp_path_factory.mktemp("promises"))
-    try:
-        made.ok("local", "up", "--port-base", str(PORT_BASE), "--apply", str(WEB))
+    with cluster_up(tmp_path_factory.mktemp("promises"), "--port-base", str(PORT_BASE), "--apply", str(WEB)) as made:
         yield made
-    finally:
-        made.clean_up()
-    assert made.processes() == []
 
 
 def may_repeat(report: dict[str, Any], stall_s: float) -> bool:

@@ -20,7 +20,7 @@ from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.raft import snapshots
 from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from tests.e2e.kubectl_support import Kubectl
-from tests.e2e.support import PATIENCE_S, QD, Qd, wait_until
+from tests.e2e.support import PATIENCE_S, QD, Qd, cluster_up, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -29,13 +29,8 @@ PORT_BASE = "15950"
 
 @pytest.fixture(scope="module")
 def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
-    made = Qd(tmp_path_factory.mktemp("snapshots"))
-    try:
-        made.ok("local", "up", "--nodes", "1", "--port-base", PORT_BASE)
+    with cluster_up(tmp_path_factory.mktemp("snapshots"), "--nodes", "1", "--port-base", PORT_BASE) as made:
         yield made
-    finally:
-        made.clean_up()
-    assert made.processes() == []
 
 
 def config_map(name: str, value: str, namespace: str = "default") -> str:

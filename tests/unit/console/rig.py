@@ -21,7 +21,7 @@ from controlplane.kube.encoding.messages import as_unstructured
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
-from controlplane.pb.k8s.core_v1_pb2 import Event, Node, Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import Event, Pod, Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
@@ -36,7 +36,6 @@ __all__ = [
     "crashing",
     "deployment",
     "event",
-    "node",
     "pod",
     "service",
 ]
@@ -180,13 +179,6 @@ async def console(machine: FakeMachine | None = None) -> AsyncIterator[Rig]:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         await rig.server.stop()
-
-
-def node(name: str) -> Node:
-    made = Node()
-    made.metadata.name = name
-    made.status.conditions.add(type="Ready", status="True")
-    return made
 
 
 def pod(name: str, on: str, *, ready: bool = True) -> Pod:

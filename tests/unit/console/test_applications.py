@@ -12,7 +12,8 @@ from controlplane.console.problems import WorkloadProblems
 from controlplane.console.workload import EVERYTHING, JudgedObjects, Selection, workload_view
 from controlplane.pb.k8s.apps_v1_pb2 import DaemonSet, StatefulSet
 from controlplane.pb.k8s.batch_v1_pb2 import Job
-from tests.unit.console.rig import MARKUP, autoscaler, crashing, deployment, node, pod, service
+from tests.unit.console.rig import MARKUP, autoscaler, crashing, deployment, pod, service
+from tests.unit.controllers.objects import node
 
 NOW_S = 1_700_000_100
 

@@ -27,7 +27,8 @@ from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from tests.fakes.api import FakeApi
-from tests.unit.console.rig import FakeMachine, FakeReplicas, node, pod, service
+from tests.unit.console.rig import FakeMachine, FakeReplicas, pod, service
+from tests.unit.controllers.objects import node
 
 
 class Cluster:

@@ -22,10 +22,10 @@ from tests.unit.console.rig import (
     crashing,
     deployment,
     event,
-    node,
     pod,
     service,
 )
+from tests.unit.controllers.objects import node
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("chromedriver", "chromium-driver")]
 

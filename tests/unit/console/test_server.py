@@ -14,7 +14,8 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.console.server import ConsoleServer
 from controlplane.diagnosis.finding import ClusterFinding
-from tests.unit.console.rig import MARKUP, FakeMachine, Rig, console, crashing, event, node, pod
+from tests.unit.console.rig import MARKUP, FakeMachine, Rig, console, crashing, event, pod
+from tests.unit.controllers.objects import node
 
 
 @pytest.fixture

@@ -6,7 +6,8 @@ from typing import Any
 
 from controlplane.console.problems import WorkloadProblems, problems_view
 from controlplane.console.workload import EVERYTHING, Selection, workload_view
-from tests.unit.console.rig import crashing, event, node, pod, service
+from tests.unit.console.rig import crashing, event, pod, service
+from tests.unit.controllers.objects import node
 
 NOW_S = 1_700_000_100
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controlplane.base.clock import ManualClock
-from controlplane.base.errors import StatusError
+from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.calls import Authorizer, AuthTokens
 from controlplane.etcd.kv import LocalKV
@@ -20,7 +20,7 @@ from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
-__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refused"]
+__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refusal_of", "refused"]
 
 
 @dataclass
@@ -98,6 +98,11 @@ async def refused(call: object) -> StatusError:
     with pytest.raises(StatusError) as caught:
         await call  # type: ignore[misc]
     return caught.value
+
+
+async def refusal_of(call: object) -> tuple[Code, str]:
+    error = await refused(call)
+    return error.code, error.message
 
 
 class WorkClock(ManualClock):

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from controlplane.base.errors import Code, StatusError
+from controlplane.base.errors import Code
 from controlplane.etcd.integrity import Integrity
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.maintenance import MaintenanceService
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
-from tests.unit.etcd.fakes import FakeContext, Replica, put
+from tests.unit.etcd.fakes import FakeContext, Replica, put, refusal_of
 from tests.waiting import settle
 
 PLAIN: Any = FakeContext()
@@ -23,12 +23,6 @@ NO_SPACE = (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"
 
 def maintenance_of(replica: Replica) -> MaintenanceService:
     return MaintenanceService(replica.kv, replica.raft, replica.store, replica.authorizer, replica.clock)
-
-
-async def refused(call: Any) -> tuple[Code, str]:
-    with pytest.raises(StatusError) as caught:
-        await call
-    return caught.value.code, caught.value.message
 
 
 def limited(replica: Replica, quota_bytes: int) -> LocalKV:
@@ -48,22 +42,22 @@ async def test_a_full_store_refuses_growth_but_accepts_deletions_on_every_replic
     while replica.store.size_bytes < 18_500:
         await put(kv, b"k", bytes(500))
     assert 10 < replica.store.revision < 40, "history counts, and so does what a version costs beside its value"
-    assert await refused(put(kv, b"k", bytes(1_000))) == NO_SPACE
+    assert await refusal_of(put(kv, b"k", bytes(1_000))) == NO_SPACE
     # The other replica's quota is not exhausted. It refuses writes because of the alarm.
     assert await alarm(maintenance, e.AlarmRequest.GET) == [(1, e.NOSPACE)]
     putting = e.TxnRequest(failure=[e.RequestOp(request_put=e.PutRequest(key=b"k"))])
-    assert await refused(put(follower.kv, b"k")) == NO_SPACE
-    assert await refused(follower.kv.txn(putting)) == NO_SPACE
-    assert await refused(follower.kv.lease_grant(e.LeaseGrantRequest(TTL=60))) == NO_SPACE
+    assert await refusal_of(put(follower.kv, b"k")) == NO_SPACE
+    assert await refusal_of(follower.kv.txn(putting)) == NO_SPACE
+    assert await refusal_of(follower.kv.lease_grant(e.LeaseGrantRequest(TTL=60))) == NO_SPACE
     nested = e.TxnRequest(success=[e.RequestOp(request_txn=putting)])
-    assert await refused(follower.kv.txn(nested)) == NO_SPACE
+    assert await refusal_of(follower.kv.txn(nested)) == NO_SPACE
     status = await maintenance.Status(e.StatusRequest(), PLAIN)
     assert list(status.errors) == ["memberID:1 alarm:NOSPACE "]
     assert (await kv.range(e.RangeRequest(key=b"k"))).count == 1
     await kv.delete_range(e.DeleteRangeRequest(key=b"k"))
     await kv.compact(e.CompactionRequest(revision=kv.revision, physical=True))
     assert replica.store.size_bytes < 2_000
-    assert await refused(put(kv, b"k")) == NO_SPACE, "room alone does not clear it: an operator does"
+    assert await refusal_of(put(kv, b"k")) == NO_SPACE, "room alone does not clear it: an operator does"
     cleared = await alarm(maintenance, e.AlarmRequest.DEACTIVATE, memberID=1, alarm=e.NOSPACE)
     assert cleared == [(1, e.NOSPACE)]
     await put(kv, b"k")
@@ -74,7 +68,7 @@ async def test_the_alarm_is_raised_once_however_many_writes_are_refused() -> Non
     replica = Replica()
     kv = limited(replica, 1)
     for _ in range(3):
-        assert await refused(put(kv, b"k")) == NO_SPACE
+        assert await refusal_of(put(kv, b"k")) == NO_SPACE
     assert replica.store.revision == 1
     assert len(replica.raft.proposals) == 1
 
@@ -103,7 +97,7 @@ async def test_alarms_are_listed_by_member_and_type() -> None:
     assert await alarm(maintenance, get, alarm=e.CORRUPT) == [(7, e.CORRUPT)]
     assert await alarm(maintenance, e.AlarmRequest.DEACTIVATE, memberID=8, alarm=e.NOSPACE) == []
     nothing = alarm(maintenance, e.AlarmRequest.ACTIVATE, memberID=8, alarm=e.NONE)
-    assert (await refused(nothing))[0] is Code.INVALID_ARGUMENT
+    assert (await refusal_of(nothing))[0] is Code.INVALID_ARGUMENT
 
 
 async def test_a_member_with_a_corrupt_state_stops_serving_and_the_others_continue() -> None:
@@ -111,11 +105,11 @@ async def test_a_member_with_a_corrupt_state_stops_serving_and_the_others_contin
     odd = Replica("r2", join=replica)
     await put(replica.kv, b"k")
     await replica.kv.quarantine(2)
-    assert await refused(odd.kv.range(e.RangeRequest(key=b"k", serializable=True))) == CORRUPT
-    assert await refused(odd.kv.range(e.RangeRequest(key=b"k"))) == CORRUPT
-    assert await refused(put(odd.kv, b"k")) == CORRUPT
-    assert await refused(odd.kv.txn(e.TxnRequest())) == CORRUPT
-    assert await refused(odd.kv.lease_leases()) == CORRUPT
+    assert await refusal_of(odd.kv.range(e.RangeRequest(key=b"k", serializable=True))) == CORRUPT
+    assert await refusal_of(odd.kv.range(e.RangeRequest(key=b"k"))) == CORRUPT
+    assert await refusal_of(put(odd.kv, b"k")) == CORRUPT
+    assert await refusal_of(odd.kv.txn(e.TxnRequest())) == CORRUPT
+    assert await refusal_of(odd.kv.lease_leases()) == CORRUPT
     assert await put(replica.kv, b"k") == 3
     maintenance = maintenance_of(replica)
     assert await alarm(maintenance, e.AlarmRequest.GET) == [(2, e.CORRUPT)]
@@ -140,15 +134,17 @@ async def test_a_corrupt_alarm_from_a_client_blocks_requests_until_cleared_but_s
     assert await alarm(maintenance, e.AlarmRequest.ACTIVATE, **fields) == [(member_id, e.CORRUPT)]
     await settle()
     for kv in (replica.kv, follower.kv):
-        assert await refused(kv.range(e.RangeRequest(key=b"k"))) == CORRUPT
-        assert await refused(kv.range(e.RangeRequest(key=b"k", serializable=True))) == CORRUPT
-        assert await refused(kv.txn(e.TxnRequest())) == CORRUPT
-        assert await refused(kv.txn(e.TxnRequest(success=[e.RequestOp(request_put=e.PutRequest(key=b"k"))]))) == CORRUPT
-        assert await refused(put(kv, b"k")) == CORRUPT
-        assert await refused(kv.delete_range(e.DeleteRangeRequest(key=b"k"))) == CORRUPT
-        assert await refused(kv.compact(e.CompactionRequest(revision=1))) == CORRUPT
-        assert await refused(kv.lease_grant(e.LeaseGrantRequest(TTL=60))) == CORRUPT
-        assert await refused(kv.lease_revoke(e.LeaseRevokeRequest(ID=lease))) == CORRUPT
+        assert await refusal_of(kv.range(e.RangeRequest(key=b"k"))) == CORRUPT
+        assert await refusal_of(kv.range(e.RangeRequest(key=b"k", serializable=True))) == CORRUPT
+        assert await refusal_of(kv.txn(e.TxnRequest())) == CORRUPT
+        assert (
+            await refusal_of(kv.txn(e.TxnRequest(success=[e.RequestOp(request_put=e.PutRequest(key=b"k"))]))) == CORRUPT
+        )
+        assert await refusal_of(put(kv, b"k")) == CORRUPT
+        assert await refusal_of(kv.delete_range(e.DeleteRangeRequest(key=b"k"))) == CORRUPT
+        assert await refusal_of(kv.compact(e.CompactionRequest(revision=1))) == CORRUPT
+        assert await refusal_of(kv.lease_grant(e.LeaseGrantRequest(TTL=60))) == CORRUPT
+        assert await refusal_of(kv.lease_revoke(e.LeaseRevokeRequest(ID=lease))) == CORRUPT
     await replica.kv.change_auth(Command(auth_role_add=e.AuthRoleAddRequest(name="r")))
     # No replica found the corruption itself, so no replica stops, and a restored snapshot does not quarantine its
     # replica either.

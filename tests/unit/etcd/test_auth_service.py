@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
 from typing import Any
 
 import pytest
 
-from controlplane.base.errors import Code, StatusError
+from controlplane.base.errors import Code
 from controlplane.base.rand import SeededRand
 from controlplane.etcd.auth import AuthService, Passwords
 from controlplane.etcd.calls import TOKEN_TTL_S, LeaderGuard
@@ -22,7 +21,7 @@ from controlplane.pb.etcd import auth_pb2, v3election_pb2, v3lock_pb2
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Command
 from controlplane.raft.types import Outcome
-from tests.unit.etcd.fakes import FakeContext, InlineExecutor, Replica, put
+from tests.unit.etcd.fakes import FakeContext, InlineExecutor, Replica, put, refusal_of
 from tests.waiting import settle
 
 P = auth_pb2.Permission
@@ -83,12 +82,6 @@ async def desk() -> Desk:
     return desk
 
 
-async def refused(call: Awaitable[Any]) -> tuple[Code, str]:
-    with pytest.raises(StatusError) as refusal:
-        await call
-    return refusal.value.code, refusal.value.message
-
-
 # -- logging in
 
 
@@ -96,8 +89,8 @@ async def test_a_password_gets_a_token_with_the_permissions_of_its_user(desk: De
     alice = await desk.login("alice")
     assert await desk.put(b"a/1", alice) == 2
     assert await desk.get(b"a/", alice, b"a0") == 1
-    assert await refused(desk.put(b"b", alice)) == DENIED
-    assert await refused(desk.get(b"a/", alice, b"b")) == DENIED
+    assert await refusal_of(desk.put(b"b", alice)) == DENIED
+    assert await refusal_of(desk.get(b"a/", alice, b"b")) == DENIED
     root = await desk.login("root")
     assert await desk.put(b"b", root) == 3
 
@@ -108,7 +101,7 @@ async def test_a_failed_login_does_not_reveal_the_reason(desk: Desk, caplog: pyt
         await desk.login("root"),
     )
     for name, password in (("alice", "wrong"), ("nobody", "pw"), ("cert-only", ""), ("alice", ""), ("", "")):
-        assert await refused(desk.login(name, password)) == FAILED
+        assert await refusal_of(desk.login(name, password)) == FAILED
     assert "event=login-refused user='alice'" in caplog.text
     assert "wrong" not in caplog.text
 
@@ -116,16 +109,16 @@ async def test_a_failed_login_does_not_reveal_the_reason(desk: Desk, caplog: pyt
 async def test_login_is_refused_while_authentication_is_disabled() -> None:
     desk = Desk(Replica())
     await populate(desk)
-    told = await refused(desk.login("alice"))
+    told = await refusal_of(desk.login("alice"))
     assert told == (Code.FAILED_PRECONDITION, "etcdserver: authentication is not enabled")
     assert await desk.put(b"k", FakeContext({"token": "anything"})) == 2, "and a token is not looked at"
 
 
 async def test_a_missing_or_forged_token_is_refused_without_a_log_entry(desk: Desk) -> None:
     before = len(desk.replica.raft.proposals)
-    assert await refused(desk.put(b"a/1", NOBODY)) == EMPTY
-    assert await refused(desk.put(b"a/1", FakeContext({"token": "forged"}))) == BAD_TOKEN
-    assert await refused(desk.get(b"a/1", NOBODY)) == EMPTY
+    assert await refusal_of(desk.put(b"a/1", NOBODY)) == EMPTY
+    assert await refusal_of(desk.put(b"a/1", FakeContext({"token": "forged"}))) == BAD_TOKEN
+    assert await refusal_of(desk.get(b"a/1", NOBODY)) == EMPTY
     assert len(desk.replica.raft.proposals) == before
 
 
@@ -138,8 +131,8 @@ async def test_a_token_in_the_header_of_json_clients_is_accepted(desk: Desk) -> 
 async def test_a_new_password_invalidates_the_old_tokens(desk: Desk) -> None:
     alice, root = await desk.login("alice"), await desk.login("root")
     await desk.users.UserChangePassword(e.AuthUserChangePasswordRequest(name="alice", password="new"), root)
-    assert await refused(desk.put(b"a/1", alice)) == BAD_TOKEN
-    assert await refused(desk.login("alice")) == FAILED
+    assert await refusal_of(desk.put(b"a/1", alice)) == BAD_TOKEN
+    assert await refusal_of(desk.login("alice")) == FAILED
     await desk.put(b"a/1", await desk.login("alice", "new"))
 
 
@@ -148,13 +141,13 @@ async def test_the_token_of_a_deleted_user_is_invalid_for_a_new_user_of_that_nam
     await desk.users.UserDelete(e.AuthUserDeleteRequest(name="alice"), root)
     await desk.users.UserAdd(e.AuthUserAddRequest(name="alice", password="pw"), root)
     await desk.users.UserGrantRole(e.AuthUserGrantRoleRequest(user="alice", role="r"), root)
-    assert await refused(desk.put(b"a/1", alice)) == BAD_TOKEN
+    assert await refusal_of(desk.put(b"a/1", alice)) == BAD_TOKEN
 
 
 async def test_an_expired_token_is_refused(desk: Desk) -> None:
     alice = await desk.login("alice")
     desk.replica.clock.advance(TOKEN_TTL_S + 1)
-    assert await refused(desk.put(b"a/1", alice)) == BAD_TOKEN
+    assert await refusal_of(desk.put(b"a/1", alice)) == BAD_TOKEN
 
 
 async def test_status_needs_no_permission(desk: Desk) -> None:
@@ -210,13 +203,13 @@ async def test_while_authentication_is_disabled_the_audit_log_names_the_certific
 
 async def test_a_refused_change_is_not_in_the_audit_log(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "quarterdeck.auth")
-    assert await refused(grant(desk, "r", P.READ, b"x", by=await desk.login("alice"))) == DENIED
+    assert await refusal_of(grant(desk, "r", P.READ, b"x", by=await desk.login("alice"))) == DENIED
     assert not caplog.records
 
 
 async def test_a_password_hash_from_a_client_is_not_accepted(desk: Desk) -> None:
     request = e.AuthUserChangePasswordRequest(name="alice", hashedPassword="scrypt$1$8$1$AAAA$AAAA")
-    code, _ = await refused(desk.users.UserChangePassword(request, await desk.login("root")))
+    code, _ = await refusal_of(desk.users.UserChangePassword(request, await desk.login("root")))
     assert code is Code.INVALID_ARGUMENT
     add = e.AuthUserAddRequest(name="mine", password="pw", hashedPassword="scrypt$1$8$1$AAAA$AAAA")
     await desk.users.UserAdd(add, await desk.login("root"))
@@ -231,15 +224,19 @@ async def test_users_see_themselves_and_their_roles_and_root_sees_all(desk: Desk
     users = desk.users
     assert (await users.UserGet(e.AuthUserGetRequest(name="alice"), alice)).roles == ["r"]
     assert (await users.RoleGet(e.AuthRoleGetRequest(role="r"), alice)).perm[0].key == b"a/"
-    assert await refused(users.UserGet(e.AuthUserGetRequest(name="root"), alice)) == DENIED
-    assert await refused(users.RoleGet(e.AuthRoleGetRequest(role="root"), alice)) == DENIED
-    assert await refused(users.UserList(e.AuthUserListRequest(), alice)) == DENIED
-    assert await refused(users.RoleList(e.AuthRoleListRequest(), alice)) == DENIED
-    assert await refused(users.UserList(e.AuthUserListRequest(), NOBODY)) == EMPTY
+    assert await refusal_of(users.UserGet(e.AuthUserGetRequest(name="root"), alice)) == DENIED
+    assert await refusal_of(users.RoleGet(e.AuthRoleGetRequest(role="root"), alice)) == DENIED
+    assert await refusal_of(users.UserList(e.AuthUserListRequest(), alice)) == DENIED
+    assert await refusal_of(users.RoleList(e.AuthRoleListRequest(), alice)) == DENIED
+    assert await refusal_of(users.UserList(e.AuthUserListRequest(), NOBODY)) == EMPTY
     assert (await users.UserList(e.AuthUserListRequest(), root)).users == ["alice", "root"]
     assert (await users.RoleList(e.AuthRoleListRequest(), root)).roles == ["r"]
-    assert (await refused(users.UserGet(e.AuthUserGetRequest(name="x"), root)))[1] == "etcdserver: user name not found"
-    assert (await refused(users.RoleGet(e.AuthRoleGetRequest(role="x"), root)))[1] == "etcdserver: role name not found"
+    assert (await refusal_of(users.UserGet(e.AuthUserGetRequest(name="x"), root)))[
+        1
+    ] == "etcdserver: user name not found"
+    assert (await refusal_of(users.RoleGet(e.AuthRoleGetRequest(role="x"), root)))[
+        1
+    ] == "etcdserver: role name not found"
 
 
 async def test_only_root_may_make_administrative_calls(desk: Desk) -> None:
@@ -247,9 +244,9 @@ async def test_only_root_may_make_administrative_calls(desk: Desk) -> None:
     guard = desk.replica.authorizer
     await guard.require_root(root)
     await guard.require_user(alice)
-    assert await refused(guard.require_root(alice)) == DENIED
-    assert await refused(guard.require_root(NOBODY)) == EMPTY
-    assert await refused(guard.require_user(NOBODY)) == EMPTY
+    assert await refusal_of(guard.require_root(alice)) == DENIED
+    assert await refusal_of(guard.require_root(NOBODY)) == EMPTY
+    assert await refusal_of(guard.require_user(NOBODY)) == EMPTY
     await desk.users.AuthDisable(e.AuthDisableRequest(), root)
     await guard.require_root(NOBODY)
     await guard.require_user(NOBODY)
@@ -262,8 +259,8 @@ async def test_reading_transactions_are_checked_like_reads(desk: Desk) -> None:
     alice = await desk.login("alice")
     ops = [e.RequestOp(request_range=e.RangeRequest(key=key)) for key in (b"a/1", b"b")]
     await desk.keys.Txn(e.TxnRequest(success=ops[:1]), alice)
-    assert await refused(desk.keys.Txn(e.TxnRequest(success=ops[:1], failure=ops[1:]), alice)) == DENIED
-    assert await refused(desk.keys.Txn(e.TxnRequest(success=ops[:1]), NOBODY)) == EMPTY
+    assert await refusal_of(desk.keys.Txn(e.TxnRequest(success=ops[:1], failure=ops[1:]), alice)) == DENIED
+    assert await refusal_of(desk.keys.Txn(e.TxnRequest(success=ops[:1]), NOBODY)) == EMPTY
 
 
 async def test_a_transaction_is_validated_only_after_its_caller_is_authorized(desk: Desk) -> None:
@@ -276,7 +273,7 @@ async def test_a_transaction_is_validated_only_after_its_caller_is_authorized(de
         (b"a/1", alice, (Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request")),
     ):
         twice = [e.RequestOp(request_put=e.PutRequest(key=key))] * 2
-        assert await refused(desk.keys.Txn(e.TxnRequest(success=twice), context)) == answer
+        assert await refusal_of(desk.keys.Txn(e.TxnRequest(success=twice), context)) == answer
 
 
 async def test_a_caller_without_write_permission_cannot_fill_the_quota(desk: Desk) -> None:
@@ -284,8 +281,8 @@ async def test_a_caller_without_write_permission_cannot_fill_the_quota(desk: Des
     permission."""
     desk.kv.quota_bytes = 1_000
     big = e.PutRequest(key=b"b", value=bytes(1_000))
-    assert await refused(desk.keys.Put(big, NOBODY)) == EMPTY
-    assert await refused(desk.keys.Put(big, await desk.login("alice"))) == DENIED
+    assert await refusal_of(desk.keys.Put(big, NOBODY)) == EMPTY
+    assert await refusal_of(desk.keys.Put(big, await desk.login("alice"))) == DENIED
     assert not desk.replica.store.alarms
 
 
@@ -294,8 +291,8 @@ async def test_compaction_needs_the_right_to_write_every_key(desk: Desk) -> None
     alice, root = await desk.login("alice"), await desk.login("root")
     for _ in range(3):
         await put(desk.kv, b"k")
-    assert await refused(desk.keys.Compact(e.CompactionRequest(revision=2), NOBODY)) == EMPTY
-    assert await refused(desk.keys.Compact(e.CompactionRequest(revision=2), alice)) == DENIED
+    assert await refusal_of(desk.keys.Compact(e.CompactionRequest(revision=2), NOBODY)) == EMPTY
+    assert await refusal_of(desk.keys.Compact(e.CompactionRequest(revision=2), alice)) == DENIED
     assert desk.kv.compact_revision == 0
     await desk.keys.Compact(e.CompactionRequest(revision=2), root)
     await grant(desk, "r", P.WRITE, b"\0", b"\0", by=root)
@@ -306,7 +303,7 @@ async def test_access_to_a_lease_needs_permission_for_its_keys(desk: Desk) -> No
     alice, root = await desk.login("alice"), await desk.login("root")
     desk.kv.start()
     leases = desk.leases
-    assert await refused(leases.LeaseGrant(e.LeaseGrantRequest(ID=7, TTL=60), NOBODY)) == EMPTY
+    assert await refusal_of(leases.LeaseGrant(e.LeaseGrantRequest(ID=7, TTL=60), NOBODY)) == EMPTY
     await leases.LeaseGrant(e.LeaseGrantRequest(ID=7, TTL=60), alice)
     await put(desk.kv, b"b", lease=7)
 
@@ -318,18 +315,18 @@ async def test_access_to_a_lease_needs_permission_for_its_keys(desk: Desk) -> No
         return context.written.get_nowait()
 
     ask = e.LeaseTimeToLiveRequest(ID=7, keys=True)
-    assert await refused(renew(alice)) == DENIED
-    assert await refused(leases.LeaseTimeToLive(ask, alice)) == DENIED
+    assert await refusal_of(renew(alice)) == DENIED
+    assert await refusal_of(leases.LeaseTimeToLive(ask, alice)) == DENIED
     assert (await leases.LeaseTimeToLive(e.LeaseTimeToLiveRequest(ID=7), alice)).TTL == 60
-    assert await refused(leases.LeaseLeases(e.LeaseLeasesRequest(), alice)) == DENIED
-    assert await refused(leases.LeaseRevoke(e.LeaseRevokeRequest(ID=7), alice)) == DENIED
+    assert await refusal_of(leases.LeaseLeases(e.LeaseLeasesRequest(), alice)) == DENIED
+    assert await refusal_of(leases.LeaseRevoke(e.LeaseRevokeRequest(ID=7), alice)) == DENIED
     for call in (
         leases.LeaseTimeToLive(ask, NOBODY),
         leases.LeaseLeases(e.LeaseLeasesRequest(), NOBODY),
         leases.LeaseRevoke(e.LeaseRevokeRequest(ID=7), NOBODY),
         renew(FakeContext()),
     ):
-        assert await refused(call) == EMPTY
+        assert await refusal_of(call) == EMPTY
     assert (await renew(root)).TTL == 60
     assert (await leases.LeaseTimeToLive(ask, root)).keys == [b"b"]
     assert len((await leases.LeaseLeases(e.LeaseLeasesRequest(), root)).leases) == 1
@@ -340,15 +337,15 @@ async def test_access_to_a_lease_needs_permission_for_its_keys(desk: Desk) -> No
 async def test_locks_and_elections_use_the_permissions_of_their_caller(desk: Desk) -> None:
     alice = await desk.login("alice")
     assert (await desk.locks.Lock(v3lock_pb2.LockRequest(name=b"a/lock"), alice)).key.startswith(b"a/lock/")
-    assert await refused(desk.locks.Lock(v3lock_pb2.LockRequest(name=b"lock"), alice)) == DENIED
-    assert await refused(desk.locks.Lock(v3lock_pb2.LockRequest(name=b"lock"), NOBODY)) == EMPTY
-    assert await refused(desk.locks.Unlock(v3lock_pb2.UnlockRequest(key=b"lock/1"), alice)) == DENIED
+    assert await refusal_of(desk.locks.Lock(v3lock_pb2.LockRequest(name=b"lock"), alice)) == DENIED
+    assert await refusal_of(desk.locks.Lock(v3lock_pb2.LockRequest(name=b"lock"), NOBODY)) == EMPTY
+    assert await refusal_of(desk.locks.Unlock(v3lock_pb2.UnlockRequest(key=b"lock/1"), alice)) == DENIED
     campaign = v3election_pb2.CampaignRequest(name=b"a/job", value=b"me")
     led = (await desk.elections.Campaign(campaign, alice)).leader
     leader = await desk.elections.Leader(v3election_pb2.LeaderRequest(name=b"a/job"), alice)
     assert leader.kv.value == b"me"
-    assert await refused(desk.elections.Leader(v3election_pb2.LeaderRequest(name=b"a/job"), NOBODY)) == EMPTY
-    assert await refused(desk.elections.Resign(v3election_pb2.ResignRequest(leader=led), NOBODY)) == EMPTY
+    assert await refusal_of(desk.elections.Leader(v3election_pb2.LeaderRequest(name=b"a/job"), NOBODY)) == EMPTY
+    assert await refusal_of(desk.elections.Resign(v3election_pb2.ResignRequest(leader=led), NOBODY)) == EMPTY
     await desk.elections.Resign(v3election_pb2.ResignRequest(leader=led), alice)
     await settle()
 
@@ -357,7 +354,7 @@ async def test_listing_members_needs_a_user_except_while_a_new_member_joins(desk
     """Regression: anybody could read the cluster's members and their addresses."""
     replica = desk.replica
     cluster = ClusterService(desk.kv, replica.raft, replica.authorizer)
-    assert await refused(cluster.MemberList(e.MemberListRequest(), NOBODY)) == EMPTY
+    assert await refusal_of(cluster.MemberList(e.MemberListRequest(), NOBODY)) == EMPTY
     assert len((await cluster.MemberList(e.MemberListRequest(), await desk.login("alice"))).members) == 1
     added = e.MemberAddRequest(peerURLs=["http://10.0.0.4:2380"])
     await cluster.MemberAdd(added, await desk.login("root"))
@@ -372,7 +369,7 @@ async def test_an_observer_gets_an_error_when_its_read_permission_is_revoked(des
     revoke = e.AuthRoleRevokePermissionRequest(role="r", key=b"a/", range_end=b"a0")
     await desk.users.RoleRevokePermission(revoke, root)
     await put(desk.kv, b"a/job/1", b"secret")
-    assert await refused(next_one) == DENIED
+    assert await refusal_of(next_one) == DENIED
 
 
 # -- replicas that are behind
@@ -427,13 +424,13 @@ async def test_a_write_overtaken_by_a_change_of_the_auth_store_is_proposed_again
 async def test_a_write_overtaken_by_a_revocation_is_denied(desk: Desk) -> None:
     revoke = Command(auth_user_revoke_role=e.AuthUserRevokeRoleRequest(name="alice", role="r"))
     caller = Behind(desk, [revoke], ["alice"])
-    assert await refused(desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller)) == DENIED
+    assert await refusal_of(desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller)) == DENIED
     assert desk.kv.revision == 1
 
 
 async def test_a_write_that_is_always_overtaken_gives_up(desk: Desk) -> None:
     caller = Behind(desk, [role_added(number) for number in range(50)], ["alice"])
-    told = await refused(desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller))
+    told = await refusal_of(desk.kv.put(e.PutRequest(key=b"a/1"), caller=caller))
     assert told == (Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old")
 
 
@@ -484,10 +481,10 @@ async def test_a_certificate_names_the_user_unless_a_token_does(desk: Desk, monk
         return FakeContext()
 
     assert await desk.put(b"a/1", showing("alice")) == 2
-    assert await refused(desk.put(b"b", showing("alice"))) == DENIED
-    assert await refused(desk.put(b"a/1", showing("stranger"))) == DENIED
+    assert await refusal_of(desk.put(b"b", showing("alice"))) == DENIED
+    assert await refusal_of(desk.put(b"a/1", showing("stranger"))) == DENIED
     assert await desk.put(b"b", showing("admin", "system:masters")) == 3, "administrators of the cluster are root"
-    assert await refused(desk.put(b"a/1", showing("system:node:n1", "system:nodes"))) == DENIED
+    assert await refusal_of(desk.put(b"a/1", showing("system:node:n1", "system:nodes"))) == DENIED
     showing("stranger")
     assert await desk.put(b"b", root_token) == 4
 
@@ -497,8 +494,8 @@ async def test_only_root_may_defragment_or_hash_the_store(desk: Desk) -> None:
     service = MaintenanceService(replica.kv, replica.raft, replica.store, replica.authorizer, replica.clock)
     await desk.put(b"a/1", alice)
     for context, refusal in ((alice, DENIED), (NOBODY, EMPTY)):
-        assert await refused(service.Defragment(e.DefragmentRequest(), context)) == refusal
-        assert await refused(service.Hash(e.HashRequest(), context)) == refusal
+        assert await refusal_of(service.Defragment(e.DefragmentRequest(), context)) == refusal
+        assert await refusal_of(service.Hash(e.HashRequest(), context)) == refusal
     before = await service.Hash(e.HashRequest(), root)
     await service.Defragment(e.DefragmentRequest(), root)
     assert (await service.Hash(e.HashRequest(), root)).hash == before.hash
@@ -507,7 +504,7 @@ async def test_only_root_may_defragment_or_hash_the_store(desk: Desk) -> None:
 
 async def test_only_root_may_delete_a_role_and_its_users_lose_its_permissions(desk: Desk) -> None:
     alice, request = await desk.login("alice"), e.AuthRoleDeleteRequest(role="r")
-    assert await refused(desk.users.RoleDelete(request, alice)) == DENIED
+    assert await refusal_of(desk.users.RoleDelete(request, alice)) == DENIED
     await desk.put(b"a/1", alice)
     await desk.users.RoleDelete(request, await desk.login("root"))
-    assert await refused(desk.put(b"a/1", await desk.login("alice"))) == DENIED
+    assert await refusal_of(desk.put(b"a/1", await desk.login("alice"))) == DENIED

@@ -19,7 +19,7 @@ from controlplane.etcd.metrics import StateMetrics
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.applied_log import Dedup
 from controlplane.store.wire import plain_put
-from tests.unit.etcd.fakes import FakeContext, Replica, put
+from tests.unit.etcd.fakes import FakeContext, Replica, put, refusal_of
 from tests.waiting import settle
 
 PLAIN: Any = FakeContext()
@@ -43,12 +43,6 @@ def maintenance(replica: Replica) -> MaintenanceService:
 
 def cluster(replica: Replica) -> ClusterService:
     return ClusterService(replica.kv, replica.raft, replica.authorizer)
-
-
-async def refused(call: Any) -> tuple[Code, str]:
-    with pytest.raises(StatusError) as caught:
-        await call
-    return caught.value.code, caught.value.message
 
 
 async def test_status_reports_the_leader_and_the_log_indexes(replica: Replica) -> None:
@@ -82,9 +76,9 @@ async def test_members_have_ids_names_and_urls(replica: Replica) -> None:
 async def test_an_invalid_leader_transfer_is_refused_as_in_etcd(replica: Replica) -> None:
     follower = Replica("r2", join=replica)
     move = e.MoveLeaderRequest(targetID=9)
-    not_leader = await refused(maintenance(follower).MoveLeader(move, PLAIN))
+    not_leader = await refusal_of(maintenance(follower).MoveLeader(move, PLAIN))
     assert not_leader == (Code.FAILED_PRECONDITION, "etcdserver: not leader")
-    bad_target = await refused(maintenance(replica).MoveLeader(move, PLAIN))
+    bad_target = await refusal_of(maintenance(replica).MoveLeader(move, PLAIN))
     assert bad_target == (Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 
 
@@ -141,7 +135,7 @@ async def test_a_keep_alive_that_fails_ends_its_stream(replica: Replica) -> None
     for _ in range(20):
         await settle()
         replica.clock.advance(1)
-    assert await refused(serving) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    assert await refusal_of(serving) == (Code.UNAVAILABLE, "etcdserver: no leader")
 
 
 async def test_a_plain_put_of_a_client_takes_the_fast_path_of_the_store(replica: Replica) -> None:
@@ -222,7 +216,7 @@ async def test_a_client_that_requires_a_leader_is_refused_without_one(replica: R
     read = e.RangeRequest(key=b"k", serializable=True)
     assert (await service.Range(read, PLAIN)).count == 1
     demanding: Any = FakeContext({"hasleader": "true"})
-    assert await refused(service.Range(read, demanding)) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    assert await refusal_of(service.Range(read, demanding)) == (Code.UNAVAILABLE, "etcdserver: no leader")
 
 
 async def test_state_metrics_show_the_state_at_the_scrape(replica: Replica) -> None:

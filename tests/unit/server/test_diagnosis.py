@@ -20,7 +20,8 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.server.diagnosis import ReplicaDiagnosis
 from tests.unit.api.support import Cluster
-from tests.unit.console.rig import crashing, node
+from tests.unit.console.rig import crashing
+from tests.unit.controllers.objects import node
 from tests.unit.node.virtual import VirtualClock
 
 

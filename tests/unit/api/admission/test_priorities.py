@@ -8,8 +8,8 @@ import pytest
 
 from controlplane.kube.errors import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from tests.unit.api.support import Cluster
+from tests.unit.api.support import pod as host_pod
 
 
 def priority_class(name: str, value: int, **fields: Any) -> dict[str, Any]:
@@ -18,8 +18,7 @@ def priority_class(name: str, value: int, **fields: Any) -> dict[str, Any]:
 
 
 def pod(name: str = "one", class_name: str = "", *, owned: bool = False, **spec: Any) -> Pod:
-    made = Pod(metadata=ObjectMeta(name=name, namespace="default"))
-    made.spec.containers.add(name="main", image="host").command.append("true")
+    made = host_pod(name)
     if class_name:
         made.spec.priorityClassName = class_name
     if owned:

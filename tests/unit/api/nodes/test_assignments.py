@@ -5,13 +5,11 @@ from __future__ import annotations
 from controlplane.api.nodes.assignments import ASSIGNMENTS_PODS_MAX, AssignmentLog
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import node_pb2
+from tests.unit.client.fakes import pod as stored_pod
 
 
 def pod(name: str, version: int, *, image: str = "host", phase: str = "", deleting: bool = False) -> Pod:
-    p = Pod()
-    p.metadata.name = name
-    p.metadata.uid = f"uid-{name}"
-    p.metadata.resourceVersion = str(version)
+    p = stored_pod(name, version)
     p.spec.containers.add(name="main", image=image)
     if phase:
         p.status.phase = phase

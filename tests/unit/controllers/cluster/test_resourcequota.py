@@ -12,6 +12,7 @@ from controlplane.client.interface import ApiError, InvalidError
 from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Pod, ResourceQuota, Service
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
+from tests.unit.api.support import pod as host_pod
 from tests.unit.controllers.cluster.resourcequota_support import quota, used
 from tests.unit.controllers.real_api_support import Replica, replica, web
 
@@ -23,9 +24,8 @@ def limits(**item: Any) -> dict[str, Any]:
 
 
 def pod(name: str = "one", **resources: dict[str, str]) -> Pod:
-    made = Pod(metadata=ObjectMeta(name=name, namespace="default"))
-    container = made.spec.containers.add(name="main", image="host")
-    container.command.append("true")
+    made = host_pod(name)
+    (container,) = made.spec.containers
     for part, said in resources.items():
         for resource, amount in said.items():
             getattr(container.resources, part)[resource].string = amount
