@@ -259,7 +259,7 @@ class Restic:
             free_bytes = (await asyncio.to_thread(shutil.disk_usage, self.location)).free
         except OSError as error:
             raise ResticError(
-                f"cannot use {self.location}: {error.strerror}; mount the place on this machine"
+                f"cannot use {self.location}: {error.strerror}; mount the backup location on this machine"
             ) from error
         if free_bytes < _RESERVE_BYTES:
             raise ResticError(f"{self.location} is full: less than {_RESERVE_BYTES // MIB} MiB are free on its disk")

@@ -96,7 +96,9 @@ class BackupPlace:
 
     def _check_mounted(self) -> None:
         if not is_url(self._settings.place) and self.stored_id() != self._settings.place_id:
-            raise StorageError(f"{self.url} does not have this cluster's {_MARKER}; mount the place on every machine")
+            raise StorageError(
+                f"{self.url} does not have this cluster's {_MARKER}; mount the backup location on every machine"
+            )
 
     def stored_id(self) -> str:
         """Return the id in the marker, or an empty string if there is no marker. Raises ConfigError."""

@@ -253,7 +253,7 @@ class DataDrills:
         await self._restore_claim(row)
 
     async def place_unreachable(self, row: DrillRow) -> None:
-        await self._with_bad_place(row, _hidden(self._place), "mount the place")
+        await self._with_bad_place(row, _hidden(self._place), "mount the backup location")
 
     async def place_full(self, row: DrillRow) -> None:
         if not self._disk.is_mount():

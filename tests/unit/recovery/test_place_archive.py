@@ -37,7 +37,7 @@ async def test_a_backup_succeeds_as_soon_as_the_place_is_mounted(tmp_path, monke
 
     running = asyncio.create_task(archive.run())
     try:
-        assert "mount the place" in (await last_report_after(40)).failures["objects"]
+        assert "mount the backup location" in (await last_report_after(40)).failures["objects"]
         BackupPlace(settings).mark()
         status = replace(status, requests=BackupRequests(objects=1))
         answer = await last_report_after(1)

@@ -67,6 +67,6 @@ def test_an_unrelated_cluster_is_refused_even_with_the_secret(tmp_path: Path) ->
 
 def test_a_machine_that_has_not_mounted_the_place_writes_nothing(tmp_path: Path) -> None:
     settings = _take_place(BackupSettings(place=str(tmp_path / "place")), None)
-    with pytest.raises(StorageError, match="mount the place"):
+    with pytest.raises(StorageError, match="mount the backup location"):
         BackupPlace(replace(settings, place=str(tmp_path / "unmounted"))).save_cluster_keys(b"{}")
     assert not (tmp_path / "unmounted").exists()
