@@ -72,7 +72,7 @@ class Rig:
         writer.write(b"!")
         served = await self._made.get()
         served.reader, served.writer = reader, writer
-        await eventually(lambda: served.received == b"!")
+        await eventually(lambda: served.received == b"!", period_s=0.001)
         served.received.clear()
         return served
 
