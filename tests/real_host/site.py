@@ -71,7 +71,7 @@ class Site:
         if node == GUEST:
             claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
             spec["volumeClaimTemplates"] = [{"metadata": {"name": "data"}, "spec": claim}]
-        else:  # the other machines do not mount the backup location of the backups
+        else:  # the other machines do not mount the place of the backups
             pod["volumes"] = [{"name": "data", "emptyDir": {}}]
         manifest = {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": node}, "spec": spec}
         (self.machines.folder / "app.json").write_text(json.dumps(manifest))

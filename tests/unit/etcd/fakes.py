@@ -19,8 +19,9 @@ from controlplane.etcd.kv import LocalKV
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
+from tests.waiting import settle
 
-__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refusal_of", "refused"]
+__all__ = ["FakeContext", "InlineExecutor", "Replica", "put", "refusal_of", "refused", "settle"]
 
 
 @dataclass

@@ -13,8 +13,7 @@ import pytest
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.options import Retention, parse_retention
 from controlplane.etcd.compaction import AutoCompactor
-from tests.unit.etcd.fakes import Replica, put
-from tests.waiting import settle
+from tests.unit.etcd.fakes import Replica, put, settle
 
 
 @asynccontextmanager
