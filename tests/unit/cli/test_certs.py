@@ -104,7 +104,7 @@ def test_an_authority_is_replaced_while_everybody_goes_on(folder: Path) -> None:
     # clients that trust only the old authority still accept the certificate
     assert (folder / "admin.crt").read_bytes() == old["admin.crt"]
     assert all(trusted(folder, shown) for shown in old.values())
-    assert certs(folder, "show").output.count("\nauthority ") == 2
+    assert certs(folder, "show").output.count("\nCA ") == 2
 
     certs(folder, "renew", "r1")
     assert trusted(folder, (folder / "members/r1.crt").read_bytes())

@@ -95,4 +95,4 @@ class ScriptedApi:
         ends it."""
         for item in items:
             self._streams[-1].put_nowait(item)
-        await settle()
+        await settle(20)

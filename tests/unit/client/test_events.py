@@ -70,7 +70,7 @@ async def test_a_repeated_event_increases_the_count_of_one_object(
 async def minutes(clock: ManualClock, count: int) -> None:
     for _ in range(count):
         clock.advance(60)
-        await settle()
+        await settle(20)
 
 
 async def test_an_event_that_repeats_for_hours_is_written_less_and_less_often(
@@ -81,7 +81,7 @@ async def test_an_event_that_repeats_for_hours_is_written_less_and_less_often(
     for _ in range(360):
         recorder.event(pod("web", 5), "Warning", "Unhealthy", "probe failed")
         clock.advance(10)
-        await settle()
+        await settle(20)
     await minutes(clock, 30)
     assert [e.count for e in api.all(Event)] == [360]  # the last events are written too
     assert len(api.writes) < 15
@@ -117,7 +117,7 @@ async def test_a_new_leader_continues_the_event_of_its_predecessor(api: FakeApi,
     async def say(host: str, message: str) -> None:
         speaker = EventRecorder(api, "quarterdeck", host=host, clock=clock, rand=SeededRand(1))
         task = asyncio.create_task(speaker.run())
-        await settle()
+        await settle(20)
         speaker.event(pod("web", 5), "Warning", "FailedScheduling", message)
         await minutes(clock, 2)
         task.cancel()
@@ -134,11 +134,11 @@ async def test_a_restarted_agent_writes_a_repeated_event_at_once(api: FakeApi, c
     for _ in range(2):
         agent = EventRecorder(api, "kubelet", host="n1", clock=clock, rand=SeededRand(1))
         task = asyncio.create_task(agent.run())
-        await settle()
+        await settle(20)
         agent.event(pod("web", 5), "Normal", "Started", "Started container web")
         for _ in range(3):
             clock.advance(0.2)
-            await settle()
+            await settle(20)
         task.cancel()
     events = api.all(Event)
     assert [e.count for e in events] == [1, 1]
@@ -201,13 +201,13 @@ async def test_the_recorder_batches_events_for_a_moment_before_writing(
     api: FakeApi, clock: ManualClock, recorder: EventRecorder
 ) -> None:
     task = asyncio.create_task(recorder.run())
-    await settle()
+    await settle(20)
     recorder.event(pod("a", 1), "Normal", "Pulled", "m")
-    await settle()
+    await settle(20)
     assert api.all(Event) == []
     recorder.event(pod("a", 1), "Normal", "Pulled", "m")
     clock.advance(0.2)
-    await settle()
+    await settle(20)
     assert [e.count for e in api.all(Event)] == [2]
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

@@ -39,7 +39,7 @@ class Rig:
 
     async def pass_time(self, seconds: float = 2.0) -> None:
         self.clock.advance(seconds)
-        await settle()
+        await settle(20)
 
     @property
     def names(self) -> set[str]:
@@ -54,7 +54,7 @@ class Running:
 
     async def __aenter__(self) -> Rig:
         self.task = asyncio.create_task(self.rig.informer.run())
-        await settle()
+        await settle(20)
         return self.rig
 
     async def __aexit__(self, *_: object) -> None:
@@ -84,7 +84,7 @@ async def test_a_deferred_informer_does_not_delay_readiness_and_starts_for_a_new
     informers.of(Pod).defer()
     running = asyncio.create_task(informers.run())
     await informers.wait_synced()
-    await settle()
+    await settle(20)
     assert len(informers.of(Pod)) == 0
     await informers.wait_for(10)
     assert len(informers.of(Pod)) == 1
@@ -241,7 +241,7 @@ async def test_failures_back_off_with_jitter_and_an_event_resets_the_backoff() -
             lists = rig.api.lists
             while rig.api.lists == lists:
                 rig.clock.advance(0.005)
-                await settle()
+                await settle(20)
             waits.append(rig.clock.monotonic() - started)
         assert len(waits) == 4
         for wait, ceiling in zip(waits, [0.05, 0.1, 0.2, 0.4], strict=True):
@@ -282,7 +282,7 @@ async def test_an_exception_of_a_handler_propagates() -> None:
 
     rig.informer.on_change(broken)
     task = asyncio.create_task(rig.informer.run())
-    await settle()
+    await settle(20)
     await rig.api.send(added(pod("a", 2)))
     with pytest.raises(LookupError, match="handler bug"):
         await task

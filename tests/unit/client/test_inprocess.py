@@ -108,7 +108,7 @@ async def test_a_watch_yields_the_changes_after_a_revision(rig: Rig) -> None:
 async def test_a_write_the_replica_could_not_send_is_tried_again(rig: Rig) -> None:
     rig.raft.fail_next()
     task = asyncio.create_task(rig.client.create(config_map()))
-    await settle()
+    await settle(20)
     rig.clock.advance(0.1)
     assert (await task).metadata.name == "a"
 
@@ -116,7 +116,7 @@ async def test_a_write_the_replica_could_not_send_is_tried_again(rig: Rig) -> No
 async def test_a_write_with_an_unknown_outcome_is_applied_once_and_gets_its_original_answer(rig: Rig) -> None:
     rig.raft.lose_next(applied=True)
     task = asyncio.create_task(rig.client.create(config_map()))
-    await settle()
+    await settle(20)
     rig.clock.advance(0.1)
     created = await task
     stored = await rig.client.get(ConfigMap, "a", namespace="default")
@@ -131,7 +131,7 @@ async def test_without_a_leader_the_call_ends_when_its_time_is_up(rig: Rig) -> N
     rig.raft.set_leader(None)
     task = asyncio.create_task(rig.client.create(config_map()))
     for _ in range(20):
-        await settle()
+        await settle(20)
         rig.clock.advance(0.1)
     with pytest.raises(UnavailableError, match="no answer within 1 s") as caught:
         await task

@@ -39,7 +39,7 @@ class Bench:
         self, n: int = 1, fn: Callable[[str], Awaitable[float | None]] | None = None
     ) -> AsyncIterator[None]:
         task = asyncio.create_task(self.queue.run_workers(fn or self.work, n))
-        await settle()
+        await settle(20)
         try:
             yield
         finally:
@@ -49,7 +49,7 @@ class Bench:
 
     async def pass_time(self, seconds: float) -> None:
         self.clock.advance(seconds)
-        await settle()
+        await settle(20)
 
 
 @pytest.fixture
@@ -69,13 +69,13 @@ async def test_a_key_added_during_its_processing_is_processed_again_but_never_co
     bench.held = {"a"}
     async with bench.working(n=4):
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         bench.queue.add("a")
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         assert bench.started == ["a"]
         bench.gates["a"].set()
-        await settle()
+        await settle(20)
         assert bench.started == ["a", "a"]
 
 
@@ -84,10 +84,10 @@ async def test_the_number_of_workers_limits_concurrent_keys(bench: Bench) -> Non
     async with bench.working(n=2):
         for key in "abc":
             bench.queue.add(key)
-        await settle()
+        await settle(20)
         assert bench.started == ["a", "b"]
         bench.gates["b"].set()
-        await settle()
+        await settle(20)
         assert bench.started == ["a", "b", "c"]
 
 
@@ -114,7 +114,7 @@ async def test_failures_back_off_exponentially_per_key_until_forgotten(bench: Be
 
     async with bench.working(fn=work):
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         for wait_s in [0.01, 0.02, 0.04]:
             count = len(bench.started)
             await bench.pass_time(wait_s - 0.001)
@@ -147,7 +147,7 @@ async def test_an_exception_for_one_key_is_logged_and_does_not_stop_other_keys(
         async with bench.working(fn=work):
             bench.queue.add("bad")
             bench.queue.add("good")
-            await settle()
+            await settle(20)
     assert bench.started == ["bad", "good"]
     assert "processing raised an exception, trying again queue=test key=bad" in caplog.text
 
@@ -159,7 +159,7 @@ async def test_work_may_ask_to_be_called_again_later(bench: Bench) -> None:
 
     async with bench.working(fn=work):
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         await bench.pass_time(2.9)
         assert bench.started == ["a"]
         await bench.pass_time(0.2)
@@ -171,7 +171,7 @@ async def test_a_key_whose_work_was_cancelled_is_processed_by_the_next_workers(b
     async with bench.working():
         bench.queue.add("a")
         bench.queue.add("b")
-        await settle()
+        await settle(20)
     bench.held = set()
     async with bench.working():
         assert bench.started == ["a", "b", "a"]
@@ -209,7 +209,7 @@ async def test_keys_that_only_add_each_other_are_throttled_until_an_outside_even
         assert caplog.text.count("key delayed queue=test") == 1
         bench.started.clear()
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         assert len(bench.started) > 5
 
 
@@ -223,7 +223,7 @@ async def test_work_that_adds_other_keys_does_not_delay_them(bench: Bench) -> No
     async with bench.working(fn=work):
         for _ in range(30):
             bench.queue.add("owner")
-            await settle()
+            await settle(20)
     assert len(bench.started) == 30 * 101
 
 
@@ -232,7 +232,7 @@ async def test_metrics_report_depth_adds_and_work_in_progress(bench: Bench) -> N
     bench.held = {"a"}
     async with bench.working():
         bench.queue.add("a")
-        await settle()
+        await settle(20)
         bench.queue.add("b")
         bench.queue.add("b")
         bench.clock.advance(4.0)
