@@ -305,7 +305,7 @@ async def test_http2_over_tls_wants_alpn(tls: tuple[Reloader, ssl.SSLContext]) -
         writer.close()
 
 
-@pytest.mark.parametrize("ending", ["certificate", "authority"])
+@pytest.mark.parametrize("ending", ["certificate", "CA"])
 async def test_a_connection_ends_with_what_let_it_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:
