@@ -17,6 +17,7 @@ from controlplane.kube.objects import SHUTTING_DOWN
 from controlplane.pb.k8s.core_v1_pb2 import Node, NodeCondition, Taint
 from controlplane.pb.k8s.resource_pb2 import Quantity
 from node.config import AgentConfig
+from node.images.platforms import platform_here
 from node.runtime.base import Runtime, features_of
 
 __all__ = ["node_object", "resources_of", "why_not_ready"]
@@ -29,7 +30,7 @@ def node_object(config: AgentConfig, runtime: Runtime, *, agent_port: int, press
     true."""
     node = Node()
     node.metadata.name = config.name
-    machine = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+    machine = platform_here().split("/")[1]
     node.metadata.labels.update(
         {
             "kubernetes.io/hostname": config.name,

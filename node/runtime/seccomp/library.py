@@ -61,7 +61,9 @@ def compile_profile(profile: CallProfile) -> bytes:
         raise ConfigError("this machine does not support the defaultAction")
     try:
         architectures = {library.seccomp_arch_native()}
-        for name in profile.architectures:
+        # Images are chosen for the kernel, which may have 64 bits while the library has 32, as in Raspberry Pi OS.
+        of_kernel = {os.uname().machine} & {"x86_64", "aarch64"}
+        for name in (*of_kernel, *profile.architectures):
             if not (token := library.seccomp_arch_resolve_name(name.removeprefix("SCMP_ARCH_").lower().encode())):
                 raise ConfigError(f"unknown architecture {name[:60]!r}; want a name such as SCMP_ARCH_X86_64")
             if token not in architectures:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,6 +12,7 @@ import pytest
 
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, SecurityContext
 from node.runtime.base import CreateError
+from node.runtime.helper.privileges import IF_EQUAL
 from node.runtime.seccomp import library
 from node.runtime.seccomp.containers import filter_of
 from node.runtime.seccomp.default import default_profile
@@ -85,6 +88,14 @@ def test_without_the_library_containers_run_unfiltered_with_a_warning(tmp_path: 
 
 def test_the_default_profile_compiles_for_arm() -> None:
     assert library.compile_profile(default_profile((), "aarch64"))
+
+
+@pytest.mark.parametrize(("machine", "abi"), [("aarch64", 0xC00000B7), ("x86_64", 0xC000003E)])
+def test_a_filter_covers_the_abi_of_the_kernel_if_python_has_another(monkeypatch, machine: str, abi: int) -> None:
+    """A filter kills the programs of all other ABIs. With a 32-bit Python, those were the 64-bit images."""
+    monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "", "", "", machine)))
+    program = library.compile_profile.__wrapped__(default_profile((), machine))
+    assert (IF_EQUAL, abi) in struct.iter_unpack("H2xI", program)
 
 
 @pytest.mark.parametrize(
