@@ -6,6 +6,7 @@ import json
 import socket
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from controlplane.base.pki import Authority
 from tests.conftest import find_program
 from tests.e2e.support import PATIENCE_S, wait_until
 from tests.ports import free_port
-from tests.unit.node.images.registry import MANIFEST
+from tests.unit.node.images.registry import INDEX, MANIFEST
 from tests.unit.node.images.support import Made, digest
 
 #: The user ``me`` with the password ``secret``, in the format of ``htpasswd -B``.
@@ -60,18 +61,25 @@ class PrivateRegistry:
 
     def push_image(self, image: Made, name: str) -> None:
         """Push an image without compressing its layers, which would take long."""
-        folder = self.ca.with_name(name.replace("/", "-").replace(":", "-"))
-        folder.mkdir()
-
-        def stored(data: bytes, media_type: str) -> dict[str, Any]:
-            (folder / digest(data).removeprefix("sha256:")).write_bytes(data)
-            return {"mediaType": f"application/vnd.oci.image.{media_type}", "digest": digest(data), "size": len(data)}
-
-        layers = [stored(layer, "layer.v1.tar") for layer in image.layers]
-        config = stored(image.configuration, "config.v1+json")
-        manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}
-        (folder / "manifest.json").write_text(json.dumps(manifest))
+        folder = self._new_folder(name)
+        (folder / "manifest.json").write_bytes(_write_blobs(image, folder))
         self._copy(f"dir:{folder}", name, "--preserve-digests")
+
+    def push_index(self, images: Sequence[Made], name: str) -> None:
+        """Push images for several platforms under one name."""
+        folder, entries = self._new_folder(name), []
+        for image in images:
+            data = _write_blobs(image, folder)
+            (folder / f"{digest(data).removeprefix('sha256:')}.manifest.json").write_bytes(data)
+            platform = dict(zip(("os", "architecture"), image.platform.split("/"), strict=True))
+            entries.append({"mediaType": MANIFEST, "digest": digest(data), "size": len(data), "platform": platform})
+        index = {"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}
+        (folder / "manifest.json").write_text(json.dumps(index))
+        self._copy(f"dir:{folder}", name, "--preserve-digests", "--all")
+
+    def _new_folder(self, name: str) -> Path:
+        (folder := self.ca.with_name(name.replace("/", "-").replace(":", "-"))).mkdir()
+        return folder
 
     def _copy(self, source: str, name: str, *more: str) -> None:
         target = f"docker://{self.address}/{name}"
@@ -82,3 +90,16 @@ class PrivateRegistry:
     def stop(self) -> None:
         self._process.terminate()
         self._process.wait()
+
+
+def _write_blobs(image: Made, folder: Path) -> bytes:
+    """Write the blobs of an image, and return its manifest."""
+
+    def stored(data: bytes, media_type: str) -> dict[str, Any]:
+        (folder / digest(data).removeprefix("sha256:")).write_bytes(data)
+        return {"mediaType": f"application/vnd.oci.image.{media_type}", "digest": digest(data), "size": len(data)}
+
+    layers = [stored(layer, "layer.v1.tar") for layer in image.layers]
+    config = stored(image.configuration, "config.v1+json")
+    manifest = {"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}
+    return json.dumps(manifest).encode()

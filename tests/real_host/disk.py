@@ -9,10 +9,12 @@ import shutil
 import ssl
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from controlplane.local.containerd_image import find_busybox
 from tests.e2e.support import REPOSITORY
+from tools.debian import add_files
 
 ENVIRONMENT = "/opt/quarterdeck"
 #: A second Python of the distribution, to which a test switches.
@@ -46,16 +48,25 @@ def _run(*command: str | Path, cwd: Path | None = None) -> None:
     subprocess.run(command, cwd=cwd, stdin=subprocess.DEVNULL, check=True)
 
 
+def mirrors() -> list[str]:
+    """Return the mirrors of Debian that apt uses."""
+    command = ["apt-get", "indextargets", "--format=$(REPO_URI)", "Label: Debian"]
+    return subprocess.check_output(command, text=True).split()
+
+
+def build_wheel(folder: Path) -> Path:
+    """Build a wheel of this working tree."""
+    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=REPOSITORY)
+    return next(folder.glob("quarterdeck-*.whl"))
+
+
 def debian(cache: Path) -> Path:
     """Return a folder with Debian, from the mirror that apt uses. ``pytest --cache-clear`` gets a newer one."""
     root, new = cache / "debian", cache / "new"
     if not root.exists():
-        mirrors = subprocess.check_output(
-            ["apt-get", "indextargets", "--format=$(REPO_URI)", "Label: Debian"], text=True
-        )
         shutil.rmtree(new, ignore_errors=True)
         options = ("--force-check-gpg", "--variant=minbase", f"--include={','.join(_PACKAGES)}")
-        _run("unshare", "--mount", "debootstrap", *options, "testing", new, *mirrors.split()[:1])
+        _run("unshare", "--mount", "debootstrap", *options, "testing", new, *mirrors()[:1])
         shutil.rmtree(new / "var/cache/apt/archives")
         new.rename(root)
     return root
@@ -67,43 +78,46 @@ def build(base: Path, folder: Path, *, name: str, address: str, gateway: str) ->
     _run("cp", "--archive", "--reflink=auto", base, root)
     try:
         _install(root)
-        _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
-        files = {
-            "etc/hostname": name,
-            "etc/hosts": f"127.0.0.1 localhost {name}",
-            "etc/resolv.conf": "",
-            "etc/systemd/network/lan.network": f"[Match]\nName=en*\n[Network]\nAddress={address}/24\nGateway={gateway}",
-            "etc/ssh/sshd_config.d/fast.conf": "UsePAM no\nKexAlgorithms curve25519-sha256",
-            "root/.ssh/authorized_keys": (folder / "key.pub").read_text(),
-        }
-        for path, text in files.items():
-            (root / path).parent.mkdir(exist_ok=True)
-            (root / path).write_text(f"{text}\n")
+        configure(root, folder, name=name, address=address, gateway=gateway)
         _run("chroot", root, "systemctl", "enable", "systemd-networkd")
         _run("chroot", root, "systemctl", "mask", *_MASKED)
-        _write_boot_files(root, folder)
-        _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, folder / "disk", "16G")
+        pack(root, folder, busybox=Path(str(find_busybox())), modprobe=("chroot", root, "modprobe"))
     finally:
         shutil.rmtree(root)
 
 
-def _write_boot_files(root: Path, folder: Path) -> None:
-    """Copy the kernel, and write an initrd that only mounts the disk. Debian's own takes minutes under emulation."""
+def configure(root: Path, folder: Path, *, name: str, address: str, gateway: str) -> None:
+    """Give a system its name and its network, and write the ``key`` for SSH into a folder."""
+    _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / "key")
+    files = {
+        "etc/hostname": name,
+        "etc/hosts": f"127.0.0.1 localhost {name}",
+        "etc/resolv.conf": "",
+        "etc/systemd/network/lan.network": f"[Match]\nName=en*\n[Network]\nAddress={address}/24\nGateway={gateway}",
+        "etc/ssh/sshd_config.d/fast.conf": "UsePAM no\nKexAlgorithms curve25519-sha256",
+        "root/.ssh/authorized_keys": (folder / "key.pub").read_text(),
+    }
+    add_files(root, {path: f"{text}\n" for path, text in files.items()}, {})
+
+
+def pack(root: Path, folder: Path, *, busybox: Path, modprobe: Sequence[str | Path]) -> None:
+    """Write the disk, the kernel, and an initrd that only mounts the disk. Debian's takes minutes under emulation."""
+    _run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, folder / "disk", "16G")
     (kernel,) = root.glob("boot/vmlinuz-*")
     shutil.copy(kernel, folder / "vmlinuz")
     (files := folder / "initrd").mkdir()
-    modprobe = ("modprobe", "--show-depends", "--all", f"--set-version={kernel.name.removeprefix('vmlinuz-')}")
-    needed = subprocess.check_output(["chroot", root, *modprobe, "virtio_pci", "virtio_blk", "ext4"], text=True)
-    for number, module in enumerate(dict.fromkeys(re.findall(r"insmod /(\S+)", needed))):
+    options = ("--show-depends", "--all", f"--set-version={kernel.name.removeprefix('vmlinuz-')}")
+    needed = subprocess.check_output([*modprobe, *options, "virtio_pci", "virtio_blk", "ext4"], text=True)
+    for number, module in enumerate(dict.fromkeys(re.findall(r"insmod \S*/(lib/modules/\S+)", needed))):
         (files / f"{number:02}.ko").write_bytes(lzma.decompress((root / module).read_bytes()))
-    shutil.copy(str(find_busybox()), files / "busybox")
+    shutil.copy(busybox, files / "busybox")
     (files / "init").write_text(_INIT)
-    _run("sh", "-c", "chmod +x init && ls | ./busybox cpio -o -H newc >../initrd.img", cwd=files)
+    _run("sh", "-c", "chmod +x init && ls | busybox cpio -o -H newc >../initrd.img", cwd=files)
 
 
 def _install(root: Path) -> None:
     """Follow the install page, with a wheel of this working tree. pip reaches its index as it does outside."""
-    _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", root / "srv", cwd=REPOSITORY)
+    build_wheel(root / "srv")
     for file in ("etc/hosts", "etc/resolv.conf"):
         shutil.copy(f"/{file}", root / file)
     shutil.copy(os.environ.get("PIP_CERT") or ssl.get_default_verify_paths().cafile, root / _AUTHORITIES)

@@ -15,6 +15,10 @@ from tests.real_host.disk import ENVIRONMENT
 PATIENCE_S = 1200
 #: With fixed addresses, QEMU translates each program only once.
 _FASTER = "norandmaps mitigations=off init_on_alloc=0 cryptomgr.notests nowatchdog"
+#: The emulator of a machine, and its console.
+PC = ("qemu-system-x86_64 -cpu Nehalem", "ttyS0")
+#: This is the processor of a Raspberry Pi 5.
+ARM64 = ("qemu-system-aarch64 -machine virt -cpu cortex-a76 -global virtio-net-pci.romfile=", "ttyAMA0")
 _T = TypeVar("_T")
 _SSH_OPTIONS = ("BatchMode=yes", "StrictHostKeyChecking=no", "LogLevel=error", "ConnectTimeout=60")
 
@@ -39,14 +43,14 @@ class Guest:
         plug = "ip tuntap add guest mode tap && ip link set guest master switch0 up"
         subprocess.run([*self._switch, "sh", "-c", plug], check=True)
 
-    def boot(self) -> None:
+    def boot(self, machine: tuple[str, str] = PC, kernel_options: str = "") -> None:
         """Start the guest, and wait for SSH. Its clock counts instructions, so that slow emulation causes no timeouts
         inside. The clock therefore falls behind while the guest is busy."""
+        emulator, terminal = machine
         command = [
-            "qemu-system-x86_64", "-cpu", "Nehalem", "-m", "3072", "-nodefaults", "-nographic", "-no-reboot",
-            "-icount", "shift=0",
+            *emulator.split(), "-m", "3072", "-nodefaults", "-nographic", "-no-reboot", "-icount", "shift=0",
             "-kernel", "vmlinuz", "-initrd", "initrd.img", "-drive", "file=disk,format=raw,if=virtio",
-            "-append", f"quiet console=ttyS0 panic=-1 {_FASTER}", "-serial", "stdio",
+            "-append", f"quiet console={terminal} panic=-1 {_FASTER} {kernel_options}", "-serial", "stdio",
             "-nic", "tap,ifname=guest,script=no,downscript=no,model=virtio-net-pci", "-device", "virtio-rng-pci",
         ]  # fmt: skip
         with (self.folder / "console").open("ab") as console:
@@ -54,7 +58,12 @@ class Guest:
                 [*self._switch, *command], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=console, stderr=console,
                 start_new_session=True,
             )  # fmt: skip
-        eventually(lambda: self.ask("true").returncode == 0, "the guest boots")
+        eventually(self._answers, "the guest boots")
+
+    def _answers(self) -> bool:
+        assert self._qemu is not None
+        assert self._qemu.poll() is None, f"QEMU has ended; see {self.folder / 'console'}"
+        return self.ask("true").returncode == 0
 
     def cut_power(self) -> None:
         """End the guest at once. It loses all writes that are still in its page cache."""

@@ -29,14 +29,18 @@ class Site:
 
     def install(self, proxy: str) -> None:
         """Follow the manual and the doctor's advice, on a host whose firewall admits only SSH."""
-        guest = self.guest
-        guest.run("ufw allow 22/tcp && ufw --force enable")
+        self.guest.run("ufw allow 22/tcp && ufw --force enable")
         self.open_ports()
+        self.found(proxy)
+
+    def found(self, proxy: str, options: str = "") -> None:
+        """Install the service, which reaches the registry through the proxy."""
+        guest = self.guest
         registries = json.dumps({"configs": {REGISTRY: {
             "auth": {"username": "me", "password": "secret"}, "tls": {"insecure_skip_verify": True},
         }}})  # fmt: skip
         guest.run(f"mkdir /etc/quarterdeck && echo '{registries}' >/etc/quarterdeck/registries.yaml && sync")
-        guest.run(f"HTTPS_PROXY='{proxy}' qd server --install")
+        guest.run(f"HTTPS_PROXY='{proxy}' qd server --install {options}")
         eventually(lambda: guest.ask(f"test -e {DATA}/kubeconfig").returncode == 0, "the replica serves")
         (self.machines.folder / "kubeconfig").write_text(guest.run(f"cat {DATA}/kubeconfig"))
         # The first token needs a new RSA key, which takes longer than the agents of the test machines wait.
