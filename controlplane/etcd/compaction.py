@@ -112,26 +112,32 @@ class AutoCompactor:
 
 
 class PeriodicCompactor:
-    """Compacts at every interval to the revision of one interval ago. A new leader starts a new interval, so history is
-    kept for one to two intervals."""
+    """Compacts at every interval to the revision of one interval ago. An interval continues between the terms of its
+    replica, so frequent changes of the leader do not prevent compaction."""
 
     def __init__(self, kv: KVStore, clock: Clock, *, interval_s: float = INTERVAL_S) -> None:
         self._kv = kv
         self._clock = clock
         self._interval_s = interval_s
+        #: The revision and the time at which the interval began, and at which the history was last known to shrink.
+        self._began: tuple[int, float] | None = None
+        self._oldest = (0, 0.0)
         #: Whether etcd refuses the compaction, and has kept history for too long.
         self.is_overdue = False
 
     async def run(self) -> None:
         """Run until cancelled."""
-        oldest, oldest_s = self._kv.revision, self._clock.monotonic()
+        if self._began is None:
+            self._began = self._oldest = self._kv.revision, self._clock.monotonic()
         while True:
-            revision = self._kv.revision
-            await self._clock.sleep(self._interval_s)
+            revision, began_s = self._began
+            await self._clock.sleep(max(0.0, began_s + self._interval_s - self._clock.monotonic()))
             # Current versions of etcd let only root compact. Then etcd must compact by itself.
-            if await compact(self._kv, revision) or not await self._retains(oldest):
-                oldest, oldest_s = self._kv.revision, self._clock.monotonic()
-            self.is_overdue = self._clock.monotonic() - oldest_s > _OVERDUE_S
+            has_shrunk = await compact(self._kv, revision) or not await self._retains(self._oldest[0])
+            self._began = self._kv.revision, self._clock.monotonic()
+            if has_shrunk:
+                self._oldest = self._began
+            self.is_overdue = self._clock.monotonic() - self._oldest[1] > _OVERDUE_S
 
     async def _retains(self, revision: int) -> bool:
         try:
