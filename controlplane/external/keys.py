@@ -50,6 +50,12 @@ def is_own(keys: KeyRange) -> bool:
     return keys.high is not None and any(low <= keys.low < high and keys.high <= high for low, high in OWN_RANGES)
 
 
+def has_own_ends(keys: KeyRange) -> bool:
+    """Whether a range begins and ends among the cluster's keys. Other programs may have keys in between."""
+    end = keys.high or b""
+    return keys.low.startswith(OWN_PREFIXES) and any(low < end <= high for low, high in OWN_RANGES)
+
+
 def is_own_txn(request: e.TxnRequest) -> bool:
     """Whether a transaction compares, reads and writes only keys of the cluster."""
     ops = (*request.success, *request.failure)

@@ -18,7 +18,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.kv import finish_scan, finish_txn, is_serializable
 from controlplane.etcd.local_watch import watch_keyspace
 from controlplane.external.bursts import WriteBursts
-from controlplane.external.keys import is_own, is_own_txn
+from controlplane.external.keys import has_own_ends, is_own, is_own_txn
 from controlplane.external.kv import DEFAULT_TIMEOUT_MS, RemoteKV
 from controlplane.external.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -145,7 +145,8 @@ class MirroredKV:
     # -- watches
 
     def watch(self, request: e.WatchCreateRequest) -> AbstractAsyncContextManager[AsyncIterator[e.WatchResponse]]:
-        if not is_own(key_range(request.key, request.range_end)):
+        """A watch from one of the cluster's prefixes to the other may leave out the keys of other programs."""
+        if not has_own_ends(key_range(request.key, request.range_end)):
             return self._remote.watch(request)
         rest = e.WatchCreateRequest()
         rest.CopyFrom(request)

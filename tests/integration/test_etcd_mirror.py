@@ -126,6 +126,17 @@ async def test_reads_and_watches_agree_with_etcd_under_random_faults(guarded, us
             informer.cancel()
 
 
+@pytest.mark.parametrize("user", ["root", "control"])
+async def test_the_mirror_serves_the_watch_of_a_standby_manager_across_both_prefixes(guarded, user, monkeypatch):
+    """Regression: etcd read and sent every change again for each standby, or refused a user with only our prefixes."""
+    monkeypatch.delattr(RemoteKV, "watch")
+    async with mirrored(guarded, user) as rig:
+        written = await rig.kv.txn(e.TxnRequest(success=[put_op(key, b"") for key in (KEYS[0], KEYS[4])]))
+        request = e.WatchCreateRequest(key=KEYS[0], range_end=b"/registry0", start_revision=written.header.revision)
+        async with rig.kv.watch(request) as responses:
+            assert {event.kv.key for event in (await anext(responses)).events} == {KEYS[0], KEYS[4]}
+
+
 async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
     monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
     async with mirrored(guarded) as rig:
