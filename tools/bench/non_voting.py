@@ -10,9 +10,9 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from dataclasses import replace
-from itertools import cycle
+from itertools import cycle, islice
 from typing import Final
 
 from chaos.faults.resources import PREFIX, CpuGroup
@@ -22,6 +22,7 @@ from tools.bench.apiserver import ApiFront, of_replicas, working
 from tools.bench.context import PORTS_APART, BenchContext
 from tools.bench.load import Sample
 from tools.bench.peers import OURS, BenchCluster, started
+from tools.bench.watch_readers import WatchReaders
 
 __all__ = ["non_voting", "replicas_on_etcd"]
 
@@ -59,7 +60,8 @@ async def _compare(context: BenchContext, more: int, *, on_etcd: bool) -> None:
             context.step(f"starting {3 + added} replicas")
             front = await stack.enter_async_context(_cluster(context, added, port_base, on_etcd))
             loads.append(load := _ReadLoad(front, context.settings.seconds, _WRITERS * (2 if on_etcd else 1)))
-            await stack.enter_async_context(api.watching(front, await load.prepare(), load.count_events))
+            stack.enter_context(closing(load.readers))
+            await load.prepare()
         for load in context.turns(loads):
             replicas = len(load.front.endpoints)
             context.step(f"reads and watches: {replicas} replicas")
@@ -120,14 +122,17 @@ class _ReadLoad:
         self._seconds = seconds
         self._events = 0
         self._changes = api.patches("default", cycle(_NAMES))
+        self._ended: list[str] = []
+        self.readers = WatchReaders(self._count_events, self._ended.append)
 
-    async def prepare(self) -> list[str]:
-        """Create the pods, and return the paths of their watches."""
+    async def prepare(self) -> None:
+        """Create the pods, and open their watches."""
         await self._send(len(_NAMES), api.creates("default", _NAMES))
         version = (await self.front.read(_PODS))["metadata"]["resourceVersion"]
-        return [f"{_PODS}?watch=1&resourceVersion={version}"] * _WATCHES
+        for endpoint in islice(cycle(self.front.endpoints), _WATCHES):
+            await self.readers.open(endpoint, self.front.tls, f"{_PODS}?watch=1&resourceVersion={version}")
 
-    def count_events(self, events: int) -> None:
+    def _count_events(self, events: int) -> None:
         self._events += events
 
     async def read(self) -> float:
@@ -140,7 +145,7 @@ class _ReadLoad:
         changes = len((await self._send(self._writers, self._changes)).latencies_s)
         end_s = time.monotonic() + _CATCH_UP_S
         while self._events < changes * _WATCHES:
-            if time.monotonic() > end_s:
+            if self._ended or time.monotonic() > end_s:
                 raise RuntimeError(f"the watches got only {self._events:,} of {changes * _WATCHES:,} events")
             await asyncio.sleep(_POLL_S)
         return self._events / (time.monotonic() - began_s)
