@@ -45,7 +45,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE
 from controlplane.base.options import split_address
 from controlplane.base.private_files import write_private_text
-from controlplane.local import damage, etcd, hints, native, pods, ports, programs
+from controlplane.local import etcd, hints, native, pods, ports, programs
 from controlplane.local.clocks import Clocks
 from controlplane.local.containerd import Containerd, ContainerdError
 from controlplane.local.hosts import Hosts
@@ -413,6 +413,8 @@ class LocalCluster:
         Raises:
             ConfigError: there is no log, or it is damaged.
         """
+        from controlplane.local import damage  # a slow import: Raft and Prometheus
+
         tail = damage.last_frame(self.replica_dir(self.replica(name).name))
         return 0 if tail is None else tail.cut(max(1, int((tail.end - tail.start) * keep)) if keep else 0)
 

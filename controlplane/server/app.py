@@ -4,8 +4,9 @@ A replica is one process with one event loop. It starts in the order of this mod
 
 1. :func:`run` installs signal handlers and finds out which member of the cluster this replica is (``member``). Then it
    runs an :class:`App`. It runs a new App after a disk error (``supervision``), and on another store (``moving``).
-2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port. A replica that
-   returns to its cluster serves that port only after the next step, or when it leads.
+2. :meth:`App.start` binds the ports, recovers the store (``backend``) and serves the client port. Meanwhile, a thread
+   imports the modules of the next step. A replica that returns to its cluster serves that port only after the next
+   step, or when it leads.
 3. :meth:`App._start_later` runs when the replica takes part in the cluster. It starts the HTTP port, the informers, the
    controllers that only the leader can run (``leader_tasks``), and the manager process (``manager_process``). Every
    replica has a manager. The leader (``leadership``) appoints one of them (``appointment``), which runs all other
@@ -390,6 +391,8 @@ class App:
         client = self._config.listen_client or self._config.me.client
         grpc_server.listen(self._server, client, self.tls, accept_tokens=self._config.accept_tokens)
         self._http_socket = bind_http(*split_address(self._config.listen_metrics or self._config.me.metrics))
+        if self._alone:
+            self._spawn(_import_meanwhile(), "imports")
         await self.backend.start()
         for collector in (*self.backend.collectors, etcd_metrics.ClientBytes(self._server), self.diagnosis):
             self._collect(collector)
@@ -482,11 +485,8 @@ class App:
     async def _start_later(self) -> None:
         """Start the HTTP port, controllers and scheduler once this replica takes part in the cluster."""
         await self._take_part()
-        # Import these modules only now, because writes do not need them, and importing them takes as long as the rest
-        # of the start. So a returning replica votes and acknowledges writes earlier. Import them in a thread, so that
-        # the event loop continues.
         with uncollected() if self._alone else nullcontext():
-            later = await asyncio.to_thread(_import_leader_tasks)
+            later = await asyncio.to_thread(_import_leader_tasks)  # waits for an import that has begun
             if self._alone:
                 self._garbage.keep()
         self._webhook_calls = calls = later.WebhookCalls(self.api, self._rand)
@@ -864,6 +864,12 @@ def _audit(config: AuditConfig, api: ApiServer, clock: Clock, rand: Rand) -> Aud
 
 def _no_indexes(_caches: Caches) -> None:
     """Add no indexes, because the workers in this process have added them already."""
+
+
+async def _import_meanwhile() -> None:
+    """Import in a thread, while the loop votes, applies the log or waits for a leader. The longest step, in which
+    aiohttp loads the machine's CA certificates, runs on another core."""
+    await asyncio.to_thread(_import_leader_tasks)
 
 
 def _import_leader_tasks() -> ModuleType:

@@ -1,8 +1,8 @@
 """Modules that a replica does not need until it takes part in the cluster: the HTTP server, and the controllers that
 run in the replica.
 
-``app`` imports this module in a thread once the replica takes part. Its dependencies (aiohttp) take as much processor
-time as the rest of the start. With the late import, a returning replica votes, serves and acknowledges writes earlier.
+``app`` imports this module in a thread while the replica recovers its state. Its dependencies (aiohttp) take a third of
+the time of all imports. With the late import, a returning replica votes and acknowledges writes earlier.
 So every heavy dependency that only these parts use belongs here, and nothing that is needed earlier may import this
 module (``tests/unit/server/test_start_imports.py``).
 

@@ -7,8 +7,9 @@ import time
 from typing import Final
 
 from tools.bench import load
+from tools.bench.apiserver import ApiFront
 from tools.bench.context import BenchContext
-from tools.bench.peers import BenchCluster
+from tools.bench.peers import PEER, BenchCluster
 
 __all__ = ["sizes"]
 
@@ -32,7 +33,7 @@ async def sizes(context: BenchContext) -> None:
             for peer in context.turns(stores):
                 context.step(f"restart with {what}: {peer.kind}")
                 await asyncio.sleep(_SETTLE_S)
-                context.note(peer, f"{what}: restart of a member", await _restart_follower(peer, keys), "s")
+                await _restart_follower(context, peer, keys, what)
 
 
 async def _fill(context: BenchContext, peer: BenchCluster, keys: int, what: str) -> None:
@@ -44,14 +45,16 @@ async def _fill(context: BenchContext, peer: BenchCluster, keys: int, what: str)
     context.note(peer, f"{what}: memory per key and member", per_key, "bytes")
 
 
-async def _restart_follower(peer: BenchCluster, keys: int) -> float:
-    """Kill a follower. Return the seconds from its start to the first write through it."""
+async def _restart_follower(context: BenchContext, peer: BenchCluster, keys: int, what: str) -> None:
+    """Kill a follower. Note the time from its start to its first write, and to its first answer in Kubernetes' API."""
     leader = await peer.leader()
     follower = next(name for name in peer.endpoints if name != leader)
     await peer.kill(follower)
     began_s = time.perf_counter()
     await peer.restart(follower)
-    took_s = time.perf_counter() - began_s
+    context.note(peer, f"{what}: restart of a member", time.perf_counter() - began_s, "s")
+    if peer.kind != PEER:
+        await ApiFront(peer, (peer.endpoints[follower],)).read("/api/v1/namespaces")
+        context.note(peer, f"{what}: until its Kubernetes API answers", time.perf_counter() - began_s, "s")
     if (found := await load.count(peer.endpoints[follower], b"fill/")) != keys:
         raise RuntimeError(f"{follower} has {found:,} of {keys:,} keys after its restart")
-    return took_s

@@ -10,7 +10,6 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from controlplane.api.extensions.admission_policy import type_warnings
 from controlplane.api.extensions.custom_resources import kinds_of
 from controlplane.api.kind import Kind
 from controlplane.api.registry import BUILT_IN
@@ -46,6 +45,8 @@ class PolicyStatus(Controller):
         policy = read_message(stored, ValidatingAdmissionPolicy)[0]
         if policy.status.observedGeneration >= policy.metadata.generation:
             return None
+        from controlplane.api.extensions.admission_policy import type_warnings  # a slow import: CEL
+
         schemas = {f"{one.group}/{one.version}, Kind={one.kind}": _schema(one) for one in self._matched(policy)}
         warnings = type_warnings(policy, schemas, self._params(policy))
         policy.status.typeChecking.CopyFrom(TypeChecking(expressionWarnings=warnings))
