@@ -32,7 +32,7 @@ _MARK = "TEST_SLICE_ID"
 #: A test may take this many times its recorded duration.
 _SLACK = 4
 #: These programs fill caches, so a test's recorded duration says nothing about a fresh clone.
-_DOWNLOADERS = {"apt-get", "debootstrap", "go", "npm"}
+_DOWNLOADERS = {"apt-get", "debootstrap", "go", "micromamba", "npm"}
 
 
 def rank(commit: str, name: str) -> bytes:

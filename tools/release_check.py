@@ -41,7 +41,13 @@ _DEBIAN_PACKAGES: Final = {
     "psql": "postgresql",
     "qemu-system-x86_64": "qemu-system-x86",
 }
-_HOST_PACKAGES: Final = {"debootstrap": "debootstrap", "qemu-system-x86_64": "qemu-system-x86", "ssh": "openssh-client"}
+_HOST_PACKAGES: Final = {
+    "debootstrap": "debootstrap",
+    "qemu-system-x86_64": "qemu-system-x86",
+    "qemu-system-aarch64": "qemu-system-arm",
+    "depmod": "kmod",
+    "ssh": "openssh-client",
+}
 
 
 def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = None) -> None:
