@@ -86,7 +86,9 @@ STAGES: Final[Mapping[str, Stage]] = {
             CiStep("native", "MYPYC_OPT_LEVEL=0 make native", fills_idle_time=True),
             CiStep("test-clusters", "make test-clusters", leaves_idle_time=True),
             CiStep("test-go", "make test-go", leaves_idle_time=True),
-            CiStep("test-native", "make test-native && rm -r .venv/native", leaves_idle_time=True),
+            CiStep(
+                "test-native", "make test-native; failed=$?; rm -rf .venv/native; exit $failed", leaves_idle_time=True
+            ),
         ],
         builds=["kube-apiserver", "grpc-examples", "go-operator"],
     ),

@@ -128,18 +128,21 @@ def _owner() -> None:
 
 
 def _experiment(name: str) -> None:
-    """Run an experiment on a new cluster, so that no failure spreads to the next one."""
+    """Run an experiment on a new cluster, so that no failure spreads. After a failure, its files stay."""
     settings = experiments.read(name, catalogue()).settings
-    qd = partial(_run, _QD, "--folder", _ROOT / "reports" / "experiments" / name, env=_with_long_programs())
+    folder = _ROOT / "reports" / "experiments" / f"{name}-{int(time.time())}"
+    qd = partial(_run, _QD, "--folder", folder, env=_with_long_programs())
     if settings.machines:
         qd("chaos", "run", name)
         return
+    hosts = "links" if name == "autoscaling" else "netns"
     try:
-        options = ("--hosts", "netns", "--store", settings.store or "embedded", "--port-base", _PORT_BASE)
+        options = ("--hosts", hosts, "--store", settings.store or "embedded", "--port-base", _PORT_BASE)
         qd("local", "up", *options, "--apply", "examples/web.yaml")
         qd("chaos", "run", name, "--verbose")
     finally:
-        qd("local", "down", "--destroy", "--yes")
+        qd("local", "down")
+    qd("local", "down", "--destroy", "--yes")
 
 
 def _searches() -> None:

@@ -36,7 +36,7 @@ class _OnClock(Fault):
         for name in targets:
             if name not in {*cluster.seen.replicas, *cluster.seen.nodes}:
                 raise ConfigError(
-                    f"{self.name}: {name} is neither a control-plane replica nor a node: only those have a clock"
+                    f"{self.name}: {name} is neither a control-plane replica nor a node, so its clock cannot be changed"
                 )
         there = {name for e in cluster.undo.entries if e.injection.fault in _NAMES for name in e.injection.victims}
         if already := sorted(there & set(targets)):

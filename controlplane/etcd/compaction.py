@@ -119,8 +119,9 @@ class PeriodicCompactor:
         self._kv = kv
         self._clock = clock
         self._interval_s = interval_s
-        #: The revision and the time at which the interval began, and at which the history was last known to shrink.
+        #: The revision and the time at which the interval began.
         self._began: tuple[int, float] | None = None
+        #: The revision and the time at which the history was last known to shrink.
         self._oldest = (0, 0.0)
         #: Whether etcd refuses the compaction, and has kept history for too long.
         self.is_overdue = False

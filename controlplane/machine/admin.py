@@ -93,7 +93,7 @@ class ClusterAdmin:
                 await self.api.create(event)
         except (StatusError, TimeoutError) as error:
             if not isinstance(error, StatusError) or error.code is not Code.PERMISSION_DENIED:
-                self.say(f"warning: `qd timeline` may lack this step: {str(error) or 'no replica answered in time'}")
+                self.say(f"warning: `qd timeline` may lack this step: {str(error) or 'the API did not answer in time'}")
 
 
 def _host_of(folder: Path) -> str:

@@ -91,7 +91,7 @@ async def restore(
     """
     namespace = namespace or (settings_of(context).default_namespace() if claim else settings_of(context).namespace)
     if not namespace:
-        raise ConfigError("give --namespace or --claim; to restore everything, use `qd server --restore LOCATION`")
+        raise ConfigError("give --namespace or --claim; for the whole cluster, use `qd server --restore LOCATION`")
     if check_name_label(namespace):
         raise ConfigError(f"--namespace {namespace!r}: must be a name of lower-case letters, digits and '-'")
     if new_name is not None and (check_name_subdomain if claim else check_name_label)(new_name):

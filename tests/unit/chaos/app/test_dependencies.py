@@ -40,7 +40,9 @@ CIRCLE = [SOUND, Dependency(API, "shop/web", [WEB]), Dependency(WEB, "shop/api",
         ({"unrecovered": "/ still failed"}, ["no-recovery"]),
     ],
 )
-def test_needing_a_service_is_no_defect(seen: dict[str, Any], defects: list[str]) -> None:
+def test_failing_urls_are_not_a_defect_unless_the_caller_handles_the_fault_badly(
+    seen: dict[str, Any], defects: list[str]
+) -> None:
     assert list(replace(SOUND, **seen).defects()) == defects
 
 

@@ -68,7 +68,7 @@ def test_steady_bad_statuses_pass_and_an_outage_among_them_fails() -> None:
         pytest.param(lambda t: CLOSED * (t in (5.5, 15.5, 30)), Verdict.INCONCLUSIVE, id="any client, by chance"),
     ],
 )
-def test_only_failures_like_those_of_the_control_are_doubted(
+def test_errors_fail_a_trial_unless_the_control_had_similar_ones(
     error_at: Callable[[float], str], verdict: Verdict
 ) -> None:
     assert verdict_of(error_at) is verdict
