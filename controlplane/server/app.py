@@ -58,6 +58,7 @@ from controlplane.base.limits import MIB
 from controlplane.base.listener import bind_http
 from controlplane.base.options import split_address
 from controlplane.base.process import KUBERNETES, GcPauses, GcTuning, uncollected, version, watch_loop
+from controlplane.base.quick_exit import close_sockets_early_at_exit
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.base.revocations import Revocations
 from controlplane.base.signals import STOP_S, on_signals
@@ -148,6 +149,7 @@ def run(config: ReplicaConfig) -> None:
     Raises:
         QuarterdeckError: the replica could not start, or had to stop by itself. The message says why.
     """
+    close_sockets_early_at_exit()
     failpoints.arm_from_environment()
     if failpoints.FILE_VARIABLE in os.environ and not os.environ.get(failpoints.VARIABLE):
         failpoints.arm_from_file()
