@@ -48,8 +48,6 @@ LONG_S: Final = 0.002
 #: maximum. Otherwise it would starve.
 _BUSY_SHARE: Final = 1 / 2
 LONG_S_MAX: Final = 0.02
-#: The longest gap between two slices.
-_GAP_S: Final = 0.004
 _MACHINE: Final = SystemClock()
 
 
@@ -68,7 +66,7 @@ class _BackgroundQueue:
         self._begun_s: dict[tuple[Callable[[], float], bool], float] = {}
         #: The loop's time at which the latest slice should have ended. None: no slice is scheduled.
         self._ended_s: float | None = None
-        self._gap = Gap(_GAP_S)
+        self._gap = Gap()
 
     @property
     def is_scheduled(self) -> bool:

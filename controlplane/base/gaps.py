@@ -12,12 +12,14 @@ from typing import Final
 __all__ = ["GAP_ITERATIONS", "Gap"]
 
 GAP_ITERATIONS: Final = 6
+#: This is longer than the slices of all backlogs on half a core. Otherwise each backlog would end the others' gaps.
+_LONGEST_S: Final = 0.04
 
 
 class Gap:
     """The pause of one backlog. It ends after ``longest_s`` at the latest, so that a busy loop cannot starve it."""
 
-    def __init__(self, longest_s: float) -> None:
+    def __init__(self, longest_s: float = _LONGEST_S) -> None:
         self._longest_s = longest_s
         self._left = 0
         self._end_s = 0.0
@@ -25,6 +27,10 @@ class Gap:
     def begin(self, now_s: float) -> None:
         """Begin a gap, because a slice has ended and work remains."""
         self._left, self._end_s = GAP_ITERATIONS, now_s + self._longest_s
+
+    def end(self) -> None:
+        """End the gap early."""
+        self._left = 0
 
     def lasts(self, now_s: float) -> bool:
         """Count an iteration, and return whether the backlog must still wait."""

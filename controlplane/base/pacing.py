@@ -50,8 +50,6 @@ _FAVOURED_HANDSHAKES_S: Final = 0.02
 #: If the rest of an iteration takes longer than the first number, the budgets grow in proportion, at most by the
 #: second. Otherwise a busy process would hardly read any more, and a fail-over would take longer.
 _USUAL_ITERATION_S, _STRETCH_MAX = 0.01, 4.0
-#: The longest gap after a lane has used up its time. The lane of the cluster has none.
-_GAP_S: Final = 0.01
 #: The events of a socket, with the numbers of epoll. Other systems lack the names, and report only the first two.
 READABLE: Final = 0x001  # EPOLLIN
 WRITABLE: Final = 0x004  # EPOLLOUT
@@ -117,7 +115,7 @@ class TurnScheduler:
         self._epoll: Any = None
         self._sockets: dict[int, Paced] = {}
         self._lanes: tuple[deque[PortCaller], ...] = tuple(deque() for _ in Lane)
-        self._gaps = [Gap(_GAP_S) for _ in Lane]
+        self._gaps = [Gap() for _ in Lane]
         #: Whether turns are running, or are scheduled for the next iteration.
         self._is_due = False
         self._is_closed = False

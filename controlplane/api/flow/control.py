@@ -43,8 +43,8 @@ WAIT_S_MAX: Final = 15.0
 #: The time, and the number of requests, that may start in one iteration of the loop. One request always may.
 _STARTS_S: Final = 0.001
 _STARTS_MAX: Final = 128
-#: The longest gap between two turns while requests wait.
-_GAP_S: Final = 0.01
+#: If at most this many flows of a level have a backlog, the request of an idle flow does not wait for their gap.
+_FEW_FLOWS: Final = 8
 #: A flow with fewer seats than the first number is quiet. Quiet flows may exceed the limit of their level by the
 #: second.
 _QUIET_SEATS, _SPARE_SEATS = 4, 32
@@ -110,7 +110,7 @@ class FlowControl:
         #: When the next turn was scheduled, and how many requests have started since. None: there is no next turn.
         self._turn_s: float | None = None
         self._starts = 0
-        self._gap = Gap(_GAP_S)
+        self._gap = Gap()
         self._recheck: asyncio.TimerHandle | None = None
         self._is_short_of_seats = False
         #: The request whose first step is being measured, and when that step began.
@@ -348,6 +348,8 @@ class FlowControl:
     def _enqueue(self, ticket: Ticket) -> None:
         flow = ticket.request_class.flow
         level = flow.level
+        if flow.is_idle and len(level.waiting_flows) <= _FEW_FLOWS:
+            self._gap.end()
         _queue_of(ticket).append(ticket)
         self._count_waiting(ticket, 1)
         # Idle time earns no credit: a flow or level that begins to wait is next, but only once.

@@ -301,3 +301,20 @@ async def test_one_huge_list_does_not_stop_the_lists_of_others(replica) -> None:
     others = replica.send(POLITE, LIST) + replica.send(ADMIN, LIST)
     await replica.settle()
     assert len(started(others)) == 2
+
+
+@pytest.mark.parametrize("iterations", range(3, 9))
+async def test_an_idle_flow_does_not_wait_for_the_gap_of_a_backlog(replica, iterations):
+    async def send(request):
+        (await replica.flow.enter(replica.flow.classify(ADMIN, request))).close()
+        replica.clock.advance(0.002)
+
+    backlog = asyncio.gather(*(send(PATCH) for _ in range(50)))
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    quiet = asyncio.create_task(send(GET))
+    for _ in range(4):
+        await asyncio.sleep(0)
+    assert quiet.done()
+    assert not backlog.done()
+    await backlog
