@@ -39,6 +39,8 @@ ControllerFactory = Callable[[Environment], Controller]
 #: In one iteration of the event loop, the first pass examines at most this many objects and enqueues this many keys.
 _OBJECTS_PER_TURN = 256
 _KEYS_PER_TURN = 4
+#: After a fail-over, recent changes and reconnecting clients get the processor for this time.
+_FIRST_PASS_DELAY_S = 1.0
 
 
 class ControllerManager:
@@ -55,6 +57,7 @@ class ControllerManager:
         indexes: adds to ``caches`` the indexes that the controllers need.
         choice: which controllers run. None means all.
         marks: tells other processes which object is being reconciled, and knows which objects are quarantined.
+        is_large: whether the cluster is so large that the first pass of a term must wait for a moment.
     """
 
     def __init__(
@@ -70,7 +73,9 @@ class ControllerManager:
         indexes: Callable[[Caches], None] = add_indexes,
         marks: WorkMarks | None = None,
         choice: ControllerChoice | None = None,
+        is_large: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_large = is_large
         self._marks = marks or WorkMarks()
         self._caches = caches
         self._clock = clock
@@ -158,7 +163,10 @@ class ControllerManager:
         queue = self._queues[controller.name]
         async with TaskGroup() as group:
             group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
-            group.create_task(_first_pass(controller, queue, turn, queue.waiting()))
+            early = queue.waiting()
+            if self._is_large():
+                await self._clock.sleep(_FIRST_PASS_DELAY_S)
+            group.create_task(_first_pass(controller, queue, turn, early))
 
     async def _reconcile(self, controller: Controller, key: str) -> float | None:
         name = f"{controller.name}|{key}"

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from controlplane.api.ownership import managers
 from controlplane.base.autoscaler_settings import AutoscalerSettings
@@ -34,11 +34,15 @@ from controlplane.controllers.storage.volumes import NodeCalls, VolumeController
 from controlplane.controllers.workloads.podautoscaler import PodAutoscaler, Usage
 from controlplane.controllers.workloads.podautoscaler_metrics import ReadExtension
 from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
+from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rebalance.controller import Rebalancer
 from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER, Scheduler
 
 __all__ = ["Workers"]
+
+#: With this many pods, the first pass of the controllers takes a third of a second of processor time.
+_LARGE_PODS: Final = 5_000
 
 
 class Workers:
@@ -107,8 +111,9 @@ class Workers:
         self._name = name
         self._clock = clock
         self.controllers = ControllerManager(
-            client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice
-        )
+            client, caches, factories, events=events, clock=clock, rand=rand, kinds=kinds, marks=marks, choice=choice,
+            is_large=lambda: len(caches.of(Pod).list()) >= _LARGE_PODS,
+        )  # fmt: skip
         #: The controllers and the scheduler, by the name of their Lease.
         self._parts: dict[str, ControllerManager | Scheduler] = {CONTROLLERS: self.controllers}
         if scheduler is not None:

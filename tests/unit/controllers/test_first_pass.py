@@ -37,3 +37,15 @@ async def test_recent_and_new_keys_do_not_wait_for_the_first_pass():
         assert order[0] == "old-39"
         assert order.index("new") - order.index("old-5") <= 8
         assert sorted(order) == sorted(["new", *controller.keys()])
+
+
+async def test_in_a_large_cluster_the_first_pass_waits_a_second_but_changes_do_not():
+    made = []
+    async with world([lambda env: made.append(CountsReconciles(env)) or made[0]]) as w:
+        (controller,) = made
+        w.manager._is_large = lambda: True
+        controller.enqueue("recent")
+        await w.lead()
+        assert controller.reconciled == ["recent"]
+        await w.pass_time(1.5)
+        assert set(controller.keys()) < set(controller.reconciled)
