@@ -21,6 +21,10 @@ _PAGE: Final = 500
 _CREATORS: Final = 8
 #: The most connections to each server.
 _CONNECTIONS_MAX: Final = 100
+#: An unused connection stays open for this time, as in client-go.
+_IDLE_S: Final = 90.0
+#: A client that connects gradually adds one connection to a server in this time.
+_CONNECT_PAUSE_S: Final = 0.2
 #: The answers to a repeated request which show that an earlier attempt has succeeded.
 _ALREADY_DONE: Final = {"POST": 409, "DELETE": 404}
 _TOO_MANY_REQUESTS: Final = 429
@@ -28,6 +32,29 @@ _TOO_MANY_REQUESTS: Final = 429
 
 class RequestFailedError(RuntimeError):
     """The server refused a request, or no server answered in time."""
+
+
+class _GradualConnections:
+    """Lets requests wait for an open connection, and slowly adds connections while all are in use. Otherwise each
+    request that is late would open one, and the handshakes would make further requests late."""
+
+    def __init__(self) -> None:
+        #: For each server: its free connections, and when the last one was added.
+        self._free: dict[object, asyncio.Semaphore] = {}
+        self._added_s: dict[object, float] = {}
+
+    async def __call__(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        server, now_s = request.url.host_port_subcomponent, asyncio.get_running_loop().time()
+        free = self._free.setdefault(server, asyncio.Semaphore())
+        if free.locked() and now_s >= self._added_s.get(server, 0.0) + _CONNECT_PAUSE_S:
+            self._added_s[server] = now_s
+            free.release()
+        async with free:
+            try:
+                return await send(request)
+            except aiohttp.ClientConnectorError:  # the server is down, so its connections are gone
+                self._free.pop(server, None)
+                raise
 
 
 class KubeClient:
@@ -119,12 +146,17 @@ class KubeClient:
 
 
 @asynccontextmanager
-async def kube_client(urls: Iterable[str], tls: ssl.SSLContext | None) -> AsyncIterator[KubeClient]:
-    """Connect to these servers."""
+async def kube_client(
+    urls: Iterable[str], tls: ssl.SSLContext | None, *, connects_gradually: bool = False
+) -> AsyncIterator[KubeClient]:
+    """Connect to these servers. With ``connects_gradually``, a slow server causes no burst of handshakes."""
     async with aiohttp.ClientSession(
         # Under a common limit, an attempt at a dead server waits for as long as the other servers are busy.
-        connector=aiohttp.TCPConnector(ssl=tls or False, limit=0, limit_per_host=_CONNECTIONS_MAX),
+        connector=aiohttp.TCPConnector(
+            ssl=tls or False, limit=0, limit_per_host=_CONNECTIONS_MAX, keepalive_timeout=_IDLE_S
+        ),
         skip_auto_headers=["Accept-Encoding"],
         timeout=aiohttp.ClientTimeout(),
+        middlewares=[_GradualConnections()] if connects_gradually else [],
     ) as session:
         yield KubeClient(session, urls)

@@ -111,9 +111,9 @@ async def _simulate(client: KubeClient, nodes: int) -> None:
 async def _main(cluster: LocalCluster, nodes: int) -> None:
     credentials = cluster.credentials()
     assert credentials is not None
-    async with kube_client(
-        [f"https://{endpoint}" for endpoint in cluster.spec.endpoints], credentials.client
-    ) as client:
+    urls = [f"https://{endpoint}" for endpoint in cluster.spec.endpoints]
+    # Kubelets and KWOK use HTTP/2, so they need no further connections while a server is slow.
+    async with kube_client(urls, credentials.client, connects_gradually=True) as client:
         await _simulate(client, nodes)
 
 

@@ -28,3 +28,20 @@ async def test_a_busy_server_does_not_delay_the_requests_to_another_one() -> Non
         urls = [f"http://{server.host}:{server.port}" for server in (busy, busy, idle)]
         async with kube_client(urls, None) as client:
             await asyncio.gather(*(client.request("GET", "/") for _ in range(330)))
+
+
+async def test_a_client_that_connects_gradually_sends_a_burst_over_few_connections() -> None:
+    """Regression: in `make scale`, a hundred handshakes stalled a restarted replica for four seconds."""
+    clients = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        clients.append(request.transport.get_extra_info("peername"))
+        return web.Response()
+
+    async with (
+        RawTestServer(answer) as server,
+        kube_client([f"http://{server.host}:{server.port}"], None, connects_gradually=True) as client,
+    ):
+        await asyncio.gather(*(client.request("GET", "/") for _ in range(100)))
+    assert len(clients) == 100
+    assert 2 <= len(set(clients)) < 20
