@@ -9,7 +9,8 @@ from typing import Final
 
 __all__ = ["RECORD", "ReleaseRecord"]
 
-RECORD: Final = Path("reports", "release-check.jsonl")
+#: It is committed, so that a check can continue on another machine.
+RECORD: Final = Path("tests", "release-check.jsonl")
 #: Steps write their figures into the manual and the tests, so these do not count as source.
 _SOURCE: Final = ("--", ".", ":!docs", ":!tests", ":!*.md")
 
