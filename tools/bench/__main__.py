@@ -43,6 +43,7 @@ from tools.bench.figures import table
 from tools.bench.go_programs import (
     CONTROL_PLANE,
     KUBERNETES_RELEASE,
+    NODE_PROGRAMS,
     current_apiserver,
     current_etcd,
     current_kwok,
@@ -67,6 +68,7 @@ _QUICK: Final = BenchSettings(
     pod_nodes=20,
     node_steps=(10, 20),
     kubelets=50,
+    idle_observed_s=10.0,
     disk_observed_s=10.0,
     growth=0.05,
     database_gb=(0.05,),
@@ -140,7 +142,7 @@ def main(
         if "check-perf" in names and shutil.which("etcdctl") is None:
             raise ConfigError("etcdctl is not on PATH: install Debian's etcd-client, or add --without check-perf")
         if kube_apiserver or (PEER in sides and WITH_KUBERNETES.intersection(names)):
-            kube_apiserver = _kube_apiserver(kube_apiserver)
+            kube_apiserver = _kube_apiserver(kube_apiserver, NODE_PROGRAMS if "idle" in names else ())
         etcd = None if PEER not in sides or WITHOUT_ETCD.issuperset(names) else current_etcd(etcd, _say)
         kwok = _kwok(kwok) if WITH_KWOK.intersection(names) else None
         earlier = None if release is None else prepare_release(release, _say, compiled=compiled())
@@ -179,12 +181,12 @@ def _choose(only: Sequence[str], without: Sequence[str], settings: BenchSettings
     return chosen
 
 
-def _kube_apiserver(asked: str | None) -> str | None:
+def _kube_apiserver(asked: str | None, more: Sequence[str] = ()) -> str | None:
     """Return the path of kube-apiserver. Only a missing program that the user has named is an error."""
     if asked:
         return find_program(asked)
     try:
-        return str(current_apiserver(CONTROL_PLANE, _say))
+        return str(current_apiserver((*CONTROL_PLANE, *more), _say))
     except ConfigError as error:
         _say(str(error))
         return find_program(None)  # any release will do then, because the results name it

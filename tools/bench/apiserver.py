@@ -26,14 +26,26 @@ from controlplane.base import identity
 from controlplane.base.errors import ConfigError
 from controlplane.local import etcd
 from controlplane.local.kubeconfig import kubeconfig_of, save
-from controlplane.transport.tls import client_context
+from controlplane.transport.tls import TlsFiles, client_context
 from tools.bench.peers import BenchCluster
 
-__all__ = ["ACCOUNTS_KEY", "PROGRAM", "ApiFront", "find_program", "kube_apiserver", "of_replicas", "serving", "working"]
+__all__ = [
+    "ACCOUNTS_KEY",
+    "PROGRAM",
+    "ApiFront",
+    "find_program",
+    "kube_apiserver",
+    "of_replicas",
+    "server_flags",
+    "serving",
+    "working",
+    "write_accounts_key",
+]
 
 PROGRAM: Final = "kube-apiserver"
 #: The file with the key that signs the tokens of service accounts, in the folder of kube-apiserver.
 ACCOUNTS_KEY: Final = "accounts.key"
+_ACCOUNTS_PUBLIC_KEY: Final = "accounts.pub"
 _SERVING_S: Final = 120.0
 
 
@@ -109,7 +121,10 @@ async def kube_apiserver(program: str, store: BenchCluster, port: int) -> AsyncI
     """
     folder = (store.cluster.root / PROGRAM).resolve()
     folder.mkdir()
-    argv = [program, *_flags(folder, store, port)]
+    write_accounts_key(folder)
+    own = store.cluster.pki.ensure(identity.member(PROGRAM), ["127.0.0.1"]).absolute()
+    members = [etcd.client_url(endpoint, tls=True) for endpoint in store.clients]
+    argv = [program, *server_flags(folder, own, members, "127.0.0.1", port)]
     try:
         store.cluster.processes.start(PROGRAM, argv, env=etcd.environment(), cwd=store.cluster.root)
         front = ApiFront(store, (f"127.0.0.1:{port}",), client_context(store.cluster.pki.admin), PROGRAM)
@@ -119,9 +134,10 @@ async def kube_apiserver(program: str, store: BenchCluster, port: int) -> AsyncI
         await asyncio.to_thread(store.cluster.processes.stop, [PROGRAM], signum=signal.SIGKILL)
 
 
-def _flags(folder: Path, store: BenchCluster, port: int) -> list[str]:
+def write_accounts_key(folder: Path) -> None:
+    """Create the key pair for the tokens of service accounts."""
     key = ec.generate_private_key(ec.SECP256R1())
-    private, public = folder / ACCOUNTS_KEY, folder / "accounts.pub"
+    private, public = folder / ACCOUNTS_KEY, folder / _ACCOUNTS_PUBLIC_KEY
     private.write_bytes(
         key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
@@ -130,17 +146,20 @@ def _flags(folder: Path, store: BenchCluster, port: int) -> list[str]:
     public.write_bytes(
         key.public_key().public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
     )
-    own = store.cluster.pki.ensure(identity.member(PROGRAM), ["127.0.0.1"]).absolute()
+
+
+def server_flags(folder: Path, own: TlsFiles, etcd_urls: list[str], address: str, port: int) -> list[str]:
+    """Return the flags of a kube-apiserver. ``folder`` is that of :func:`write_accounts_key`."""
     return [
-        "--etcd-servers", ",".join(etcd.client_url(endpoint, tls=True) for endpoint in store.clients),
+        "--etcd-servers", ",".join(etcd_urls),
         "--etcd-cafile", str(own.ca), "--etcd-certfile", str(own.cert), "--etcd-keyfile", str(own.key),
         "--client-ca-file", str(own.ca), "--tls-cert-file", str(own.cert), "--tls-private-key-file", str(own.key),
-        "--bind-address", "127.0.0.1",
-        "--advertise-address", "127.0.0.1",
+        "--bind-address", address,
+        "--advertise-address", address,
         "--secure-port", str(port),
         "--service-account-issuer", "https://benchmark.invalid",
-        "--service-account-key-file", str(public),
-        "--service-account-signing-key-file", str(private),
+        "--service-account-key-file", str(folder / _ACCOUNTS_PUBLIC_KEY),
+        "--service-account-signing-key-file", str(folder / ACCOUNTS_KEY),
         "--service-cluster-ip-range", "10.96.0.0/16",
         "--authorization-mode", "RBAC",
     ]  # fmt: skip

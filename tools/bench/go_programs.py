@@ -23,6 +23,7 @@ __all__ = [
     "KUBERNETES",
     "KUBERNETES_RELEASE",
     "KUBERNETES_VERSION",
+    "NODE_PROGRAMS",
     "current_apiserver",
     "current_etcd",
     "current_kubernetes",
@@ -54,6 +55,7 @@ KUBERNETES_RELEASE: Final = KUBERNETES_VERSION[1:].rpartition(".")[0]
 #: The folder with the programs of :func:`current_kubernetes`.
 KUBERNETES: Final = _FOLDER / f"kubernetes-{KUBERNETES_VERSION}"
 CONTROL_PLANE: Final = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
+NODE_PROGRAMS: Final = ("kubelet", "kube-proxy")
 _KUBERNETES_MODULE: Final = "k8s.io/kubernetes"
 #: The packages of the programs that are not in the module's folder ``cmd``. Its go.mod chooses their versions.
 _KUBERNETES_PACKAGES: Final = {

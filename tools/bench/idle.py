@@ -1,37 +1,29 @@
-"""Measures the processor use of an idle cluster: that of `make cluster` with its nodes and example pods, and the stock
-control plane without any nodes. Other cases measure many idle kubelets, and the writes of idle machines."""
+"""The cases that measure idle clusters: three machines, many kubelets, and the writes of machines to their disks."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from controlplane.cli.examples import examples_folder
-from controlplane.local import native, programs
-from controlplane.local.cluster import FOLDER, LocalCluster
+from controlplane.local import containerd, native, programs
 from controlplane.local.hosts import missing
 from tools.bench import kwok
 from tools.bench.agents import PROCESS
 from tools.bench.context import BenchContext
 from tools.bench.disk_writes import bytes_a_day
+from tools.bench.go_programs import CONTROL_PLANE, NODE_PROGRAMS
 from tools.bench.kubelets import start_kubelets
 from tools.bench.observer import observed
 from tools.bench.peers import OURS, PEER, RELEASE
-from tools.bench.stock import control_plane, control_planes
+from tools.bench.stock import control_plane
 from tools.bench.usage import usage_of
 
 __all__ = ["idle", "idle_disk_writes", "idle_kubelets"]
 
-#: Time for the work that follows the start of a cluster.
-_SETTLE_S: Final = 10.0
-_OBSERVED_S: Final = 15.0
-#: The same after kubelets have joined. Each kubelet renews its Lease twice in the observed time.
+#: Each kubelet renews its Lease twice in the observed time.
 _KUBELETS_SETTLE_S, _KUBELETS_OBSERVED_S = 5.0, 20.0
 _JOIN_S: Final = 120.0
 _REPOSITORY: Final = Path(__file__).parents[2]
@@ -39,30 +31,30 @@ _FIRST_NETWORK: Final = 32
 
 
 async def idle(context: BenchContext) -> None:
-    """Measure all processes of each cluster, while no client uses it."""
-    for kind in context.turns(control_planes(context)):
-        context.step(f"idle cluster: {kind}")
-        if kind != PEER:
-            async with _as_make_cluster(context, kind) as cluster:
-                await _observe(context, kind, cluster)
+    """Measure all processes of three machines with the same pods, while no client uses them. This needs root."""
+    if (why := containerd.missing()) is not None:
+        context.skipped = why
+        return
+    folders = _sources(context)
+    if PEER in context.settings.sides:
+        stock, names = Path(context.kube_apiserver or "").parent, (*CONTROL_PLANE, *NODE_PROGRAMS)
+        if absent := [name for name in names if not (stock / name).is_file()]:
+            context.skipped = f"the stock machines need {', '.join(absent)} in the folder of --kube-apiserver"
         else:
-            async with control_plane(context, kind) as front:
-                await _observe(context, kind, front.peer.cluster)
+            folders[PEER] = stock
+    for turn, kind in enumerate(context.turns(list(folders))):
+        context.step(f"idle machines: {kind}")
+        (folder := context.folder / f"idle-{turn}").mkdir()
+        arguments = (folder, kind, folders[kind], _FIRST_NETWORK, context.settings.idle_observed_s)
+        cores, memory_bytes = await _measure_in_child(kind, "tools.bench.idle_machines", *arguments)
+        context.note_side(kind, "processor use", 100 * cores, "% of a core")
+        context.note_side(kind, "proportional memory", memory_bytes / 1e6, "MB")
 
 
-async def _observe(context: BenchContext, kind: str, cluster: LocalCluster) -> None:
-    await asyncio.sleep(_SETTLE_S)
-    before = usage_of(cluster)
-    await asyncio.sleep(_OBSERVED_S)
-    cluster.check_alive(cluster.processes.names())
-    after = usage_of(cluster)
-    cores = after.cores_since(before)
-    figures = [
-        ("processor use", 100 * sum(cores.values()), "% of a core"),
-        ("memory", after.memory_bytes / 1e6, "MB"),
-    ]
-    for name, value, unit in figures:
-        context.note_side(kind, name, value, unit)
+def _sources(context: BenchContext) -> dict[str, Path]:
+    """Return the folder with the packages of each of our own sides."""
+    earlier = {} if context.release is None else {RELEASE: context.release.sources}
+    return {OURS: native.COPY if programs.compiled() else _REPOSITORY, **earlier}
 
 
 async def idle_kubelets(context: BenchContext) -> None:
@@ -96,9 +88,7 @@ async def idle_disk_writes(context: BenchContext) -> None:
     all sides run at the same time, and only once. This needs root."""
     if (why := missing()) is not None:
         raise RuntimeError(f"machines cannot be simulated here: {why}")
-    sources = {OURS: native.COPY if programs.compiled() else _REPOSITORY}
-    if context.release is not None:
-        sources[RELEASE] = context.release.sources
+    sources = _sources(context)
     context.step(f"writes of idle machines: {' and '.join(sources)}")
     async with asyncio.TaskGroup() as tasks:
         for network, (kind, source) in enumerate(sources.items(), _FIRST_NETWORK):
@@ -106,11 +96,15 @@ async def idle_disk_writes(context: BenchContext) -> None:
 
 
 async def _note_disk_writes(context: BenchContext, kind: str, source: Path, network: int) -> None:
-    """Measure in another process, which can be interrupted at once, and then removes its machines."""
     (folder := context.folder / f"disks-{kind}").mkdir()
-    arguments = map(str, (folder, source, network, context.settings.disk_observed_s))
+    (written,) = await _measure_in_child(kind, __name__, folder, source, network, context.settings.disk_observed_s)
+    context.note_side(kind, "writes of an idle machine to its device", written / 1e9, "GB a day")
+
+
+async def _measure_in_child(kind: str, module: str, *arguments: object) -> list[float]:
+    """Return the figures of another process, which can be interrupted at once, and then removes its machines."""
     child = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", __name__, *arguments, cwd=_REPOSITORY, stdout=asyncio.subprocess.PIPE,
+        sys.executable, "-m", module, *map(str, arguments), cwd=_REPOSITORY, stdout=asyncio.subprocess.PIPE,
         start_new_session=True,
     )  # fmt: skip
     try:
@@ -121,36 +115,7 @@ async def _note_disk_writes(context: BenchContext, kind: str, source: Path, netw
             await child.wait()
     if child.returncode:
         raise RuntimeError(f"{kind}: the measurement ended with exit code {child.returncode}; its error is above")
-    context.note_side(kind, "writes of an idle machine to its device", float(said.split()[-1]) / 1e9, "GB a day")
-
-
-@asynccontextmanager
-async def _as_make_cluster(context: BenchContext, kind: str) -> AsyncIterator[LocalCluster]:
-    """Run the command of `make cluster` in the benchmark's folder, and delete the cluster at the end."""
-    root = context.folder / "idle" / FOLDER
-    environment = {**os.environ, "QD_FOLDER": str(root), "QD_ENDPOINTS": ""}
-    release = None if kind == OURS else context.release
-    if release is not None:
-        environment |= {"PYTHONPATH": "", "QD_NATIVE": "on" if release.is_compiled else "off"}
-    command = await asyncio.create_subprocess_exec(
-        release.python if release else sys.executable, "-c", "from controlplane.cli.main import main; main()",
-        "local", "up", "--port-base", str(context.port_base), "--apply", str(examples_folder() / "web.yaml"),
-        env=environment, cwd=release.root if release else None,
-        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    try:
-        _, said = await command.communicate()
-        if command.returncode:
-            raise RuntimeError(f"qd local up ended with exit code {command.returncode}: {said.decode()[-500:]}")
-        yield LocalCluster.open(root)
-    finally:
-        if command.returncode is None:
-            command.terminate()
-            await command.wait()
-        if LocalCluster.exists(root):
-            cluster = LocalCluster.open(root)
-            await asyncio.to_thread(cluster.down)
-            cluster.destroy()
+    return [float(word) for word in said.splitlines()[-1].split()]
 
 
 if __name__ == "__main__":

@@ -115,8 +115,10 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
     ),
     "idle": PageSection(
         "An idle cluster",
-        "The figures are sums over all processes. Quarterdeck is the cluster of `make cluster`, with three replicas, "
-        "three nodes and the example's pods. The stock control plane has no nodes, and only one API server.",
+        "Three machines (network namespaces) run nine pods and three Services. Each machine runs either `qd server`, "
+        "or etcd, kube-apiserver, kube-controller-manager, kube-scheduler, kubelet, kube-proxy and containerd. Only "
+        "Quarterdeck also serves DNS and writes backups. The figures are sums over all processes. Proportional memory "
+        "(PSS) counts a shared page once, so each program's file counts once for all three machines.",
         ("Quarterdeck", "stock"),
     ),
     "envtest": PageSection(
