@@ -34,7 +34,7 @@ class BenchSettings:
         pods, pod_nodes: the size of the case ``pods``.
         node_steps: numbers of nodes of the case ``nodes``.
         kubelets: the number of nodes in the cases ``kubelets`` and ``scale``.
-        disk_observed_s: the duration of the case ``disk-writes``.
+        idle_observed_s, disk_observed_s: the observed times of the cases ``idle`` and ``disk-writes``.
         growth: factor for the sizes of the case ``growth``.
         database_gb, file_systems: the databases of the case ``database-pause``.
     """

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import psutil
 
-from chaos.cluster.kubelet_machine import KubeletMachine
+from chaos.cluster.kubelet_machine import KubeletMachine, remove_cgroup
 from chaos.cluster.machines import PATIENCE_S, Machines, machines_on
 from controlplane.base import identity
 from controlplane.local import etcd
@@ -27,6 +27,7 @@ from controlplane.local.kubeconfig import kubeconfig_of, save
 from controlplane.local.pki import Pki
 from controlplane.machine.settings import MachineSettings, pki_of
 from controlplane.transport.tls import client_context
+from node.runtime.control_groups import ControlGroups, own_groups
 from tools.bench.apiserver import ACCOUNTS_KEY, server_flags, write_accounts_key
 from tools.bench.peers import PEER
 
@@ -52,7 +53,10 @@ def measure(folder: Path, kind: str, programs: Path, network: int, observed_s: f
     Raises:
         RuntimeError: the pods do not start, or a process has ended. A side that does less work would look better.
     """
-    with machines_on(folder, _NAMES, network=network) as machines, ExitStack() as stack:
+    with ExitStack() as stack:
+        stack.callback(_remove_pod_groups, folder)
+        machines = stack.enter_context(machines_on(folder, _NAMES, network=network))
+        machines.shares_mounts = True  # agents then have control groups, as on real machines
         _start_pods(*(_start_stock(machines, programs, stack) if kind == PEER else _start_ours(machines, programs)))
         time.sleep(_SETTLE_S)
         processes = _lasting_processes(machines)
@@ -62,6 +66,12 @@ def measure(folder: Path, kind: str, programs: Path, network: int, observed_s: f
             raise RuntimeError(f"processes of the idle cluster have ended: {ended}")
         cores = (_cpu_s(processes) - before_s) / (time.monotonic() - began_s)
         return cores, sum(one.memory_full_info().pss for one in processes)
+
+
+def _remove_pod_groups(folder: Path) -> None:
+    for parent in (*own_groups("cpu"), *own_groups("memory")):
+        for name in _NAMES:
+            remove_cgroup(ControlGroups(parent, unified=False).pods_group(folder / name / "node"))
 
 
 def _lasting_processes(machines: Machines) -> list[psutil.Process]:
