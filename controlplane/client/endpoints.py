@@ -83,7 +83,8 @@ class EndpointPool:
             raise ConfigError(f"the first endpoint {first!r} is not one of {', '.join(self._endpoints)}")
         #: How often the pool has left its current endpoint. Open streams stay on their endpoint.
         self.switches = 0
-        self._options = options
+        #: The options of new channels.
+        self.options = options
         self._credentials = credentials
         self._shown = credentials_now(credentials)
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -110,7 +111,7 @@ class EndpointPool:
         """The channel to an endpoint of this pool. Call this on the event loop that will use the channel."""
         channel = self._channels.get(endpoint)
         if channel is None:
-            channel = new_channel(endpoint, self._options, credentials=self._credentials)
+            channel = new_channel(endpoint, self.options, credentials=self._credentials)
             self._channels[endpoint] = channel
         return channel
 

@@ -219,20 +219,31 @@ class EtcdClient:
         """Get all keys that start with ``prefix``, in key order. Raises ApiError."""
         return await self.range(rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), revision=revision))
 
+    async def get_prefixes(self, prefixes: Sequence[bytes]) -> dict[bytes, rpc_pb2.RangeResponse]:
+        """Get the keys of each prefix in one request, at one revision. Raises ApiError."""
+        ranges = (rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix)) for prefix in prefixes)
+        request = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=one) for one in ranges])
+        answer = await self._read("Txn", request)
+        for one in answer.responses:
+            one.response_range.header.CopyFrom(answer.header)
+        return {prefix: one.response_range for prefix, one in zip(prefixes, answer.responses, strict=True)}
+
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         """Read a range. The read is tried on all replicas until the timeout. Raises ApiError."""
+        return cast(rpc_pb2.RangeResponse, await self._read("Range", request))
 
-        async def attempt(remaining_s: float, number: int) -> rpc_pb2.RangeResponse:
+    async def _read(self, method: str, request: Any) -> Any:
+        async def attempt(remaining_s: float, number: int) -> Any:
             endpoint = self.pool.current
-            call = cast(Any, KVStub(self.pool.channel(endpoint))).Range
+            call = getattr(KVStub(self.pool.channel(endpoint)), method)
             try:
-                return cast(rpc_pb2.RangeResponse, await call(request, timeout=self._timeout_of(number, remaining_s)))
+                return await call(request, timeout=self._timeout_of(number, remaining_s))
             except grpc.aio.AioRpcError as error:
                 self._note_failure(endpoint, error)
                 raise to_api_error(error, write=False) from error
 
         return await retry_unavailable(
-            attempt, what="Range", timeout_s=self._timeout_s, clock=self._clock, rand=self._rand, budget=self._budget
+            attempt, what=method, timeout_s=self._timeout_s, clock=self._clock, rand=self._rand, budget=self._budget
         )
 
     async def status(self, endpoint: str = "") -> rpc_pb2.StatusResponse:

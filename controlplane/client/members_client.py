@@ -20,7 +20,7 @@ from controlplane.client.interface import ApiError, UnavailableError
 from controlplane.client.status import to_api_error
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd.rpc_pb2_grpc import ClusterStub, MaintenanceStub
-from controlplane.transport.channel import ChannelCache, Credentials
+from controlplane.transport.channel import ChannelCache, ChannelOptions, Credentials
 
 __all__ = ["MembersClient"]
 
@@ -41,12 +41,17 @@ class MembersClient:
     """
 
     def __init__(
-        self, endpoints: Sequence[str], *, timeout_ms: int = 10_000, credentials: Credentials | None = None
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout_ms: int = 10_000,
+        credentials: Credentials | None = None,
+        options: ChannelOptions = CLIENT_CHANNEL_OPTIONS,
     ) -> None:
         self._endpoints = list(endpoints)
         self._timeout_s = timeout_ms / 1000
         self._credentials = credentials
-        self._channels = ChannelCache(CLIENT_CHANNEL_OPTIONS, credentials)
+        self._channels = ChannelCache(options, credentials)
 
     async def members(self) -> list[e.Member]:
         """All members, as read from a quorum."""

@@ -14,6 +14,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import EtcdClient, GrpcClient
+from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.members_client import MembersClient
 from controlplane.diagnosis.finding import encodable
 from controlplane.diagnosis.maintenance import MaintenanceKind, MaintenanceRecord
@@ -21,6 +22,7 @@ from controlplane.local.procfs import own_process
 from controlplane.machine.maintenance_lock import MaintenanceLock
 from controlplane.machine.settings import MachineSettings, own_name
 from controlplane.pb.k8s.core_v1_pb2 import Event
+from controlplane.transport.channel import ChannelOptions
 from controlplane.transport.tls import Reloader
 
 __all__ = ["ClusterAdmin", "login_name"]
@@ -48,12 +50,14 @@ class ClusterAdmin:
         *,
         clock: Clock | None = None,
         rand: Rand | None = None,
+        options: ChannelOptions = CLIENT_CHANNEL_OPTIONS,
     ) -> None:
         self.endpoints, self.tls, self.say = list(dict.fromkeys(endpoints)), tls, say
         self.clock, self.rand = clock or SystemClock(), rand or SystemRand()
         self.store = EtcdClient(self.endpoints, credentials=tls, clock=self.clock, rand=self.rand, first=endpoints[0])
         self.api = GrpcClient(self.endpoints, credentials=tls, first=endpoints[0])
-        self.members = MembersClient(self.endpoints, credentials=tls)
+        self.members = MembersClient(self.endpoints, credentials=tls, options=options)
+        self.store.pool.options = self.api.pool.options = options
         self.host = _host_of(tls.files.ca.parent.parent) if tls is not None else own_name()
 
     async def __aenter__(self) -> Self:

@@ -8,7 +8,7 @@ import logging
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
@@ -18,6 +18,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
 from controlplane.client import NotFoundError, OperatorClient
+from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.members_client import MembersClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
 from controlplane.kube import api_service
@@ -29,7 +30,8 @@ from controlplane.machine.api_address import load_address
 from controlplane.machine.lost_machines import forget_loss, note_loss, was_lost
 from controlplane.machine.maintenance_lock import LockHeldError, MaintenanceError, read_maintenance
 from controlplane.machine.movable.stored import load_addresses
-from controlplane.machine.names import claim, release
+from controlplane.machine.names import PREFIX, claim, release
+from controlplane.machine.polled_keys import PolledKeys
 from controlplane.machine.revoking import join_tokens, load_revocations, names_of_machine, revoke_names
 from controlplane.machine.tokens import JoinToken, StoredToken
 from controlplane.machine.volumes import describe_volumes_on
@@ -54,6 +56,8 @@ log = logging.getLogger("quarterdeck.machine")
 #: How long to retry a membership change while an earlier one is in progress.
 _CHANGE_S: Final = 20.0
 _AGAIN_S: Final = 0.5
+#: A connection within one machine cannot break silently, so it needs pings only while a call waits.
+_CHANNELS: Final = replace(CLIENT_CHANNEL_OPTIONS, keepalive_without_calls=False)
 TOO_MANY_LEARNERS: Final = "too many learner members"
 
 
@@ -150,8 +154,11 @@ class ClusterClient:
         self._admin = admin
         self._clock = clock
         self._rand = rand
-        self._clients = clients = ClusterAdmin([endpoint], admin, log.warning, clock=clock, rand=rand)
+        self._clients = clients = ClusterAdmin(
+            [endpoint], admin, log.warning, clock=clock, rand=rand, options=_CHANNELS
+        )
         self._etcd, self.api, self._members = clients.store, clients.api, clients.members
+        self._polled = PolledKeys(clients.store, clock)
         self.tokens = join_tokens(clients)
 
     async def known(self, token: JoinToken) -> StoredToken | None:
@@ -247,19 +254,24 @@ class ClusterClient:
         async def is_known(name: str) -> bool:
             return name in members or await self.node(name) is not None
 
-        await release(self._etcd, is_known)
+        if (await self._polled.get_prefix(PREFIX)).kvs:
+            await release(self._etcd, is_known)
 
     async def api_address(self) -> str:
         """Return the address of ``qd address api``, or an empty string."""
         return await load_address(self._etcd)
 
+    async def polled_api_address(self) -> str:
+        """Return :meth:`api_address` from the request that the periodic work shares."""
+        return await load_address(self._polled)
+
     async def movable_addresses(self, api_address: str) -> MovableAddresses:
         """Return the addresses of ``qd address``, with that of the API if it moves."""
-        return await load_addresses(self._etcd, api_address)
+        return await load_addresses(self._polled, api_address)
 
     def address_watch(self, name: str, unheld: Callable[[], Sequence[str]]) -> AddressWatch:
         """Return the check of the addresses for the machine with this name."""
-        return AddressWatch(self._etcd, name, unheld=unheld)
+        return AddressWatch(self._polled, name, unheld=unheld)
 
     async def spread_over(self) -> list[str]:
         """Return ``ip:port`` of all replicas that serve the API now, if a non-voting replica is among them. Raises

@@ -20,7 +20,7 @@ from typing import Final
 import psutil
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.clock import Clock, next_tick, run_until_first
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
@@ -149,7 +149,7 @@ async def watch_network(folder: Path, machine: MachineSettings, say: Callable[[s
 async def _print_problems(network: MachineNetwork, say: Callable[[str], None], clock: Clock) -> None:
     said = ""
     while True:
-        await clock.sleep(_LOOK_S)
+        await next_tick(clock, _LOOK_S)
         if (problem := network.recorded_problem()) != said:
             said = problem
             say(f"pod network: {problem or 'the problem has ended'}")

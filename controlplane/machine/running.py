@@ -27,7 +27,7 @@ from typing import Final, Self
 import aiohttp
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, SystemClock, wait_event
+from controlplane.base.clock import Clock, SystemClock, until_tick_s, wait_event
 from controlplane.base.duplicates import DuplicateMachineError, check_not_duplicate
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.listener import bind_http
@@ -414,7 +414,7 @@ class MachineProcesses:
                     stack.callback(os.close, descriptor)
                     loop.add_reader(descriptor, ended.set)
                     stack.callback(loop.remove_reader, descriptor)
-            await wait_event(ended, self._clock, _LOOK_S)
+            await wait_event(ended, self._clock, until_tick_s(self._clock, _LOOK_S))
 
     def _check_lived(self, name: str) -> None:
         check_not_duplicate(self.folder / "node")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base import identity
-from controlplane.base.clock import Clock, run_until_first, wait_event
+from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.pki import read_certificate
 from controlplane.client.backup_objects import read_settings
@@ -77,22 +77,22 @@ class ReplicaUpkeep:
         """Repeat all steps until cancelled."""
         watch = self._cluster.address_watch(self._machine.name, self._unheld_addresses)
         await run_until_first(
-            _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock),
+            _repeat(self.follow_members, _MEMBERS_S, "members_unknown", clock, on_ticks=True),
             _repeat(partial(self.follow_addresses, clock), 0.0, "addresses_unknown", clock),
-            _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock),
-            _repeat(watch.check, _ADDRESS_S, "api_address_unknown", clock),
+            _repeat(self.certify_api_address, _MEMBERS_S, "api_address_not_certified", clock, on_ticks=True),
+            _repeat(watch.check, _ADDRESS_S, "api_address_unknown", clock, on_ticks=True),
             _repeat(self.complete_backups, _BACKUPS_S, "backup_incomplete", clock, self._revoked[0]),
             _repeat(self.limit_backups, _BACKUPS_S, "archive_not_shortened", clock),
-            _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock),
+            _repeat(self.refresh_outbox, _OUTBOX_S, "backup_not_offered", clock, on_ticks=True),
             _repeat(self.save_keys_in_place, _BACKUPS_S, "cluster_keys_not_saved", clock, self._revoked[1]),
             _repeat(partial(self._cluster.forget_loss, self._machine.name), _NODE_S, "members_unknown", clock),
             _repeat(self.renew_certificates, _CERTIFICATES_S, "not_renewed", clock),
-            _repeat(self.follow_revocations, _MEMBERS_S, "not_renewed", clock),
+            _repeat(self.follow_revocations, _MEMBERS_S, "not_renewed", clock, on_ticks=True),
         )
 
     async def follow_members(self) -> None:
         """Save the addresses of the current replicas, for ``qd``, for kubectl and for the next start."""
-        self._api_address = await self._cluster.api_address()
+        self._api_address = await self._cluster.polled_api_address()
         self._has_read_address.set()
         machine = self._machine
         replicas = await self._cluster.replicas()
@@ -252,9 +252,16 @@ def _save_endpoints(folder: Path, machine: MachineSettings, endpoints: tuple[str
 
 
 async def _repeat(
-    step: Callable[[], Awaitable[None]], period_s: float, event: str, clock: Clock, wake: asyncio.Event | None = None
+    step: Callable[[], Awaitable[None]],
+    period_s: float,
+    event: str,
+    clock: Clock,
+    wake: asyncio.Event | None = None,
+    *,
+    on_ticks: bool = False,
 ) -> None:
-    """Run a step now, after each period, and when ``wake`` is set. A failure is logged when it first occurs."""
+    """Run a step now, after each period, and when ``wake`` is set. A failure is logged when it first occurs.
+    Steps ``on_ticks`` share their wake-ups and reads. A thousand nodes must not use that, and ask all at once."""
     said = ""
     while True:
         try:
@@ -264,6 +271,6 @@ async def _repeat(
             if str(error) != said:
                 log.warning("event=%s reason=%r", event, said := str(error))
         if wake is None:
-            await clock.sleep(period_s)
+            await clock.sleep(until_tick_s(clock, period_s) if on_ticks else period_s)
         elif await wait_event(wake, clock, period_s):
             wake.clear()

@@ -145,11 +145,11 @@ def process_families(proc: Path, running: Sequence[ContainerInfo]) -> dict[str, 
     ticks: dict[int, int] = {}
     children: dict[int, list[int]] = {}
     for pid in filter(str.isdigit, os.listdir(proc)):
-        with suppress(OSError):  # the process has ended
+        with suppress(OSError), open(f"{proc}/{pid}/stat", "rb", buffering=0) as stat:  # the process may have ended
             # The name of the command is in brackets, and can contain any character. The state, the parent and other
             # fields follow. Fields 11 to 14 are the times in user and kernel mode, of the process itself and of its
             # ended children.
-            fields = (proc / pid / "stat").read_bytes().rpartition(b")")[2].split()
+            fields = stat.readall().rpartition(b")")[2].split()
             ticks[int(pid)] = sum(map(int, fields[11:15]))
             children.setdefault(int(fields[1]), []).append(int(pid))
     found = {}

@@ -168,7 +168,8 @@ class RunLimits:
         ``runs`` is a live view."""
         far: set[int] = set()
         for look in itertools.count():
-            await next_tick(clock, _MEMORY_INTERVAL_S)
+            has_groups = self._memory_groups is not None and all(run.record.memory_group for run in runs)
+            await next_tick(clock, _MEMORY_INTERVAL_S * (_FAR_LOOKS if has_groups else 1))
             limited = {
                 run.record.pid: run
                 for run in runs

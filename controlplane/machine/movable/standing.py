@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.clock import Clock, next_tick, run_until_first, until_tick_s
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
 from controlplane.base.pki import write_private
@@ -92,7 +92,7 @@ class MachineAddresses:
         """An address also moves without a majority, so a report may have to wait."""
         moves = self.keeper.moves
         while True:
-            await self._clock.sleep(_REPORT_S)
+            await next_tick(self._clock, _REPORT_S)
             try:
                 while moves:
                     machine = MachineSettings.load(self._folder) or self._machine
@@ -109,7 +109,7 @@ class MachineAddresses:
                 if self.keeper.standing.addresses.ips or not self._machine.replica:
                     is_needed = self._machine.replica or bool(self.keeper.held())
                     await self._look(session, has_replica=self._machine.replica, is_needed=is_needed)
-                await self._clock.sleep(_LOOK_S)
+                await next_tick(self._clock, _LOOK_S)
 
     async def _look(self, session: aiohttp.ClientSession, *, has_replica: bool, is_needed: bool) -> None:
         """Update the standing. Other replicas are asked only if ``is_needed``, so that a thousand nodes do not."""
@@ -173,7 +173,8 @@ class MachineAddresses:
             found = {ip: await asyncio.to_thread(_connections_to, ip) for ip in self.keeper.held()}
             clients = {ip: _clients_of(some) for ip, some in found.items()}
             self.keeper.update(replace(self.keeper.standing, clients=clients))
-            await self._clock.sleep(max(_LOOK_S, sum(map(len, found.values())) / _CONNECTIONS_READ_PER_S))
+            rest_s = sum(map(len, found.values())) / _CONNECTIONS_READ_PER_S
+            await self._clock.sleep(max(until_tick_s(self._clock, _LOOK_S), rest_s))
 
 
 def remove_addresses(folder: Path) -> None:

@@ -289,7 +289,7 @@ async def test_the_keepalive_does_not_end_an_idle_watch(start: Start, connect: C
     replica = await start()
     client = connect(replica.endpoint)
     # The pings have their usual interval but a longer timeout, because this process must also answer them.
-    client.pool._options = dataclasses.replace(CLIENT_CHANNEL_OPTIONS, keepalive_timeout_ms=60_000)
+    client.pool.options = dataclasses.replace(CLIENT_CHANNEL_OPTIONS, keepalive_timeout_ms=60_000)
     async with client.watch(Pod, resource_version="1") as events:
         await asyncio.sleep(4.5)  # real pings on a real connection, so the test cannot inject a clock
         replica.events.put_nowait(api_pb2.WatchEvent(type=api_pb2.WatchEvent.BOOKMARK, resource_version="10"))

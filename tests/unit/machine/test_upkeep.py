@@ -38,7 +38,7 @@ class Cluster:
     async def replicas(self) -> Sequence[JoinedReplica]:
         return [JoinedReplica(f"m{number}", "", f"192.0.2.{number}:7410") for number in (1, 2)]
 
-    async def api_address(self) -> str:
+    async def polled_api_address(self) -> str:
         return self.address
 
     async def release_names(self, members: Collection[str]) -> None:
