@@ -47,7 +47,7 @@ class BenchSettings:
     pod_nodes: int = 500
     node_steps: tuple[int, ...] = (500, 1_000, 2_000, 3_500, 5_000)
     kubelets: int = 1_000
-    idle_observed_s: float = 30.0
+    idle_observed_s: float = 20.0
     disk_observed_s: float = 360.0
     growth: float = 1.0
     database_gb: tuple[float, ...] = (1, 10)
@@ -87,7 +87,7 @@ _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "etcd-pods": lambda s: [15 + s.pod_nodes / 100 + s.pods / 65] * s.turns,
     "etcd-replicas": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
     "non-voting": lambda s: [15.0, 10.0, *[2 * s.seconds + 3] * (2 * s.rounds)],
-    "idle": lambda s: [35.0 + s.idle_observed_s] * s.turns,
+    "idle": lambda s: [32.0 + s.idle_observed_s] * s.turns,
     "envtest": lambda s: [3.0, 10.0, *[1.5, 5.0] * (s.rounds - 1)],
     "volumes": lambda s: [55.0] * s.rounds,
     "scale": lambda s: [60 + s.kubelets / 5] * s.rounds,

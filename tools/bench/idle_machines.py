@@ -62,7 +62,7 @@ def measure(folder: Path, kind: str, programs: Path, network: int, observed_s: f
         processes = _lasting_processes(machines)
         began_s, before_s = time.monotonic(), _cpu_s(processes)
         time.sleep(observed_s)
-        if ended := [one for one in processes if not one.is_running()] or list(folder.glob("*/*.ended")):
+        if ended := [*(one for one in processes if not one.is_running()), *folder.glob("*/*.ended")]:
             raise RuntimeError(f"processes of the idle cluster have ended: {ended}")
         cores = (_cpu_s(processes) - before_s) / (time.monotonic() - began_s)
         return cores, sum(one.memory_full_info().pss for one in processes)
