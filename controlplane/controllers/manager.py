@@ -148,23 +148,23 @@ class ControllerManager:
             for controller in self._controllers:
                 controller.on_lead()
                 controller.attach(self._queues[controller.name].add_after)
-            turn = asyncio.Lock()
+            turn, is_large = asyncio.Lock(), self._is_large()
             async with TaskGroup() as group:
                 for controller in self._controllers:
-                    group.create_task(self._run_one(controller, turn))
+                    group.create_task(self._run_one(controller, turn, is_large=is_large))
         finally:
             for controller in self._controllers:
                 controller.attach(None)
                 controller.on_stop()
 
-    async def _run_one(self, controller: Controller, turn: asyncio.Lock) -> None:
+    async def _run_one(self, controller: Controller, turn: asyncio.Lock, *, is_large: bool) -> None:
         if controller.reads_all_kinds:
             await self._caches.wait_for_all_kinds()
         queue = self._queues[controller.name]
         async with TaskGroup() as group:
             group.create_task(queue.run_workers(partial(self._reconcile, controller), controller.workers))
             early = queue.waiting()
-            if self._is_large():
+            if is_large:
                 await self._clock.sleep(_FIRST_PASS_DELAY_S)
             group.create_task(_first_pass(controller, queue, turn, early))
 

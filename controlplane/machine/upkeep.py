@@ -261,7 +261,7 @@ async def _repeat(
     on_ticks: bool = False,
 ) -> None:
     """Run a step now, after each period, and when ``wake`` is set. A failure is logged when it first occurs.
-    Steps ``on_ticks`` share their wake-ups and reads. A thousand nodes must not use that, and ask all at once."""
+    Steps ``on_ticks`` share their wake-ups and reads. Nodes must not use ticks, or all would ask at once."""
     said = ""
     while True:
         try:
