@@ -22,6 +22,7 @@ Rules that may surprise:
   :meth:`Core.advance_reads`.
 * A write that ``waits`` stays in the leader's queue until another write or a heartbeat is due, and needs no step until
   then: see :meth:`Core.advance_waiting_writes`. Like any write, it is answered only after it is committed.
+* A leader whose disk is slow may answer a write before its own sync ends: see :meth:`Core.commit_during_sync`.
 * A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
@@ -108,6 +109,8 @@ _SNAPSHOT = frozenset({"snapshot_chunk", "snapshot_ack"})
 
 #: Messages that only a leader sends. They do not claim that this replica's disk holds anything.
 _OF_LEADER = frozenset({"append_entries", "leader_alive", "probe", "timeout_now"})
+#: Neither do a follower's requests for its clients.
+_FOR_CLIENTS = frozenset({"forward", "read_index"})
 
 Done = Callable[[Outcome], None]
 
@@ -123,7 +126,7 @@ class Ready:
 
     Attributes:
         messages: (peer id, message) pairs, in order. Send them only after the sync.
-        messages_before_sync: a leader's messages to its followers. They may be sent while the journal is being synced.
+        messages_before_sync: messages that state nothing about this disk. They may be sent before the sync.
         answers_before_sync: whether ``outcomes`` and ``reads`` may be given before the sync, because they do not depend
             on anything that this step wrote.
         outcomes: writes that have ended, each with its outcome.
@@ -204,6 +207,8 @@ class Core:
         self.waits_until = 0.0
         #: Monotonic time until which all writes wait for this leader's next entry: see ``spacing``.
         self.spaced_until = 0.0
+        #: Whether the last sync was slow. The caller sets this.
+        self.has_slow_disk = False
         #: Monotonic time at which an entry was last applied.
         self.applied_s = -_NEVER_S
         self._notices = CommitNotices()
@@ -294,6 +299,23 @@ class Core:
             self._accept(peer_id, message.forward, self._clock.monotonic())
             return [] if self.waits_until else None  # the step drops the writes as duplicates, and appends the queue
         return None
+
+    def commit_during_sync(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
+        """Commit an entry that a majority has synced without this leader, so that its writes do not wait for this disk.
+        The message still needs :meth:`receive`.
+
+        Returns:
+            A ``Ready`` for :meth:`apply`, whose messages and answers may be sent at once. None if nothing is committed.
+        """
+        engine = self.engine
+        if self._announced_term is None or not self._reads_need_no_step or not message.HasField("next_index"):
+            return None
+        if not engine.commit_acknowledged(peer_id, message.term, message.next_index):
+            return None
+        engine.announce_commit()
+        ready = Ready()
+        ready.messages, ready.answers_before_sync = engine.take_messages(), True
+        return ready
 
     def link_up(self, peer_id: int, *, revision: int = PROTOCOL_REVISION) -> None:
         """Record that the link to the peer is up, so that messages sent from now on may arrive. ``revision`` is the
@@ -562,10 +584,11 @@ class Core:
         # is the majority, and commits entries that its disk may not hold yet. In that case, answers must also wait for
         # the sync.
         ready.answers_before_sync = undisturbed and (not engine.is_leader or engine.commit_index <= durable_index)
-        if ready.answers_before_sync and engine.is_leader:
+        if ready.answers_before_sync and (engine.is_leader or self.has_slow_disk):
+            early_kinds = _OF_LEADER if engine.is_leader else _FOR_CLIENTS
             messages, ready.messages = ready.messages, []
             for message in messages:
-                early = message[1].WhichOneof("body") in _OF_LEADER
+                early = message[1].WhichOneof("body") in early_kinds
                 (ready.messages_before_sync if early else ready.messages).append(message)
 
     def _handle_messages(self, ready: Ready, now: float) -> None:

@@ -104,6 +104,7 @@ class Engine(LibraryRaft):
         self._links.send = self._replication.translate
         self.answer_heartbeat = self._replication.answer_heartbeat
         self.note_acknowledgement = self._replication.note_acknowledgement
+        self.commit_acknowledged = self._replication.commit_acknowledged
         for command, index, term in self.entries(applied_index + 1, self.last_index + 1):
             if command[:1] == b"\x02":
                 memberships.add(index, term, Membership.decode(command[1:]))
@@ -287,6 +288,14 @@ class Engine(LibraryRaft):
         if not self.is_leader:
             self._peers.behind.clear()
         self._elections.after_tick(was_leader=was_leader, term=term)
+
+    def announce_commit(self) -> None:
+        """Tell the followers of a commit index that was set between two ticks. The next heartbeat stays due."""
+        heartbeat_at, self._told_commit_index = self.next_append_at, self.commit_index
+        self._replication.only_commit_index = True
+        self._SyncObj__sendAppendEntries()
+        self._replication.only_commit_index = False
+        self.next_append_at = heartbeat_at
 
     def _space_idle_heartbeats(self) -> None:
         """Postpone the next heartbeat if the log has not grown for an election timeout, and every voter has all of it

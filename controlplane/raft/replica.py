@@ -808,6 +808,8 @@ class ReadyLoop:
         self._slow_sync_s = config.election_min_ms / 2000
         #: When that heartbeat is due. None if no sync of a leader is under way.
         self._sign_of_life_at: float | None = None
+        #: A sync is under way, and the one before it was slow.
+        self._awaits_slow_disk = False
 
     def kick(self) -> None:
         """Request a step soon, because there is work to do."""
@@ -827,6 +829,10 @@ class ReadyLoop:
         if answers is None:
             core.receive(peer_id, message, size_bytes)
             self.kick()
+            if self._awaits_slow_disk and (ready := core.commit_during_sync(peer_id, message)) is not None:
+                self._send_all(ready.messages)
+                self._apply(ready)
+                self._answer_now(ready)
         elif answers:
             for answer in answers:
                 self._send(peer_id, answer)
@@ -879,7 +885,8 @@ class ReadyLoop:
             self._released(ready)
             if self._step_ended:
                 self.wake_waiters()
-            if (work := self._attend(ready)) is not None:
+            # If an entry failed to apply during the sync, no snapshot may be cut from the state.
+            if not stopping() and (work := self._attend(ready)) is not None:
                 await work
             if ready.batched >= _PACE_FROM_WRITES and self._clock.monotonic() - began_s < _LONG_STEP_PACES * pace_s:
                 # Many clients write at once, so their next writes arrive in a moment. They can then share one entry and
@@ -913,14 +920,17 @@ class ReadyLoop:
         if waits and ready.answers_before_sync and self._core.engine.is_leader:
             self._sign_of_life_at = due = began_s + self._slow_sync_s
             self._wake_by(due)
+        self._awaits_slow_disk = self._core.has_slow_disk
         try:
             await syncing
         except StorageError:
             self.answer(ready.withheld("the log could not be written"))
             raise
         finally:
-            self._sign_of_life_at = None
-        if waits and (took_s := self._clock.monotonic() - began_s) > self._slow_sync_s:
+            self._sign_of_life_at, self._awaits_slow_disk = None, False
+        took_s = self._clock.monotonic() - began_s
+        self._core.has_slow_disk = waits and took_s > self._slow_sync_s
+        if self._core.has_slow_disk:
             self._core.synced_slowly(took_s)
         return waits
 

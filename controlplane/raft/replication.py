@@ -223,11 +223,29 @@ class Replication:
     def note_acknowledgement(self, peer_id: int, term: int, answer: raft_pb2.NextIndex) -> bool:
         """Handle an acknowledgement that can commit nothing, from a follower that has been sent the whole log. For any
         other message, do nothing and return False."""
+        return self._note_match(peer_id, term, answer, self._engine.commit_index)
+
+    def commit_acknowledged(self, peer_id: int, term: int, answer: raft_pb2.NextIndex) -> bool:
+        """Record an acknowledgement, and commit its entry if the followers that have synced it are a majority without
+        this leader. Returns whether the commit index has grown."""
+        engine, peers = self._engine, self._peers
+        index = answer.next_index - 1
+        if self._memberships.active_index > engine.commit_index:
+            return False  # only a step commits a change of the members
+        if index <= engine.commit_index or not self._note_match(peer_id, term, answer, engine.last_index):
+            return False
+        copies = sum(engine.match_index_of(peers[voter]) >= index for voter in peers.voters)
+        if 2 * copies <= 1 + len(peers.voters) or engine.term_at(index) != term:
+            return False
+        engine.set_commit(index)
+        return True
+
+    def _note_match(self, peer_id: int, term: int, answer: raft_pb2.NextIndex, index_max: int) -> bool:
         engine, peers = self._engine, self._peers
         index = answer.next_index - 1
         if not engine.is_leader or term != engine.term or not answer.success or answer.reset:
             return False
-        if index > engine.commit_index or peer_id not in peers or peer_id in peers.behind or peers.leaving:
+        if index > index_max or peer_id not in peers or peer_id in peers.behind or peers.leaving:
             return False
         node = peers[peer_id]
         if engine.next_index_of(node) <= engine.last_index:

@@ -72,3 +72,61 @@ def test_a_leader_whose_disk_hangs_is_replaced(seed: int) -> None:
         stage.run(4.0)
         stage.leader(but=hung)
         assert _longest_gap_s(acked, stage) < 2 * hung.core.config.election_max_ms / 1000
+
+
+@pytest.mark.parametrize("through_leader", [True, False])
+def test_a_write_waits_for_only_one_sync_of_a_slow_leader(through_leader: bool) -> None:
+    """A write waited for the running sync and then for its own. Two syncs of 500 ms outlast a client's attempt, and
+    so did each retry."""
+    with Stage() as stage:
+        slow, sync_s = stage.leader(), 0.5
+        node = slow if through_leader else stage.others(slow)[0]
+        slow.loop.operation_s = lambda: sync_s
+        for number in range(4):
+            stage.start(slow, partial(_put, b"earlier %8d" % number))
+            stage.run(0.02)
+            began_s = stage.now
+            stage.ask(node, partial(_put, b"measured %7d" % number))
+            assert stage.now - began_s < 1.3 * sync_s
+
+
+@pytest.mark.parametrize(("size", "stopped"), [(2, 0), (3, 1), (4, 1), (5, 2)])
+def test_a_write_waits_for_the_leaders_sync_if_the_followers_are_no_majority(size: int, stopped: int) -> None:
+    with Stage(size=size) as stage:
+        slow, sync_s = stage.leader(), 0.4
+        for node in stage.others(slow)[:stopped]:
+            node.crash(power=True)
+        slow.loop.operation_s = lambda: sync_s
+        for number in range(3):
+            began_s = stage.now
+            stage.ask(slow, partial(_put, b"%16d" % number))
+            assert stage.now - began_s >= sync_s
+
+
+def test_a_write_that_is_answered_during_the_leaders_sync_survives_a_power_loss_of_all_replicas() -> None:
+    with Stage() as stage:
+        slow, sync_s = stage.leader(), 0.4
+        slow.loop.operation_s = lambda: sync_s
+        stage.put(slow)
+        began_s = stage.now
+        stage.put(slow, value=b"acknowledged")
+        assert stage.now - began_s < sync_s / 2
+        for node in stage.nodes:
+            node.crash(power=True)
+        slow.start()
+        stage.others(slow)[0].start()
+        assert stage.get(stage.leader()) == b"acknowledged"
+
+
+def test_a_slow_follower_forwards_a_write_before_its_next_sync() -> None:
+    """A write waited for three syncs of a follower: the running one, one before it was forwarded, and one after."""
+    with Stage() as stage:
+        leader, sync_s = stage.leader(), 0.3
+        slow = stage.others(leader)[0]
+        _write_through_followers(stage, slow)
+        slow.loop.operation_s = lambda: sync_s
+        stage.run(3 * sync_s)
+        for number in range(4):
+            began_s = stage.now
+            stage.ask(slow, partial(_put, b"measured %7d" % number))
+            assert stage.now - began_s < 2.3 * sync_s

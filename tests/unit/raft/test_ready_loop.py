@@ -57,6 +57,7 @@ async def test_a_heartbeat_is_answered_without_a_step_only_while_the_whole_log_i
         step=Ready,
         apply=lambda ready: None,
         has_work=False,
+        has_slow_disk=False,
         next_wake=lambda: 1e9,
         engine=SimpleNamespace(election_deadline=1e9),
         receive=lambda peer_id, message, size_bytes: queued.append(peer_id),
