@@ -352,12 +352,14 @@ class Core:
         self._proposals.add(payload, request_id, deadline, first_attempt_index or self.engine.applied_index, done)
 
     def advance_waiting_writes(self) -> list[tuple[int, raft_pb2.RaftMessage]] | None:
-        """Forward writes that wait, or leave them for a later step of this leader.
+        """Forward writes that wait, or leave them for a later step of this leader. A follower whose disk is slow
+        forwards all writes here, because its next step waits for a sync.
 
         Returns:
             The messages, which state nothing about this disk and may be sent at once. None if the writes need a step.
         """
-        if not self.waits_until or self._proposals.has_outcomes:
+        is_slow_follower = self.has_slow_disk and not self.engine.is_leader
+        if not (self.waits_until or is_slow_follower) or self._proposals.has_outcomes:
             return None
         return [] if self.engine.is_leader else self._forward(self._clock.monotonic())
 

@@ -598,7 +598,7 @@ class Replica:
                 first_attempt_index=first_attempt_index,
                 waits=waits,
             )
-            if self._core.waits_until and self._loop is not None:
+            if (self._core.waits_until or self._core.has_slow_disk) and self._loop is not None:
                 self._loop.advance_waiting_writes()
                 return future
         except Exception as error:  # noqa: BLE001 - fail-stop, as for an error in a step

@@ -118,7 +118,7 @@ def test_a_write_that_is_answered_during_the_leaders_sync_survives_a_power_loss_
         assert stage.get(stage.leader()) == b"acknowledged"
 
 
-def test_a_slow_follower_forwards_a_write_before_its_next_sync() -> None:
+def test_a_slow_follower_forwards_a_write_during_its_sync() -> None:
     """A write waited for three syncs of a follower: the running one, one before it was forwarded, and one after."""
     with Stage() as stage:
         leader, sync_s = stage.leader(), 0.3
@@ -129,4 +129,4 @@ def test_a_slow_follower_forwards_a_write_before_its_next_sync() -> None:
         for number in range(4):
             began_s = stage.now
             stage.ask(slow, partial(_put, b"measured %7d" % number))
-            assert stage.now - began_s < 2.3 * sync_s
+            assert stage.now - began_s < 1.3 * sync_s
