@@ -22,7 +22,7 @@ Rules that may surprise:
   :meth:`Core.advance_reads`.
 * A write that ``waits`` stays in the leader's queue until another write or a heartbeat is due, and needs no step until
   then: see :meth:`Core.advance_waiting_writes`. Like any write, it is answered only after it is committed.
-* A leader whose disk is slow may answer a write before its own sync ends: see :meth:`Core.commit_during_sync`.
+* A replica whose disk is slow may answer its clients before its own sync ends: see :meth:`Core.commit_during_sync`.
 * A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
@@ -301,20 +301,27 @@ class Core:
         return None
 
     def commit_during_sync(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
-        """Commit an entry that a majority has synced without this leader, so that its writes do not wait for this disk.
-        The message still needs :meth:`receive`.
+        """Commit entries that a majority has synced without this replica, so that its clients do not wait for its disk.
+        Call this after :meth:`receive`. The next step handles the message again, and only that step acknowledges it.
 
         Returns:
-            A ``Ready`` for :meth:`apply`, whose messages and answers may be sent at once. None if nothing is committed.
+            A ``Ready`` for :meth:`apply`, whose messages and answers may be sent at once. None if there is no news.
         """
-        engine = self.engine
-        if self._announced_term is None or not self._reads_need_no_step or not message.HasField("next_index"):
+        engine, kind, ready = self.engine, message.WhichOneof("body"), Ready()
+        # A dropped message is ignored, so the limits of the inbox also apply to the entries that wait for this disk.
+        if not self._reads_need_no_step or not self._inbox or self._inbox[-1][1] is not message:
             return None
-        if not engine.commit_acknowledged(peer_id, message.term, message.next_index):
+        if kind == "next_index" and self._announced_term is not None:
+            if not engine.commit_acknowledged(peer_id, message.term, message.next_index):
+                return None
+            engine.announce_commit()
+            ready.messages = engine.take_messages()
+        elif kind == "append_entries" and engine.only_extends_log(peer_id, message.term, message.append_entries):
+            engine.receive(peer_id, message)
+            engine.take_messages()  # drop the acknowledgement
+        else:
             return None
-        engine.announce_commit()
-        ready = Ready()
-        ready.messages, ready.answers_before_sync = engine.take_messages(), True
+        ready.answers_before_sync = True
         return ready
 
     def link_up(self, peer_id: int, *, revision: int = PROTOCOL_REVISION) -> None:

@@ -104,6 +104,7 @@ class Engine(LibraryRaft):
         self._links.send = self._replication.translate
         self.answer_heartbeat = self._replication.answer_heartbeat
         self.note_acknowledgement = self._replication.note_acknowledgement
+        self.only_extends_log = self._replication.only_extends_log
         self.commit_acknowledged = self._replication.commit_acknowledged
         for command, index, term in self.entries(applied_index + 1, self.last_index + 1):
             if command[:1] == b"\x02":

@@ -240,6 +240,18 @@ class Replication:
         engine.set_commit(index)
         return True
 
+    def only_extends_log(self, peer_id: int, term: int, append: raft_pb2.AppendEntries) -> bool:
+        """Whether the known leader continues this follower's log at its end, while the members do not change."""
+        engine = self._engine
+        return (
+            term == engine.term
+            and self._elections.follows(peer_id)
+            and append.prev_index == engine.last_index
+            and append.prev_term == engine.term_at(append.prev_index)
+            and self._memberships.active_index <= engine.applied_index
+            and all(entry.kind != raft_pb2.Entry.CONFIG for entry in append.entries)
+        )
+
     def _note_match(self, peer_id: int, term: int, answer: raft_pb2.NextIndex, index_max: int) -> bool:
         engine, peers = self._engine, self._peers
         index = answer.next_index - 1

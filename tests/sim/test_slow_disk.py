@@ -118,8 +118,8 @@ def test_a_write_that_is_answered_during_the_leaders_sync_survives_a_power_loss_
         assert stage.get(stage.leader()) == b"acknowledged"
 
 
-def test_a_slow_follower_forwards_a_write_during_its_sync() -> None:
-    """A write waited for three syncs of a follower: the running one, one before it was forwarded, and one after."""
+def test_a_slow_follower_answers_writes_and_reads_during_its_sync() -> None:
+    """A write waited for three syncs of a follower, and each of the reads that authenticate it waited for one."""
     with Stage() as stage:
         leader, sync_s = stage.leader(), 0.3
         slow = stage.others(leader)[0]
@@ -128,5 +128,7 @@ def test_a_slow_follower_forwards_a_write_during_its_sync() -> None:
         stage.run(3 * sync_s)
         for number in range(4):
             began_s = stage.now
-            stage.ask(slow, partial(_put, b"measured %7d" % number))
-            assert stage.now - began_s < 1.3 * sync_s
+            stage.put(slow, b"k1")
+            stage.put(leader, b"k1", b"%d" % number)
+            assert stage.get(slow, b"k1") == b"%d" % number
+            assert stage.now - began_s < sync_s
