@@ -572,6 +572,11 @@ class Core:
         return self._ready
 
     @property
+    def stepped_index(self) -> int:
+        """The last index that the latest step wrote. A slow follower may have applied later entries."""
+        return self._durable_index
+
+    @property
     def pending(self) -> int:
         """Number of writes held here that have no outcome yet."""
         return len(self._proposals)

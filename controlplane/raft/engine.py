@@ -342,7 +342,7 @@ class Engine(LibraryRaft):
         return [(peer_id, raft_pb2.RaftMessage(term=self.term, leader_alive=sign)) for peer_id, sign in signs.items()]
 
     def take_messages(self) -> list[tuple[int, raft_pb2.RaftMessage]]:
-        """Return the messages to send, in order. Send them only once everything journalled so far is durable."""
+        """Return the messages to send, in order. Acknowledgements and votes must wait for the next sync."""
         taken, self._out = self._out, []
         return taken
 

@@ -486,7 +486,7 @@ class Replica:
         assert core is not None
         assert directory is not None
         engine = core.engine
-        self._durable_index = engine.applied_index
+        self._durable_index = min(engine.applied_index, core.stepped_index)
         for term, leading in ready.leadership:
             if leading:
                 self._explain_election(term)

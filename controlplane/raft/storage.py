@@ -115,7 +115,7 @@ class RaftJournal:
             self.entries.insert(0, base.placeholder())
             self.last_index = self.entries[-1][1]
         elif end <= base.index:
-            # The leader sent the snapshot, and this replica stopped before the log recorded it.
+            # This replica stopped before its log reached the snapshot: the leader sent it, or the disk was slow.
             self._restart_at(base)
         elif self.entries[base.index - first][2] != base.term:
             if self._commit_index >= base.index:
