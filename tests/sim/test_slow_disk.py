@@ -132,3 +132,23 @@ def test_a_slow_follower_answers_writes_and_reads_during_its_sync() -> None:
             stage.put(leader, b"k1", b"%d" % number)
             assert stage.get(slow, b"k1") == b"%d" % number
             assert stage.now - began_s < sync_s
+
+
+def test_a_slow_follower_restarts_from_a_snapshot_that_is_ahead_of_its_log() -> None:
+    with Stage() as stage:
+        leader = stage.leader()
+        slow = stage.others(leader)[0]
+        slow.loop.operation_s = lambda: 0.4
+        stage.put(leader)
+        stage.run(0.45)
+        stage.put(leader)
+        stage.put(leader, value=b"acknowledged")
+        assert stage.get(slow) == b"acknowledged"
+        replica = slow.replica
+        slow.loop.operation_s = lambda: 0.0
+        slow.loop._busy_until[replica._sync_thread] = stage.now + 60  # only the log's next sync hangs
+        stage.start(slow, lambda _kv: replica.cut_snapshot())
+        stage.until(lambda: replica.status().snapshot_index > replica.durable_index)
+        stage.stop_and_start([slow])
+        stage.converge()
+        assert stage.get(slow) == b"acknowledged"
