@@ -20,7 +20,7 @@ RESULTS = {
     "writes of 500 clients": ("writes, 500 clients: throughput",),
     "writes of one client": ("writes, 1 client: throughput",),
     "restart with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
-    "idle memory, with three nodes": ("memory",),
+    "idle memory of three machines": ("proportional memory",),
 }
 
 
