@@ -39,7 +39,7 @@ class _GradualConnections:
     request that is late would open one, and the handshakes would make further requests late."""
 
     def __init__(self) -> None:
-        #: For each server: its free connections, and when the last one was added.
+        #: These map a server to its free connections, and to the time at which it got the last one.
         self._free: dict[object, asyncio.Semaphore] = {}
         self._added_s: dict[object, float] = {}
 
