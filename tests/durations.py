@@ -23,7 +23,7 @@ _CORE = ("tests/unit/raft/", "tests/unit/store/")
 _SAMPLE_TESTS = 2
 #: A file's cases are spread over these reports, so they count only together.
 _FILE_REPORTS = ("test.xml", "test-unit.xml", "test-sim.xml", "test-clusters.xml")
-_LONG_REPORTS = ("test-long.xml", "test-slice.xml")
+_LONG_REPORTS = ("test-long*.xml", "test-slice.xml")
 #: The record is stale with this many new files, or if the quick files' share of the time has grown by this factor.
 _STALE_FILES, _STALE_GROWTH = 20, 1.5
 _MARKED_FILE = re.compile(r"^pytestmark = (?:.|\n )*mark\.(slow|long)", re.MULTILINE)
@@ -95,7 +95,7 @@ def measured(reports: Path) -> Record:
         for test, seconds in (case for name in _FILE_REPORTS for case in _passed(reports / name)):
             cases, before_s = found.get(file_of(test), (0, 0))
             found[file_of(test)] = Duration(cases + 1, before_s + seconds)
-    for report in filter(Path.exists, (reports / name for name in _LONG_REPORTS)):
+    for report in (path for pattern in _LONG_REPORTS for path in sorted(reports.glob(pattern))):
         found |= {test: Duration(1, seconds) for test, seconds in _passed(report)}
     return found
 

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -60,8 +60,8 @@ def _make(*words: str) -> None:
     _run("make", "--no-print-directory", *words)
 
 
-def _pytest(*tests: str) -> None:
-    _run(sys.executable, "-m", "pytest", "-v", "-o", "faulthandler_timeout=0", *tests, env=_skipping_no_test())
+def _pytest(*words: str, env: Mapping[str, str] | None = None) -> None:
+    _run(sys.executable, "-m", "pytest", "-v", "-o", "faulthandler_timeout=0", *words, env=env or _skipping_no_test())
 
 
 def _skipping_no_test() -> dict[str, str]:
@@ -166,13 +166,21 @@ def _searches() -> None:
         raise ConfigError(f"a search has failed with SEED={seed}; its command is in the results above")
 
 
-def _long_tests() -> None:
-    """Run the long tests that the steps ``upgrade`` and ``real-host`` do not run."""
+def _build_control_plane() -> None:
     current_kubernetes(CONTROL_PLANE, print)
-    ignored = (f"--ignore={tests}" for tests in (*_UPGRADE_TESTS, _HOST_TESTS))
-    options = " ".join((os.environ.get("PYTEST_ADDOPTS", ""), *ignored))
-    environment = {**_with_long_programs(), "PYTEST_ADDOPTS": options}
-    _run("make", "--no-print-directory", "test-long", env=environment)
+
+
+def _long_files() -> Iterator[str]:
+    """Yield the files with long tests, except those of the steps ``upgrade`` and ``real-host``."""
+    for path in sorted(_ROOT.glob("tests/**/test_*.py")):
+        file = path.relative_to(_ROOT).as_posix()
+        if b"mark.long" in path.read_bytes() and not file.startswith((*_UPGRADE_TESTS, _HOST_TESTS)):
+            yield file
+
+
+def _long_tests(file: str) -> None:
+    report = f"--junitxml=reports/ci/test-long-{file.replace('/', '-')}.xml"  # for `make durations`
+    _pytest("-m", "long", report, file, env=_with_long_programs())
 
 
 #: The steps, in their order. Each raises CalledProcessError, OSError or ConfigError if it fails.
@@ -202,7 +210,9 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "searches": _searches,
     "calibration": partial(_make, "calibrate"),
     "dr-drill": partial(_make, "dr-drill"),
-    "test-long": _long_tests,
+    "test-long/build": _build_control_plane,
+    **{f"test-long/{file}": partial(_long_tests, file) for file in _long_files()},
+    **{f"test-long/{goal}": partial(_make, goal) for goal in ("clients", "lowest", "pythons", "sim")},
 }
 
 
@@ -239,7 +249,7 @@ def run_steps(
 
 def main(arguments: Sequence[str] | None = None) -> int:
     groups = dict.fromkeys(name.partition("/")[0] for name in STEPS)
-    known = f"{', '.join(groups)}, and experiments/NAME"
+    known = f"{', '.join(groups)}, experiments/NAME, and test-long/FILE"
     parser = argparse.ArgumentParser(description=f"Run everything that CI has no time for, and record it in {RECORD}.")
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"run only these, even if they have passed: {known}")
     named = parser.parse_args(arguments).steps
@@ -250,7 +260,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("only the installations work without root; the other steps would skip most of their tests")
     for step, packages in (("test-long", _DEBIAN_PACKAGES), ("real-host", _HOST_PACKAGES)):
         missing = [package for program, package in packages.items() if shutil.which(program) is None]
-        if missing and step in chosen:
+        if missing and any(name.startswith(step) for name in chosen):
             parser.error(f"the step {step} needs more programs than CI installs: apt install {' '.join(missing)}")
     record = ReleaseRecord(_ROOT)
     if not record.is_committed():

@@ -103,3 +103,12 @@ def test_results_count_only_for_the_committed_source_that_gave_them(clone, file)
     commit(clone)
     assert resumed_steps(clone) == ["first", "second"]
     assert resumed_steps(clone) == []
+
+
+def test_each_file_of_long_tests_is_a_step_so_that_a_check_resumes_between_them(monkeypatch):
+    commands = []
+    monkeypatch.setattr(release_check, "_run", lambda *words, **_: commands.append(words))
+    monkeypatch.setattr(release_check, "_with_long_programs", dict)
+    release_check.STEPS["test-long/tests/year/test_year.py"]()
+    assert [command[-1] for command in commands] == ["tests/year/test_year.py"]
+    assert not [step for step in release_check.STEPS if "real_host" in step or "test_release_upgrade" in step]

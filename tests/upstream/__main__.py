@@ -36,6 +36,7 @@ from tests.upstream.selection import SETS, ginkgo_options, limit_of_host
 from tests.upstream.suite import JUNIT, LOG, read_junit, run_suite
 from tools.bench.go_programs import KUBERNETES, current_kubernetes
 from tools.debian import run_step
+from tools.release_record import RECORD
 
 _PACKAGES: Final = {"cc": "gcc", "docker-registry": "docker-registry", "openssl": "openssl", "skopeo": "skopeo"}
 _FAULTS_MIN: Final = 20
@@ -125,7 +126,7 @@ def run_inside(arguments: argparse.Namespace) -> int:
     chosen = {name: value for name, default in _VARIABLES.items() if (value := getattr(arguments, name)) != default}
     command = " ".join(["make e2e", *(f"{name.upper()}={value}" for name, value in chosen.items())])
     commit = run_step("git", "rev-parse", "--short=8", "HEAD", cwd=ROOT).strip()
-    is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", cwd=ROOT)
+    is_changed = run_step("git", "status", "--porcelain", ":!docs", ":!*/results.json", f":!{RECORD}", cwd=ROOT)
     reports = new_reports("e2e")
     faults, options = FaultRecord(), [GRACE] * (arguments.faults == "restarts")
     say("starting the machines")
