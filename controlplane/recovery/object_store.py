@@ -14,14 +14,16 @@ Credentials never appear in a URL. They come from the environment: either in the
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import parse_qsl, urlsplit, urlunsplit
@@ -229,6 +231,8 @@ class _Remote:
             raise ConfigError(f"{bare}: the Python package for {scheme} is not installed{hint}: {error}") from error
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{bare}: {error}") from error
+        if "s3" in self._fs.protocol:
+            self._fs.close_session = partial(_close_in_own_loop, self._fs.close_session)
         self._root = str(root).rstrip("/")
         self._upload = {"chunksize": options["default_block_size"]} if "default_block_size" in options else {}
 
@@ -287,6 +291,16 @@ class _Remote:
 
     def locate(self, name: str) -> str:
         return f"{self._url.rstrip('/')}/{name}"
+
+
+def _close_in_own_loop(close: Callable[..., None], loop: asyncio.AbstractEventLoop, client: object) -> None:
+    """Close a dropped client of s3fs. By itself, s3fs does that in whichever event loop runs, and fails in ours."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        close(loop, client)
+    else:
+        loop.call_soon_threadsafe(close, loop, client)
 
 
 @contextmanager

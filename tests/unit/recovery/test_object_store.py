@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import gc
 import json
 import os
 import socket
@@ -271,3 +273,23 @@ def test_a_large_upload_is_in_memory_in_parts(s3: str, tmp_path: Path, monkeypat
     etag = client.head_object(Bucket="backups", Key="parts/large")["ETag"]
     client.close()
     assert etag.strip('"').endswith("-3")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["s3"], indirect=True)
+async def test_a_dropped_bucket_closes_its_connections_in_the_loop_that_opened_them(store, s3, monkeypatch) -> None:
+    from aiobotocore.session import ClientCreatorContext
+    from fsspec.asyn import get_loop
+
+    ours, closing_loops, close = asyncio.get_running_loop(), asyncio.Queue(), ClientCreatorContext.__aexit__
+
+    async def observed(*arguments):
+        await close(*arguments)
+        ours.call_soon_threadsafe(closing_loops.put_nowait, asyncio.get_running_loop())
+
+    dropped = open_objects(f"{store.url}?endpoint_url={s3}&region=us-east-1")
+    dropped.folders()
+    monkeypatch.setattr(ClientCreatorContext, "__aexit__", observed)
+    del dropped
+    gc.collect()
+    assert await asyncio.wait_for(closing_loops.get(), 30) is get_loop()
