@@ -41,19 +41,21 @@ async def follow(
     Args:
         progress_is_sound: returns whether a member's answers to progress requests are reliable.
         starts_early: open each stream one revision early, because etcd may omit deletions at the compacted revision.
+            A refusal then names the revision after the compacted one, which is the first at which a client can resume.
 
     Raises:
         StatusError: etcd refuses, for a reason that would also apply to another attempt.
     """
     create = e.WatchCreateRequest()
     create.CopyFrom(request)
+    lead = 1 if starts_early else 0
     backoff = Backoff(rand, base_s=0.02, cap_s=0.5)
     while True:
         try:
             with closing(await connection.watch()) as stream, ExitStack() as stack:
                 opening = e.WatchRequest(create_request=create)
-                if starts_early and create.start_revision > 1:
-                    opening.create_request.start_revision -= 1
+                if create.start_revision > 1:
+                    opening.create_request.start_revision -= lead
                 stream.send(opening)
                 if request.progress_notify:
                     asking = _ask_for_progress(stream, clock, progress_every_s, progress_is_sound)
@@ -61,13 +63,13 @@ async def follow(
                 while True:
                     for response in await stream.read():
                         backoff.reset()
-                        if (handed := _advance(create, response)) is not None:
+                        if (handed := _advance(create, response, lead)) is not None:
                             yield handed
                         if response.canceled:
                             return
         except StatusError as error:
             if error.code is Code.OUT_OF_RANGE:  # the revision is from before a move or a restore
-                yield e.WatchResponse(canceled=True, compact_revision=connection.offset + 1)
+                yield e.WatchResponse(canceled=True, compact_revision=connection.offset + 1 + lead)
                 return
             if error.code not in RETRIED:
                 raise
@@ -76,10 +78,12 @@ async def follow(
         await clock.sleep(backoff.next_s())
 
 
-def _advance(create: e.WatchCreateRequest, response: e.WatchResponse) -> e.WatchResponse | None:
+def _advance(create: e.WatchCreateRequest, response: e.WatchResponse, lead: int) -> e.WatchResponse | None:
     """Move ``create.start_revision`` past a response. Return the part of the response to deliver, or None."""
     revision = response.header.revision
     if response.canceled:
+        if response.compact_revision:
+            response.compact_revision += lead
         return response
     if response.created:
         # A watch without a start revision begins at the next revision. Keep that revision for the next stream, in case

@@ -196,3 +196,18 @@ async def test_a_snapshot_and_the_log_replay_every_revision(guarded, tmp_path):
             replayed = [one for one in store.range(listing(b"/")).kvs if is_portable(one.key)]
             assert store.revision == log.note(index).revision
             assert content(replayed) == content((await portable_keys(rig.etcd, index - OFFSET))[0], OFFSET)
+
+
+@pytest.mark.parametrize("start", [5, OFFSET + 2])
+async def test_a_client_that_resumes_at_the_revision_of_a_refusal_gets_the_later_events(guarded, start):
+    async with mirrored(guarded) as rig:
+        for _ in range(3):
+            newest = (await rig.kv.put(e.PutRequest(key=KEYS[0]))).header.revision
+        await rig.kv.compact(e.CompactionRequest(revision=newest - 1))
+        while True:
+            async with rig.kv.watch(e.WatchCreateRequest(key=KEYS[0], start_revision=start)) as responses:
+                if not (response := await anext(responses)).canceled:
+                    break
+            assert response.compact_revision > start
+            start = response.compact_revision
+        assert [event.kv.mod_revision for event in response.events] == [newest]
