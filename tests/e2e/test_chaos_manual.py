@@ -30,7 +30,7 @@ def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
         (found.folder / name).symlink_to(REPOSITORY / name)
     (found.folder / ".venv").symlink_to(sys.prefix)
     try:
-        make = ["make", "-o", "setup", "cluster", f"PORT_BASE={PORT_BASE}"]
+        make = ["make", "-o", "setup", "cluster", "NATIVE=off", f"PORT_BASE={PORT_BASE}"]
         subprocess.run(make, cwd=found.folder, env=found.environment, check=True)
         yield found
     finally:
