@@ -30,6 +30,7 @@ class ReleaseRecord:
         """Record an attempt. With uncommitted source, it counts for no commit."""
         self._file.parent.mkdir(exist_ok=True)
         commit = self._commit if self.is_committed() else ""
+        result = result.replace(f"{self._root}/", "")  # the record is committed, so it names no folder of this machine
         with self._file.open("a") as file:
             print(json.dumps({"step": step, "commit": commit, "result": result}), file=file)
 

@@ -112,3 +112,9 @@ def test_each_file_of_long_tests_is_a_step_so_that_a_check_resumes_between_them(
     release_check.STEPS["test-long/tests/year/test_year.py"]()
     assert [command[-1] for command in commands] == ["tests/year/test_year.py"]
     assert not [step for step in release_check.STEPS if "real_host" in step or "test_release_upgrade" in step]
+
+
+def test_the_record_names_files_relative_to_the_clone(clone):
+    record = ReleaseRecord(clone)
+    record.add("first", f"FAILED: {clone}/.venv/bin/qd exited with 1")
+    assert record.result_of("first").startswith("FAILED: .venv/bin/qd exited")
