@@ -95,7 +95,8 @@ def measured(reports: Path) -> Record:
         for test, seconds in (case for name in _FILE_REPORTS for case in _passed(reports / name)):
             cases, before_s = found.get(file_of(test), (0, 0))
             found[file_of(test)] = Duration(cases + 1, before_s + seconds)
-    for report in (path for pattern in _LONG_REPORTS for path in sorted(reports.glob(pattern))):
+    long_reports = (path for pattern in _LONG_REPORTS for path in reports.glob(pattern))
+    for report in sorted(long_reports, key=lambda path: path.stat().st_mtime):
         found |= {test: Duration(1, seconds) for test, seconds in _passed(report)}
     return found
 

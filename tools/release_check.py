@@ -183,6 +183,10 @@ def _long_tests(file: str) -> None:
     _pytest("-m", "long", report, file, env=_with_long_programs())
 
 
+def _long_goal(goal: str) -> None:
+    _run("make", "--no-print-directory", goal, env=_with_long_programs())
+
+
 #: The steps, in their order. Each raises CalledProcessError, OSError or ConfigError if it fails.
 STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "install-wheel": _from_wheel,
@@ -212,7 +216,7 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "dr-drill": partial(_make, "dr-drill"),
     "test-long/build": _build_control_plane,
     **{f"test-long/{file}": partial(_long_tests, file) for file in _long_files()},
-    **{f"test-long/{goal}": partial(_make, goal) for goal in ("clients", "lowest", "pythons", "sim")},
+    **{f"test-long/{goal}": partial(_long_goal, goal) for goal in ("clients", "lowest", "pythons", "sim")},
 }
 
 

@@ -48,14 +48,14 @@ async def follow(
     """
     create = e.WatchCreateRequest()
     create.CopyFrom(request)
-    lead = 1 if starts_early else 0
+    early_revisions = 1 if starts_early else 0
     backoff = Backoff(rand, base_s=0.02, cap_s=0.5)
     while True:
         try:
             with closing(await connection.watch()) as stream, ExitStack() as stack:
                 opening = e.WatchRequest(create_request=create)
                 if create.start_revision > 1:
-                    opening.create_request.start_revision -= lead
+                    opening.create_request.start_revision -= early_revisions
                 stream.send(opening)
                 if request.progress_notify:
                     asking = _ask_for_progress(stream, clock, progress_every_s, progress_is_sound)
@@ -63,13 +63,13 @@ async def follow(
                 while True:
                     for response in await stream.read():
                         backoff.reset()
-                        if (handed := _advance(create, response, lead)) is not None:
+                        if (handed := _advance(create, response, early_revisions)) is not None:
                             yield handed
                         if response.canceled:
                             return
         except StatusError as error:
             if error.code is Code.OUT_OF_RANGE:  # the revision is from before a move or a restore
-                yield e.WatchResponse(canceled=True, compact_revision=connection.offset + 1 + lead)
+                yield e.WatchResponse(canceled=True, compact_revision=connection.offset + 1 + early_revisions)
                 return
             if error.code not in RETRIED:
                 raise
@@ -78,12 +78,12 @@ async def follow(
         await clock.sleep(backoff.next_s())
 
 
-def _advance(create: e.WatchCreateRequest, response: e.WatchResponse, lead: int) -> e.WatchResponse | None:
+def _advance(create: e.WatchCreateRequest, response: e.WatchResponse, early_revisions: int) -> e.WatchResponse | None:
     """Move ``create.start_revision`` past a response. Return the part of the response to deliver, or None."""
     revision = response.header.revision
     if response.canceled:
         if response.compact_revision:
-            response.compact_revision += lead
+            response.compact_revision += early_revisions
         return response
     if response.created:
         # A watch without a start revision begins at the next revision. Keep that revision for the next stream, in case

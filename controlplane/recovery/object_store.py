@@ -294,7 +294,7 @@ class _Remote:
 
 
 def _close_in_own_loop(close: Callable[..., None], loop: asyncio.AbstractEventLoop, client: object) -> None:
-    """Close a dropped client of s3fs. By itself, s3fs does that in whichever event loop runs, and fails in ours."""
+    """Close a dropped client in the event loop that opened it. s3fs would use the running loop, which fails."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
