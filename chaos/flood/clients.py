@@ -20,6 +20,7 @@ from typing import Final
 
 from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
+from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.simulated_agent import SimulatedAgent, hold_session
 from controlplane.base import identity
 from controlplane.base.backoff import Backoff
@@ -56,7 +57,7 @@ class Crowd:
     def __init__(self, order: GeneratorOrder) -> None:
         self.order = order
         self.tally = GeneratorTally()
-        self.tls = ssl.create_default_context(cafile=order.authority) if order.authority else None
+        self.tls = with_fast_curve(ssl.create_default_context(cafile=order.authority)) if order.authority else None
         if self.tls is not None and order.certificate:  # only clients of the etcd API have one
             self.tls.load_cert_chain(*order.certificate[:2])
             self.tls.set_alpn_protocols(["h2"])
@@ -230,7 +231,7 @@ def _tls_of_node(authority: str, name: str) -> ssl.SSLContext:
     certificate, so agents with a common certificate would count as one caller, and not as nodes."""
     issuer = Authority.load(Path(authority), Path(authority).with_suffix(".key"))
     pair = issuer.issue(identity.node(name), names=[name], now_ms=SystemClock().wall_ms(), days=1)
-    tls = ssl.create_default_context(cafile=authority)
+    tls = with_fast_curve(ssl.create_default_context(cafile=authority))
     tls.set_alpn_protocols(["h2"])
     load_key_pair(tls, pair.certificate + pair.key)
     return tls

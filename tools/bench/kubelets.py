@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import uvloop
 
+from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
@@ -113,7 +114,7 @@ async def _main(cluster: LocalCluster, nodes: int) -> None:
     assert credentials is not None
     urls = [f"https://{endpoint}" for endpoint in cluster.spec.endpoints]
     # Kubelets and KWOK use HTTP/2, so they need no further connections while a server is slow.
-    async with kube_client(urls, credentials.client, connects_gradually=True) as client:
+    async with kube_client(urls, with_fast_curve(credentials.client), connects_gradually=True) as client:
         await _simulate(client, nodes)
 
 

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import uvloop
 
+from chaos.flood.handshakes import with_fast_curve
 from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local.cluster import LocalCluster
 from tools.bench.observer import is_ready
@@ -225,7 +226,7 @@ class _InputClosedError(Exception):
 async def _probe(cluster: LocalCluster) -> None:
     credentials = cluster.credentials()
     assert credentials is not None
-    urls, tls = [f"https://{endpoint}" for endpoint in cluster.spec.endpoints], credentials.client
+    urls, tls = [f"https://{endpoint}" for endpoint in cluster.spec.endpoints], with_fast_curve(credentials.client)
     commands = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     async with AsyncExitStack() as stack:
