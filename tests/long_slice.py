@@ -1,7 +1,7 @@
 """A pytest plugin that runs a few long tests, which a commit chooses among those with a recorded duration.
 
 A test starts only if four times its duration is left of ``--slice-seconds``. So a test that still runs at the end of
-that time hangs: it is interrupted as by Ctrl-C, and fails.
+that time hangs: it is interrupted as by Ctrl-C, and fails. A slice without a test fails, too.
 
 The interruption can hit a program while it starts or removes a cluster, whose replicas have their own sessions and no
 parent. So the slice finally ends every process that has inherited its mark in the environment.
@@ -145,9 +145,7 @@ class _Slice:
         return report
 
     @pytest.hookimpl(trylast=True)  # after the last fixtures
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:  # a slow machine has used up the time
-            session.exitstatus = pytest.ExitCode.OK
+    def pytest_sessionfinish(self) -> None:
         if not self._is_over.is_set():
             return
         for signum in (signal.SIGTERM, signal.SIGKILL):  # after SIGTERM, agents end their pods, which have no mark
@@ -161,7 +159,7 @@ class _Slice:
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         if not self._has_tests:
-            terminalreporter.write_line(f"REMARK: no long test ran, because none fits into {self._seconds:g} s")
+            terminalreporter.write_line(f"E   no long test fits into {self._seconds:g} s, so the slice has no verdict")
         if count := len(self._unrecorded_files):
             advice = "run `make test-long durations`"
             terminalreporter.write_line(f"REMARK: {count} files of long tests have no recorded duration; {advice}")

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Final
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
-#: The time limit of the long tests ends when the run has lasted this long.
+#: The time limit of the long tests ends when the run has lasted this long, but it always has room for one test.
 _RUN_S: Final = 43 * 60
-_SLICE_MAX_S: Final = 210
+_SLICE_MIN_S, _SLICE_MAX_S = 90, 210
 #: Gives a shell and its session the lowest priority, because a kernel with autogroups shares time among sessions first.
 #: Plain users may change only one session in 0.1 s.
 _BECOME_IDLE: Final = """chrt --idle --pid 0 $$
@@ -164,7 +164,7 @@ class Run:
 
     def _run(self, step: CiStep) -> None:
         began_s = self._elapsed_s()
-        slice_s = int(min(max(_RUN_S - began_s, 0), _SLICE_MAX_S))
+        slice_s = int(min(max(_RUN_S - began_s, _SLICE_MIN_S), _SLICE_MAX_S))
         command = step.command.format(commit=self._commit, slice_s=slice_s)
         print(f"\n== {command}", flush=True)
         log = self._logs / f"{step.name}.log"

@@ -76,11 +76,11 @@ def test_after_a_long_set_up(cluster): pass
     assert first.returncode == 1
 
 
-def test_a_slice_without_time_starts_no_test_and_says_so(tmp_path: Path) -> None:
+def test_a_slice_without_time_for_a_test_fails(tmp_path: Path) -> None:
     (tmp_path / "test_x.py").write_text("def test_a(): pass")
     done = slice_in(tmp_path, "a", 0, {"a": 1})
-    assert (outcomes(done), done.returncode) == ([], 0)
-    assert "REMARK: no long test ran" in done.stdout
+    assert (outcomes(done), done.returncode) == ([], pytest.ExitCode.NO_TESTS_COLLECTED)
+    assert "the slice has no verdict" in done.stdout
 
 
 def test_a_hang_fails_the_slice_which_cleans_up(tmp_path: Path) -> None:
