@@ -32,6 +32,8 @@ _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
 _HOST_TESTS: Final = "tests/real_host"
+#: These tests need the control plane of Kubernetes, whose build takes longer than a test may.
+_COMPARISONS: Final = ("tests/autoscaler_diff/", "tests/controller_diff/")
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
 #: The programs that only the long tests need, and their Debian packages.
 _DEBIAN_PACKAGES: Final = {
@@ -166,10 +168,6 @@ def _searches() -> None:
         raise ConfigError(f"a search has failed with SEED={seed}; its command is in the results above")
 
 
-def _build_control_plane() -> None:
-    current_kubernetes(CONTROL_PLANE, print)
-
-
 def _long_files() -> Iterator[str]:
     """Yield the files with long tests, except those of the steps ``upgrade`` and ``real-host``."""
     for path in sorted(_ROOT.glob("tests/**/test_*.py")):
@@ -179,6 +177,8 @@ def _long_files() -> Iterator[str]:
 
 
 def _long_tests(file: str) -> None:
+    if file.startswith(_COMPARISONS):  # this is no step of its own, because the check may resume on another machine
+        current_kubernetes(CONTROL_PLANE, print)
     report = f"--junitxml=reports/ci/test-long-{file.replace('/', '-')}.xml"  # for `make durations`
     _pytest("-m", "long", report, file, env=_with_long_programs())
 
@@ -214,7 +214,6 @@ STEPS: Final[Mapping[str, Callable[[], None]]] = {
     "searches": _searches,
     "calibration": partial(_make, "calibrate"),
     "dr-drill": partial(_make, "dr-drill"),
-    "test-long/build": _build_control_plane,
     **{f"test-long/{file}": partial(_long_tests, file) for file in _long_files()},
     **{f"test-long/{goal}": partial(_long_goal, goal) for goal in ("clients", "lowest", "pythons", "sim")},
 }

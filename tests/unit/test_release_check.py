@@ -105,6 +105,22 @@ def test_results_count_only_for_the_committed_source_that_gave_them(clone, file)
     assert resumed_steps(clone) == []
 
 
+def test_naming_the_release_repeats_only_the_steps_that_depend_on_the_version(clone):
+    project, results = clone / "pyproject.toml", ("scale", "upgrade")
+    project.write_text("expression = \"build_version('0.8.0.dev')\"\n\ndependencies = []\n")
+    commit(clone)
+    for step in results:
+        ReleaseRecord(clone).add(step, "passed")
+
+    def passed_after(old, new):
+        project.write_text(project.read_text().replace(old, new))
+        commit(clone)
+        return [step for step in results if ReleaseRecord(clone).result_of(step)]
+
+    assert passed_after(".dev", "") == ["scale"]
+    assert passed_after("[]", "['grpcio']") == []
+
+
 def test_each_file_of_long_tests_is_a_step_so_that_a_check_resumes_between_them(monkeypatch):
     commands = []
     monkeypatch.setattr(release_check, "_run", lambda *words, **_: commands.append(words))
@@ -112,6 +128,15 @@ def test_each_file_of_long_tests_is_a_step_so_that_a_check_resumes_between_them(
     release_check.STEPS["test-long/tests/year/test_year.py"]()
     assert [command[-1] for command in commands] == ["tests/year/test_year.py"]
     assert not [step for step in release_check.STEPS if "real_host" in step or "test_release_upgrade" in step]
+
+
+def test_a_comparison_builds_kubernetes_itself_so_that_it_can_resume_on_a_new_machine(monkeypatch):
+    actions = []
+    monkeypatch.setattr(release_check, "current_kubernetes", lambda *_: actions.append("build"))
+    monkeypatch.setattr(release_check, "_run", lambda *_, **__: actions.append("test"))
+    monkeypatch.setattr(release_check, "_with_long_programs", dict)
+    release_check.STEPS["test-long/tests/controller_diff/test_histories.py"]()
+    assert actions == ["build", "test"]
 
 
 def test_the_record_names_files_relative_to_the_clone(clone):
