@@ -27,6 +27,7 @@ import aiohttp
 from chaos.cluster.target import DEFAULT_TARGET, Target
 from chaos.cluster.undo import FaultError
 from chaos.flood import dns, tenant
+from chaos.flood.handshakes import with_fast_curve
 from chaos.history import Op, Recorder
 from chaos.workload.pace import Pace
 from controlplane.base.cancellation import TaskGroup
@@ -177,7 +178,7 @@ class Bystanders:
         headers = {"Content-Type": "application/merge-patch+json"} | (
             {"Authorization": f"Bearer {token}"} if token else {}
         )
-        connector, unlimited = aiohttp.TCPConnector(ssl=tls or False), aiohttp.ClientTimeout()
+        connector, unlimited = aiohttp.TCPConnector(ssl=with_fast_curve(tls) if tls else False), aiohttp.ClientTimeout()
         session = aiohttp.ClientSession(connector=connector, headers=headers, timeout=unlimited)
         self._sessions.append(await self._stack.enter_async_context(session))
         return session
