@@ -22,7 +22,8 @@ from typing import Final
 _ROOT: Final = Path(__file__).resolve().parent.parent
 #: The time limit of the long tests ends when the run has lasted this long, but it always has room for one test.
 _RUN_S: Final = 43 * 60
-_SLICE_MIN_S, _SLICE_MAX_S = 90, 210
+_SLICE_MIN_S: Final = 90
+_SLICE_MAX_S: Final = 210
 #: Gives a shell and its session the lowest priority, because a kernel with autogroups shares time among sessions first.
 #: Plain users may change only one session in 0.1 s.
 _BECOME_IDLE: Final = """chrt --idle --pid 0 $$

@@ -13,9 +13,10 @@ __all__ = ["RECORD", "ReleaseRecord"]
 RECORD: Final = Path("tests", "release-check.jsonl")
 #: Steps write their figures into the manual and the tests, so these do not count as source.
 _SOURCE: Final = ("--", ".", ":!docs", ":!tests", ":!*.md")
-#: The version's line in ``pyproject.toml``. A check takes days, and only its last commit may name the release.
+#: A check may span days, and only its last commit should name the release. So most steps ignore the version's line.
+_VERSION_FILE: Final = "pyproject.toml"
 _VERSION_LINE: Final = '^expression = "build_version'
-#: The steps that install a build or compare versions. They must pass with the version that is released.
+#: These steps check the version of a build, so they must pass with the version that is released.
 _VERSIONED_STEPS: Final = ("install-wheel", "install-git", "upgrade")
 
 
@@ -48,10 +49,12 @@ class ReleaseRecord:
         return "{result}, on {commit}".format_map(attempts[-1]) + f"; earlier failures: {failures}" * bool(failures)
 
     def _has_source_of(self, commit: str, step: str = "") -> bool:
+        if not commit or self._git("ls-files", "--others", "--exclude-standard", *_SOURCE).stdout:
+            return False
+        # With this option, git overlooks renamed and empty files. So it applies only to the file with the version.
         ignored = [f"--ignore-matching-lines={_VERSION_LINE}"] if step and step not in _VERSIONED_STEPS else []
-        new_files = self._git("ls-files", "--others", "--exclude-standard", *_SOURCE).stdout
-        changes = self._git("diff", "--quiet", *ignored, commit or "HEAD", *_SOURCE)
-        return bool(commit) and not new_files and changes.returncode == 0
+        diffs = ((commit, *_SOURCE, f":!{_VERSION_FILE}"), (*ignored, commit, "--", _VERSION_FILE))
+        return all(self._git("diff", "--quiet", *words).returncode == 0 for words in diffs)
 
     def _git(self, *words: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(("git", *words), cwd=self._root, capture_output=True, text=True, check=False)  # noqa: S607

@@ -121,6 +121,13 @@ def test_naming_the_release_repeats_only_the_steps_that_depend_on_the_version(cl
     assert passed_after("[]", "['grpcio']") == []
 
 
+def test_a_renamed_file_is_another_source(clone):
+    assert resumed_steps(clone) == ["first", "second"]
+    (clone / "source.py").rename(clone / "moved.py")
+    commit(clone)
+    assert resumed_steps(clone) == ["first", "second"]
+
+
 def test_each_file_of_long_tests_is_a_step_so_that_a_check_resumes_between_them(monkeypatch):
     commands = []
     monkeypatch.setattr(release_check, "_run", lambda *words, **_: commands.append(words))
