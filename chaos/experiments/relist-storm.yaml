@@ -52,4 +52,4 @@ extensions:
     workload: [kv, watch, http, api]
     proves: [load-under-fault]
     replicas_min: 3
-    cores_min: 4  # an estimate: one for each replica, and one for the clients; two leave little reserve
+    cores_min: 4  # an estimate: one for each replica, and one for the clients; on two, it fails at times
