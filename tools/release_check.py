@@ -161,7 +161,7 @@ def _searches() -> None:
         "mirror": f"QD_MIRROR_SEED={seed} QD_MIRROR_SEEDS=3 {pytest} tests/integration/test_etcd_mirror.py -k random",
         "move": f"QD_MOVE_SEED={seed} {pytest} tests/e2e/test_store_move.py -k killed_move",
         "forecast": f"FORECAST_SEEDS={forecasts} {pytest} tests/e2e/test_forecast_stock.py",
-        "machines": f"make soak MACHINES=1 HOURS=0.07 SEED={seed}",
+        "machines": f"{shlex.quote(str(_QD))} chaos soak --machines --hours 0.07 --seed {seed}",
     }
     run = partial(_run, "env", env=_with_long_programs())
     if not run_steps({name: partial(run, *shlex.split(command)) for name, command in commands.items()}):
