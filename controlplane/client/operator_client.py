@@ -30,9 +30,18 @@ def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tupl
     term = max((answer.term for answer in answers if answer.leader), default=0)
     named = Counter(answer.leader for answer in answers if answer.term == term and answer.leader)
     for name, votes in named.most_common(1):
-        if votes > size // 2 or answers[0].store_members:  # on etcd, replicas need no majority
+        # With answers from only a minority, it is more likely that the followers have not noticed a failure yet.
+        own_vote = len(answers) > size // 2 and _is_only_heard_by_followers(name, answers)
+        if votes + own_vote > size // 2 or answers[0].store_members:  # on etcd, replicas need no majority
             return name, term
     return None, max((answer.term for answer in answers), default=0)
+
+
+def _is_only_heard_by_followers(leader: str, answers: Sequence[operator_pb2.StatusResponse]) -> bool:
+    """Whether the leader has not answered us, although all replicas that follow it have a link to it."""
+    links = [one for answer in answers if answer.leader == leader for one in answer.members if one.name == leader]
+    has_answered = any(answer.name == leader for answer in answers)
+    return not has_answered and bool(links) and not any(link.unreached for link in links)
 
 
 async def disk_problem(metrics_endpoint: str) -> str:

@@ -83,6 +83,21 @@ def test_the_leader_is_whom_a_majority_of_all_replicas_names_in_the_newest_term(
     assert leader_of([], 3) == (None, 0)
 
 
+def test_a_leader_that_only_its_followers_can_reach_counts_for_its_majority() -> None:
+    """Regression: on a machine that was cut off from a working leader, `qd status` said that there is no leader."""
+
+    def follower(name: str, unreached: str = "") -> StatusResponse:
+        return StatusResponse(name=name, leader="r1", term=2, members=[{"name": "r1", "unreached": unreached}])
+
+    cut_off = StatusResponse(name="r2", term=2)
+    assert leader_of([cut_off, follower("r3")], 3) == ("r1", 2)
+    assert leader_of([cut_off, follower("r3"), follower("r4")], 5) == ("r1", 2)
+    assert leader_of([cut_off, follower("r3"), StatusResponse(name="r4", term=2)], 5) == (None, 2)
+    assert leader_of([cut_off, follower("r3", unreached="refused")], 3) == (None, 2)
+    assert leader_of([StatusResponse(name="r1", term=2), cut_off, follower("r3")], 3) == (None, 2)
+    assert leader_of([follower("r3")], 3) == (None, 2)
+
+
 def test_pods_of_images_have_processes_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = {"node-1": {"uid-a": {"main": 7, "beside": 8}}, "node-2": {"uid-b": {"main": 9}}}
     monkeypatch.setattr(Containerd, "running", lambda _self, state_dir: found[state_dir.name])
