@@ -19,7 +19,7 @@ from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.pb.quarterdeck.v1.operator_pb2_grpc import OperatorStub
 from controlplane.transport.channel import ChannelCache, Credentials
 
-__all__ = ["OperatorClient", "disk_problem", "leader_of"]
+__all__ = ["OperatorClient", "disk_problem", "leader_of", "likely_leader_of"]
 
 _HTTP_TIMEOUT_S: Final = 1.0
 
@@ -30,18 +30,24 @@ def leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tupl
     term = max((answer.term for answer in answers if answer.leader), default=0)
     named = Counter(answer.leader for answer in answers if answer.term == term and answer.leader)
     for name, votes in named.most_common(1):
-        # With answers from only a minority, it is more likely that the followers have not noticed a failure yet.
-        own_vote = len(answers) > size // 2 and _is_only_heard_by_followers(name, answers)
-        if votes + own_vote > size // 2 or answers[0].store_members:  # on etcd, replicas need no majority
+        if votes > size // 2 or answers[0].store_members:  # on etcd, replicas need no majority
             return name, term
     return None, max((answer.term for answer in answers), default=0)
 
 
-def _is_only_heard_by_followers(leader: str, answers: Sequence[operator_pb2.StatusResponse]) -> bool:
-    """Whether the leader has not answered us, although all replicas that follow it have a link to it."""
-    links = [one for answer in answers if answer.leader == leader for one in answer.members if one.name == leader]
-    has_answered = any(answer.name == leader for answer in answers)
-    return not has_answered and bool(links) and not any(link.unreached for link in links)
+def likely_leader_of(answers: Sequence[operator_pb2.StatusResponse], size: int) -> tuple[str | None, int]:
+    """Like :func:`leader_of`, but a leader that does not answer us counts for its own majority if a follower has a link
+    to it. Followers need a moment to notice a failure, so this applies only if a majority of the voters answers."""
+    leader, term = leader_of(answers, size)
+    learners = {member.name for answer in answers for member in answer.members if member.learner}
+    voters = [answer for answer in answers if answer.name not in learners]
+    if leader is None and len(voters) > size // 2:
+        heard = {answer.name for answer in answers}
+        for voter in voters:
+            linked = {member.name for member in voter.members if not member.unreached}
+            if voter.leader and voter.term == term and voter.leader in linked - heard:
+                return leader_of([*voters, operator_pb2.StatusResponse(leader=voter.leader, term=term)], size)
+    return leader, term
 
 
 async def disk_problem(metrics_endpoint: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.client import OperatorClient
-from controlplane.client.operator_client import disk_problem, leader_of
+from controlplane.client.operator_client import disk_problem, likely_leader_of
 from controlplane.console.history import ConsoleHistory
 from controlplane.diagnosis.replicas import ReplicaAnswer, busiest_callers
 from controlplane.diagnosis.timeline import SHOWN_S, duration_of, key_of, read_copies
@@ -208,7 +208,7 @@ def replicas_view(
     learners = {member.name for member in members if member.learner}
     # If etcd is the store, a single replica can serve, and the majority of the etcd members matters.
     voters = len(heard) if external else sum(not member.learner for member in members) or len(answers)
-    leader, term = leader_of(heard, voters)
+    leader, term = likely_leader_of(heard, voters)
     rows: list[dict[str, Any]] = []
     for endpoint, answer in answers.items():
         row: dict[str, Any] = {"endpoint": endpoint, "name": names.get(endpoint, endpoint)}

@@ -13,7 +13,7 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
 from controlplane.client import EtcdClient, GrpcClient, OperatorClient, UnavailableError
 from controlplane.client.etcd_client import prefix_end
-from controlplane.client.operator_client import disk_problem, leader_of
+from controlplane.client.operator_client import disk_problem, likely_leader_of
 from controlplane.diagnosis import backups, workload
 from controlplane.diagnosis.cloud import read_cloud_findings
 from controlplane.diagnosis.cluster import LocalFacts, diagnose
@@ -159,9 +159,10 @@ async def read_status(
     store = next((_store(answer) for answer in heard if answer.store_members), [])
     # On an etcd cluster, one replica is enough. Learners do not vote.
     voters = len(heard) if store else len(replicas) - len({m.id for m in members.values() if m.learner})
-    leader, term = leader_of(heard, voters)
-    # Ask the leader first, because a replica that is cut off has old objects.
-    reachable = sorted((e for e, answer in answers.items() if answer), key=lambda e: heard_of[e].name != leader)
+    leader, term = likely_leader_of(heard, voters)
+    # Ask the leader first, and then its followers, because a replica that is cut off has old objects.
+    ranks = {e: (answer.name != leader, answer.leader != leader) for e, answer in answers.items() if answer}
+    reachable = sorted(ranks, key=ranks.__getitem__)
     objects = await _workload(reachable, local, credentials, leader is not None) if reachable else _Workload()
     named = [replace(heard_of[r.client_endpoint], name=r.name) for r in replicas]
     silent = [r.metrics_endpoint if found.status is None else "" for r, found in zip(replicas, named, strict=True)]

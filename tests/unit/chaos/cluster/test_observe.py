@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster.observe import ObservedPod, PodChanges, compare, containers_of_pods, processes_of_pods, view
-from controlplane.client.operator_client import leader_of
+from controlplane.client.operator_client import leader_of, likely_leader_of
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.containerd import Containerd
 from controlplane.local.spec import plan
@@ -90,12 +90,16 @@ def test_a_leader_that_only_its_followers_can_reach_counts_for_its_majority() ->
         return StatusResponse(name=name, leader="r1", term=2, members=[{"name": "r1", "unreached": unreached}])
 
     cut_off = StatusResponse(name="r2", term=2)
-    assert leader_of([cut_off, follower("r3")], 3) == ("r1", 2)
-    assert leader_of([cut_off, follower("r3"), follower("r4")], 5) == ("r1", 2)
-    assert leader_of([cut_off, follower("r3"), StatusResponse(name="r4", term=2)], 5) == (None, 2)
-    assert leader_of([cut_off, follower("r3", unreached="refused")], 3) == (None, 2)
-    assert leader_of([StatusResponse(name="r1", term=2), cut_off, follower("r3")], 3) == (None, 2)
-    assert leader_of([follower("r3")], 3) == (None, 2)
+    assert likely_leader_of([cut_off, follower("r3")], 3) == ("r1", 2)
+    assert likely_leader_of([cut_off, follower("r3"), follower("r4")], 5) == ("r1", 2)
+    assert likely_leader_of([cut_off, follower("r3"), StatusResponse(name="r4", term=2)], 5) == (None, 2)
+    assert likely_leader_of([cut_off, follower("r3", unreached="refused")], 3) == (None, 2)
+    assert likely_leader_of([StatusResponse(name="r1", term=2), cut_off, follower("r3")], 3) == (None, 2)
+    assert likely_leader_of([follower("r3")], 3) == (None, 2)
+    learner = follower("r4")
+    learner.members.add(name="r4", learner=True)
+    assert likely_leader_of([cut_off, learner], 3) == (None, 2)
+    assert leader_of([cut_off, follower("r3")], 3) == (None, 2)  # a verdict needs the answers of a majority
 
 
 def test_pods_of_images_have_processes_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
