@@ -106,7 +106,7 @@ clean: ## Stop the cluster, and delete .quarterdeck, .venv, dist and caches
 help: ## Show this list
 	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
 	  /^## / { printf "%24s%s\n", "", substr($$0, 4) } \
-	  /^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	  /^[a-z0-9-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 ##@ Watch and use the running cluster
 

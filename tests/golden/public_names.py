@@ -74,13 +74,13 @@ def missing(lines: Iterable[str]) -> list[str]:
 def make_variables() -> set[str]:
     """Return the variables that users can give to make: the Makefile reads them, and sets at most a default."""
     text = (ROOT / "Makefile").read_text()
-    read = set(re.findall(r"\$\(([A-Z_]+)\)", text))
-    fixed = set(re.findall(r"^([A-Z_]+) :?= ", text, re.MULTILINE))
+    read = set(re.findall(r"\$\((?:value )?([A-Z_][A-Z0-9_]*)\)", text))
+    fixed = set(re.findall(r"^([A-Z0-9_]+) :?= ", text, re.MULTILINE))
     return read - fixed - _NOT_FOR_USERS
 
 
 def make_targets() -> set[str]:
-    rules = re.findall(r"^([a-z][a-z -]*):(?!.*\bexport\b)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    rules = re.findall(r"^([a-z][a-z0-9 -]*):(?!.*\bexport\b)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     return {target for rule in rules for target in rule.split()}
 
 

@@ -25,8 +25,10 @@ def test_the_first_group_has_the_targets_of_a_newcomer(text: str) -> None:
 
 
 def test_every_target_is_listed_once(text: str) -> None:
+    """Regression: ``make e2e`` was missing, because neither the help nor this test allowed a digit in a target."""
+    assert "e2e" in make_targets()
     assert sorted(targets_in(text)) == sorted(make_targets() - {"gen-into"})  # only the Makefile calls gen-into
 
 
 def test_every_variable_is_named(text: str) -> None:
-    assert {"ONLY", "REPEAT", "NODES"} <= make_variables() <= set(re.findall(r"\b([A-Z_]+)=", text))
+    assert {"ONLY", "REPEAT", "NODES"} <= make_variables() <= set(re.findall(r"\b([A-Z0-9_]+)=", text))
