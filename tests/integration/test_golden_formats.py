@@ -18,6 +18,7 @@ import pytest
 from chaos import releases
 from chaos.history import load
 from controlplane.client import OperatorClient
+from controlplane.diagnosis import timeline
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import ReplicaSpec
 from controlplane.machine.settings import MachineSettings
@@ -48,9 +49,12 @@ FORMATS = {
     "0.5.0": (4, 4, 3),
     "0.6.0": (4, 4, 3),
     "0.7.0": (4, 4, 3),
+    "0.8.0": (4, 4, 3),
 }
 #: Releases without machine.json.
 WITHOUT_MACHINES = {"0.1.0", "0.2.0"}
+#: Releases whose replicas keep no timeline.
+WITHOUT_TIMELINE = {"0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"}
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS)
 
@@ -112,6 +116,12 @@ def test_the_entries_of_a_log(version: str, root: Path) -> None:
     entries = lost_quorum.inspect(root / "replicas" / "r1").entries
     formats = {decode_batch(command[1:]).format_version for command, _, _ in entries if command[:1] == b"\x00"}
     assert formats - {0} == {FORMATS[version][2]}
+
+
+def test_the_timeline_of_a_replica(version: str, root: Path) -> None:
+    """An unreadable timeline counts as empty, so the start of a replica would not reveal a changed format."""
+    copy = timeline.load_copy(root / "replicas" / "r1" / timeline.FILE)
+    assert bool(timeline.ClusterTimeline(copy.entries).entries) is (version not in WITHOUT_TIMELINE)
 
 
 def test_the_state_of_a_node_agent(version: str, root: Path) -> None:

@@ -20,7 +20,7 @@ from chaos.tracebacks import LogWatch, summary
 from controlplane.base.errors import ConfigError
 from controlplane.local import containerd
 from tests.kubelet_diff import recorded
-from tests.kubelet_diff.cluster import AGENTS, running_cluster, stage_on, witness_registry
+from tests.kubelet_diff.cluster import AGENTS, is_before_0_8, running_cluster, stage_on, witness_registry
 from tests.kubelet_diff.comparison import play, shrink
 from tests.kubelet_diff.histories import generate
 from tests.kubelet_diff.restarts import Restarts
@@ -129,7 +129,7 @@ async def _compare(cluster, options, reports):
     async with stage_on(cluster, options.runtimes) as stage:
         judge, restarts = _Judge(stage, options, reports), Restarts(cluster.machines, stage, str(options.cases[0]))
         if options.faults == "upgrade":
-            stage.checks_exit_codes = False  # the containers of 0.7.0 have no keeper
+            stage.checks_exit_codes = not is_before_0_8(options.release)  # their containers have no keeper
             for start in range(0, len(options.cases), options.jobs):
                 if start:
                     await restarts.switch_to(options.release)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import aiohttp
+from packaging.version import Version
 
 from chaos import releases
 from chaos.cluster.machine_cluster import MachineCluster
@@ -69,6 +70,11 @@ def witness_registry():
     return data
 
 
+def is_before_0_8(release):
+    """Return whether the release is older than 0.8.0. An empty name means this source tree."""
+    return bool(release) and Version(release) < Version("0.8.0")
+
+
 def install(machines, release):
     """Give the agents' machines a release for their next start. Without one, they get this source tree."""
     source = (
@@ -85,7 +91,8 @@ def running_cluster(folder, logs, runtimes, release):
     with whole_machines(cluster, machine_runtimes, witness_registry(), logs):
         machines = cluster.machines
         install(machines, release)
-        machines.found(_REPLICA, "--no-node", *["--no-strict-pods"] * bool(release))  # 0.7.0 would refuse to join
+        # Releases before 0.8.0 refuse to join a cluster with strict pods.
+        machines.found(_REPLICA, "--no-node", *["--no-strict-pods"] * is_before_0_8(release))
         for runtime in AGENTS:
             machines.type(NODES[runtime], *machines.join_commands(_REPLICA)[1], f"--node-arg=--runtime={runtime}")
         if KUBELET in runtimes:
