@@ -104,7 +104,7 @@ def _show(outcome: Outcome) -> int:
 
 def _many(seeds: range, without: tuple[str, ...], jobs: int, keep_going: bool) -> int:
     started = time.monotonic()
-    ended = failed = acked = 0
+    ended = failed = acked = slow_leaders = slow_followers = 0
     virtual_s = 0.0
     try:
         for outcome in _in_parallel(seeds, without, jobs):
@@ -116,6 +116,8 @@ def _many(seeds: range, without: tuple[str, ...], jobs: int, keep_going: bool) -
                     break
             else:
                 acked += outcome.result.acked
+                slow_leaders += outcome.result.slow_commits > 0
+                slow_followers += outcome.result.slow_appends > 0
                 virtual_s += outcome.result.virtual_s
             if sys.stderr.isatty():
                 print(f"\r{ended} of {len(seeds)}, {failed} failed ", end="", file=sys.stderr, flush=True)  # noqa: T201
@@ -124,7 +126,8 @@ def _many(seeds: range, without: tuple[str, ...], jobs: int, keep_going: bool) -
     real_s = time.monotonic() - started
     print(  # noqa: T201
         f"{ended} seeds, {failed} failed, {acked} writes acknowledged, {virtual_s:.0f} virtual seconds "
-        f"in {real_s:.1f} s: {3600 * ended / max(real_s, 0.001):.0f} seeds an hour on {jobs} processes"
+        f"in {real_s:.1f} s: {3600 * ended / max(real_s, 0.001):.0f} seeds an hour on {jobs} processes\n"
+        f"during a slow sync, a leader committed in {slow_leaders} seeds, and a follower went on in {slow_followers}"
     )
     return 1 if failed or ended < len(seeds) else 0
 

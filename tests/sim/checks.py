@@ -12,7 +12,8 @@ invariants while the run goes on, so that a violation stops the run where it hap
 - a transaction succeeds if and only if its compare was true at that point;
 - a write that is refused for lack of permission has no effect, and replicas agree on the permissions.
 
-``checks_watch`` and ``checks_lease`` check watches and leases.
+``checks_watch`` and ``checks_lease`` check watches and leases. ``checks_disk`` checks that acknowledged and committed
+entries are durable.
 """
 
 from __future__ import annotations

@@ -177,6 +177,8 @@ class SimDisk:
         self.boots = 0
         #: The number of refused operations.
         self.refused = 0
+        #: Whether a bit has flipped, so that synced data may be lost.
+        self.is_damaged = False
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
@@ -239,6 +241,7 @@ class SimDisk:
     def flip_bit(self, name: str, offset: int, bit: int = 0) -> None:
         """Simulate bit rot: one bit changes, both on the disk and for readers."""
         inode = self._inode(name)
+        self.is_damaged = True
         inode.seen[offset] ^= 1 << bit
         if offset < len(inode.durable):
             durable = bytearray(inode.durable)
@@ -269,6 +272,11 @@ class SimDisk:
             names = {name: _Inode(bytearray(i.durable), i.durable) for name, i in directory.durable.items()}
             twin._directories[path] = _Directory(names, dict(names))
         return twin
+
+    def synced_files(self, directory: str, suffix: str) -> dict[str, bytes]:
+        """Return the synced content of the files whose names are synced and have this suffix, sorted by name."""
+        names = self._directories[directory].durable if directory in self._directories else {}
+        return {name: names[name].durable for name in sorted(names) if name.endswith(suffix)}
 
     # -- the Disk protocol ------------------------------------------------------------------------------------------
 

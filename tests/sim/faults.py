@@ -84,9 +84,17 @@ class Faults:
         node.on_stop = self._stopped
 
     def begin(self, delay_s: float) -> None:
-        """Schedule the first fault after this delay."""
+        """Schedule the first fault after this delay. Slow disks have their own schedule, which begins earlier."""
         if self._acts:
-            self._s.after(delay_s, self._next)
+            self._s.after(delay_s + self.head_start_s, self._next)
+        if "slow" in self._options.faults:
+            self._s.after(delay_s / 2, self._slow)
+
+    @property
+    def head_start_s(self) -> float:
+        """The time by which the other faults wait for a slow disk. A replica needs a working leader and two syncs to
+        begin its work during syncs, and the other faults should meet it there."""
+        return 0.7 if "slow" in self._options.faults else 0.0
 
     def stop(self) -> None:
         """End all faults, and cause no more."""
@@ -95,6 +103,7 @@ class Faults:
         for node in self._nodes:
             node.disk.capacity_bytes = 1 << 40
             node.disk.sync_failures, node.disk.fails_at = 0, None
+            node.slow_sync_s = None
             if not node.alive:
                 self._restart(node)
 
@@ -217,6 +226,39 @@ class Faults:
             disk.capacity_bytes = 1 << 40
 
         self._s.after(self._between(0.2, 2.0), free)
+
+    def _slow(self) -> None:
+        """Slow down the disk of the leader, of a follower, or of both. A replica works during a sync only if the sync
+        before was slow, too, so the disk stays slow for several syncs."""
+        if self._calm:
+            return
+        if not any(node.leads for node in self._nodes):
+            self._s.after(0.05, self._slow)  # a replica with a slow disk would hardly ever be elected
+            return
+        self._s.note("fault", "slow")
+        for_s = self._between(1.0, 2.5)
+        leader = self._leader()
+        followers = [node for node in self._nodes if node is not leader and not node.retired] or [leader]
+        follower = followers[self._rand.randint(0, len(followers) - 1)]
+        for node in ([leader], [leader], [follower], [follower], [leader, follower])[self._rand.randint(0, 4)]:
+            self._slow_down(node, for_s)
+        self._s.after(for_s + self._between(0.1, 1.5), self._slow)
+
+    def _slow_down(self, node: SimNode, for_s: float) -> None:
+        # A sync is slow if it takes half of the shortest election timeout. Longer ones may cost a leader its term.
+        slow_s = node.config.election_min_ms / 2000
+        node.slow_sync_s = (1.04 * slow_s, (4 if self._chance(0.2) else 1.5) * slow_s)
+
+        def recover() -> None:
+            node.slow_sync_s = None
+
+        def crash() -> None:
+            if not self._calm:
+                self._crash(node)
+
+        self._s.after(for_s, recover)
+        if "crash" in self._options.faults and self._chance(0.5):
+            self._s.after(self._between(0.7, for_s), crash)  # it nearly always interrupts a sync
 
     def _rot(self) -> None:
         """Flip a bit in a file of one stopped replica, at most once in a run. The replica must refuse the file and

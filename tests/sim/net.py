@@ -31,8 +31,9 @@ __all__ = ["SimNet"]
 _REPLAYED = 4
 
 
-def _is_raft(data: bytes) -> bool:
-    return len(data) > HEADER_BYTES and Frame.FromString(data[HEADER_BYTES:]).HasField("raft")
+def _raft_message(data: bytes) -> RaftMessage | None:
+    frame = Frame.FromString(data[HEADER_BYTES:])
+    return frame.raft if frame.HasField("raft") else None
 
 
 class _End(asyncio.Transport):
@@ -146,6 +147,8 @@ class SimNet:
         self.duplicate_share = 0.0
         #: Called with every Raft message when it is sent: (from, to, message).
         self.tap: Callable[[str, str, RaftMessage], None] | None = None
+        #: Checks the invariants for each Raft message, with the name of its sender.
+        self.check: Callable[[str, RaftMessage], None] = lambda sender, message: None
         self._ways: defaultdict[tuple[str, str], _Way] = defaultdict(_Way)
         self._listeners: dict[str, _Listener] = {}
         self._dark: set[str] = set()
@@ -257,13 +260,16 @@ class SimNet:
     def carry(self, end: _End, data: bytes) -> None:
         """Send bytes to the other end. Empty data means the end of the stream."""
         way = self._ways[end.here, end.there]
-        if self.tap is not None and _is_raft(data):
-            self.tap(end.here, end.there, Frame.FromString(data[HEADER_BYTES:]).raft)
+        message = _raft_message(data)
+        if message is not None:
+            if self.tap is not None:
+                self.tap(end.here, end.there, message)
+            self.check(end.here, message)
         pieces = [data]
         if len(data) > 8 and self._s.chance(0.02):
             cut = self._s.rand.randint(1, len(data) - 1)
             pieces = [data[:cut], data[cut:]]
-        elif self.duplicate_share and end.dialled and _is_raft(data):
+        elif self.duplicate_share and end.dialled and message is not None:
             if end.replays and self._s.chance(0.3):
                 self.replayed += len(way.recent)
                 pieces = [*way.recent, data]

@@ -8,6 +8,7 @@ process contains production code on the simulated loop, network and disk. Only t
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
@@ -21,13 +22,15 @@ from controlplane.etcd.integrity import CorruptMemberError, Integrity
 from controlplane.etcd.kv import LocalKV
 from controlplane.etcd.restore import LiveRestore
 from controlplane.etcd.watch import WatchService
+from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.core import Core, Ready
 from controlplane.raft.replica import Replica
-from controlplane.raft.types import Member
+from controlplane.raft.types import Member, RaftRole
 from controlplane.store.auth import ROOT
 from controlplane.store.store import Store
 from tests.sim.checks import CheckedStore, Checks
+from tests.sim.checks_disk import DiskChecks
 from tests.sim.disk import PowerLoss, SimDisk
 from tests.sim.loop import SimLoop
 from tests.sim.net import SimNet, SimPort
@@ -52,10 +55,13 @@ class Breakage:
         *,
         send_before_sync: bool = False,
         read_locally: bool = False,
+        checks_disks: bool = True,
         on_start: Callable[[SimNode], None] = lambda node: None,
     ) -> None:
         self.send_before_sync = send_before_sync
         self.read_locally = read_locally
+        #: False disables ``checks_disk``, which would catch a missing sync before the check under test can.
+        self.checks_disks = checks_disks
         #: Called with every replica before its first step, to break a part of it.
         self.on_start = on_start
 
@@ -100,6 +106,7 @@ class SimNode:
         scheduler: Scheduler,
         net: SimNet,
         checks: Checks,
+        disk_checks: DiskChecks,
         config: RaftConfig,
         me: Member,
         members: Sequence[Member],
@@ -116,14 +123,20 @@ class SimNode:
         self._s = scheduler
         self._net = net
         self._checks = checks
+        self._disk_checks = disk_checks
         self.config = config
         self.sync_s = sync_s
+        #: The duration of disk operations while the disk is slow, also after a restart. None: the disk is not slow.
+        self.slow_sync_s: tuple[float, float] | None = None
+        #: The number of messages that were handled during a slow sync, by the replica's role at that time.
+        self.during_sync: Counter[RaftRole] = Counter()
         self._breakage = breakage
         self._services = services
         self._compared = compared
         self._busy = busy
         self._retention = retention
         self.disk = SimDisk(SeededRand(scheduler.rand.randint(0, 1 << 30)))
+        disk_checks.add(self.name, me.id, lambda: self.disk)
         self.alive = False
         self.serving = False
         #: Whether the replica was told to stop and is still shutting down.
@@ -267,18 +280,26 @@ class SimNode:
 
     def _observe_steps(self) -> None:
         core: Any = self.core
-        step = core.step
+        step, commit_during_sync = core.step, core.commit_during_sync
         boot = self.boot
 
         def observed() -> Ready:
             ready: Ready = step()
             engine = self.core.engine
             self._checks.stepped(self.name, boot, engine)
+            self._disk_checks.committed(self.name, engine)
             sent = len(ready.messages_before_sync) + len(ready.messages)
             self._s.note("turn", self.name, engine.term, engine.last_index, engine.commit_index, sent)
             return ready
 
-        core.step = observed
+        def observed_during_sync(peer_id: int, message: RaftMessage) -> Ready | None:
+            ready: Ready | None = commit_during_sync(peer_id, message)
+            if ready is not None:
+                self.during_sync[self.core.engine.role] += 1
+            self._disk_checks.committed(self.name, self.core.engine)
+            return ready
+
+        core.step, core.commit_during_sync = observed, observed_during_sync
 
     def _note_leadership(self, term: int, leading: bool) -> None:
         self._s.note("leading", self.name, term, leading)
@@ -286,6 +307,8 @@ class SimNode:
             self._checks.leases.leader_began(self._s.now)
 
     def _operation_s(self) -> float:
+        if self.slow_sync_s is not None:
+            return self._s.between(*self.slow_sync_s)
         return self._s.between(*self.sync_s) * (20 if self._s.chance(0.01) else 1)
 
     def crash(self, *, power: bool) -> None:

@@ -35,6 +35,7 @@ FAULTS = (
     "compact",  # history is compacted
     "duplicate",  # frames are duplicated
     "stop",  # SIGTERM to one replica, mostly the leader, which transfers its leadership and stops
+    "slow",  # every operation of some disks takes more than 250 ms for a while
 )
 
 #: Faults that need a second replica: for a link, or as a survivor when one replica is lost for good.
@@ -99,7 +100,10 @@ def draw(seed: int) -> Options:
     def pick(*values: float) -> float:
         return values[rand.randint(0, len(values) - 1)]
 
-    faults = {name for name in FAULTS if rand.random() < 0.4}
+    faults = {name for name in FAULTS if name != "slow" and rand.random() < 0.4}
+    # A new fault gets its own random source, so that the seeds which tests name keep their other options.
+    if SeededRand(f"slow {seed}").random() < 0.4:
+        faults.add("slow")
     if rand.random() < 0.5:
         faults.add("crash")
     if "members" in faults:

@@ -333,7 +333,8 @@ def one_replica_holds_another_state(node: SimNode) -> None:
 
 @dataclass(frozen=True)
 class Build:
-    """A broken build, the options that help to catch it, and the first seed to try."""
+    """A broken build, the options that help to catch it, and the first seed to try. That seed has caught the build
+    before. After a change of the simulator, the search goes on with the next seeds."""
 
     breakage: Breakage
     faults: str = "crash power"
@@ -358,11 +359,11 @@ _USERS = {"users": 3}
 
 #: Every simulation of such a store must catch the first eight builds.
 BUILDS = {
-    "no fsync": Build(_inside(syncs_do_nothing), "crash power ambush"),
+    "no fsync": Build(Breakage(on_start=syncs_do_nothing, checks_disks=False), "crash power ambush"),
     "vote not persisted": Build(
         _inside(term_and_vote_stay_in_memory),
         "ambush power crash",
-        first_seed=31,
+        first_seed=40,
         options={**_SLOW_DISKS, "intensity_s": 0.1},
     ),
     "stale read": Build(Breakage(read_locally=True), "cut", says="stale"),
@@ -375,7 +376,10 @@ BUILDS = {
     ),
     "double apply": Build(_inside(every_request_is_new), "crash break leader", says="twice"),
     "truncation of matching entries": Build(
-        _inside(matching_entries_are_truncated), "crash break duplicate flap leader", options={"slow_share": 0.1}
+        _inside(matching_entries_are_truncated),
+        "crash break duplicate flap leader",
+        first_seed=2,
+        options={"slow_share": 0.1},
     ),
     "vote counted twice": Build(
         _inside(votes_are_counted_as_they_come),
@@ -383,24 +387,32 @@ BUILDS = {
         first_seed=58,
         options={"size": 5, "duplicate_share": 0.5, "slow_share": 0.1, "down_max_s": 0.2, "lease_clients": 0},
     ),
-    "lease expired early": Build(_inside(leases_expire_at_half_time), says="lease", first_seed=8, options=_LEASES),
+    "lease expired early": Build(_inside(leases_expire_at_half_time), says="lease", first_seed=17, options=_LEASES),
     "answers before its log is durable": Build(
-        Breakage(send_before_sync=True), "ambush power", options={**_SLOW_DISKS, "snapshot_entries": 1_000}
+        Breakage(send_before_sync=True, checks_disks=False),
+        "ambush power",
+        first_seed=4,
+        options={**_SLOW_DISKS, "snapshot_entries": 1_000},
     ),
     "reads before its index is applied": Build(
         _inside(reads_do_not_wait_for_their_index),
         "break flap leader",
+        first_seed=2,
         says="stale",
         options={**_BUSY, "delay_max_s": 0.005},
     ),
     "reads before its term has committed": Build(
-        _inside(leaders_answer_before_they_have_committed), "ambush power", says="stale", options=_BUSY
+        _inside(leaders_answer_before_they_have_committed), "ambush power", first_seed=2, says="stale", options=_BUSY
     ),
     "forgets requests with a snapshot": Build(
-        _inside(a_snapshot_forgets_requests), "crash break leader", first_seed=17, options=_SHORT_LOG
+        _inside(a_snapshot_forgets_requests), "crash break leader", first_seed=25, options=_SHORT_LOG
     ),
-    "restores a snapshot without its keys": Build(_inside(a_snapshot_has_no_keys), "crash", options=_SHORT_LOG),
-    "applies a batch in another order": Build(_inside(one_replica_applies_a_batch_in_another_order), says="r2"),
+    "restores a snapshot without its keys": Build(
+        _inside(a_snapshot_has_no_keys), "crash", first_seed=5, options=_SHORT_LOG
+    ),
+    "applies a batch in another order": Build(
+        _inside(one_replica_applies_a_batch_in_another_order), first_seed=2, says="r2"
+    ),
     "begins a watch one revision late": Build(_inside(a_watch_begins_one_revision_late), says="watch"),
     "keeps deletes from watchers": Build(_inside(a_watch_is_not_woken_by_deletes), says="watch"),
     "shows the new value as the one before": Build(_inside(values_before_are_those_after), says="watch"),
@@ -418,10 +430,13 @@ BUILDS = {
         _inside(permissions_are_not_looked_at), "crash leader", says="model", options=_USERS
     ),
     "restores a snapshot without its users": Build(
-        _inside(a_snapshot_has_no_users), "crash leader", options={**_SHORT_LOG, **_USERS}
+        _inside(a_snapshot_has_no_users), "crash leader", first_seed=5, options={**_SHORT_LOG, **_USERS}
     ),
     "tells progress before what is on its way": Build(
-        _inside(progress_is_told_before_what_is_on_its_way), says="watch", options={**_BUSY, "streams": True}
+        _inside(progress_is_told_before_what_is_on_its_way),
+        first_seed=5,
+        says="watch",
+        options={**_BUSY, "streams": True},
     ),
     "begins a watch of the future now": Build(
         _inside(watches_do_not_wait_for_a_revision_to_come), says="watch", options={"streams": True}
@@ -474,6 +489,6 @@ def test_a_broken_build_is_caught(name: str, capsys: pytest.CaptureFixture[str])
 
 
 def test_the_options_that_catch_them_are_harmless_to_the_real_build() -> None:
-    for build in BUILDS.values():
-        options = _options(build, build.first_seed)
-        World(build.first_seed, options=options).run()
+    runs = dict.fromkeys((build.first_seed, _options(build, build.first_seed)) for build in BUILDS.values())
+    for seed, options in runs:
+        World(seed, options=options).run()

@@ -71,7 +71,7 @@ def test_01_vote_is_durable_before_the_reply() -> None:
 @pytest.mark.provokes("ViolationError")
 def test_01_fails_when_votes_are_not_waited_for() -> None:
     with pytest.raises(ViolationError, match="does not know"):
-        vote_is_durable(Breakage(send_before_sync=True))
+        vote_is_durable(Breakage(send_before_sync=True, checks_disks=False))
 
 
 def term_survives(breakage: Breakage | None = None) -> None:
@@ -101,7 +101,7 @@ def test_02_term_never_goes_back_over_power_loss() -> None:
 
 def test_02_fails_when_nothing_is_synced() -> None:
     with pytest.raises((ViolationError, CorruptStateError, AssertionError)):
-        term_survives(_inside(syncs_do_nothing))
+        term_survives(Breakage(on_start=syncs_do_nothing, checks_disks=False))
 
 
 def acks_are_durable(breakage: Breakage | None = None) -> None:
@@ -124,7 +124,7 @@ def test_03_an_acknowledged_write_is_durable_on_a_majority() -> None:
 
 def test_03_fails_when_the_log_is_not_waited_for() -> None:
     with pytest.raises(ViolationError, match="durable on"):
-        acks_are_durable(Breakage(send_before_sync=True))
+        acks_are_durable(Breakage(send_before_sync=True, checks_disks=False))
 
 
 # -- 4 to 10: the log -------------------------------------------------------------------------------------------------

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 from controlplane.base.options import Retention
 from controlplane.base.rand import SeededRand
 from controlplane.raft.config import RaftConfig
-from controlplane.raft.types import Member
+from controlplane.raft.types import Member, RaftRole
 from tests.sim.auth_clients import Administrator, UserClient
 from tests.sim.checks import Checks, ViolationError
+from tests.sim.checks_disk import DiskChecks
 from tests.sim.clients import Client, Marker
 from tests.sim.faults import Faults
 from tests.sim.lease_clients import LeaseClient
@@ -51,11 +52,15 @@ class Result:
     watched: int
     leases_expired: int
     events: int
+    #: The commits of leaders, and the messages with which followers continued their logs, during a slow sync.
+    slow_commits: int
+    slow_appends: int
 
     def line(self) -> str:
         return (
             f"seed={self.seed} ok acked={self.acked} reads={self.reads} terms={self.terms} crashes={self.crashes} "
             f"installs={self.snapshots_installed} watched={self.watched} expired={self.leases_expired} "
+            f"slow_commits={self.slow_commits} slow_appends={self.slow_appends} "
             f"virtual_s={self.virtual_s:.1f} events={self.events} trace={self.trace_hash[:16]}"
         )
 
@@ -87,6 +92,7 @@ class World:
         self.scheduler = s = Scheduler(seed)
         self.checks = Checks()
         self._breakage = breakage or Breakage()
+        self._disk_checks = DiskChecks(s.fail if self._breakage.checks_disks else lambda violation: None)
         self.config = RaftConfig(
             snapshot_entries=options.snapshot_entries,
             catch_up_entries=options.catch_up_entries,
@@ -97,6 +103,7 @@ class World:
         )
         self.config.validate()
         self.net = SimNet(s, delay_s=(0.0002, options.delay_max_s), slow_share=options.slow_share)
+        self.net.check = self._disk_checks.sent
         if "duplicate" in options.faults:
             self.net.duplicate_share = options.duplicate_share
         self.net.add(HOST, [])
@@ -124,6 +131,7 @@ class World:
             scheduler=self.scheduler,
             net=self.net,
             checks=self.checks,
+            disk_checks=self._disk_checks,
             config=self.config,
             me=me,
             members=members,
@@ -145,7 +153,7 @@ class World:
         try:
             self.start()
             self.faults.begin(self.scheduler.between(0.8, 1.5))
-            self.scheduler.run_until(1.0 + self.options.faults_s)
+            self.scheduler.run_until(1.0 + self.faults.head_start_s + self.options.faults_s)
             self.recover()
         finally:
             self.close()
@@ -161,6 +169,8 @@ class World:
             self.checks.watches.watched,
             self.checks.leases.expired,
             self.scheduler.events,
+            sum(node.during_sync[RaftRole.LEADER] for node in self.nodes),
+            sum(node.during_sync[RaftRole.FOLLOWER] for node in self.nodes),
         )
 
     def start(self) -> None:
