@@ -185,6 +185,39 @@ def test_a_vote_is_given_once_per_term() -> None:
     assert bench.journal.getVotedForNodeId() == f"{2:016x}"
 
 
+@pytest.mark.parametrize(
+    ("last_index", "last_term", "is_granted"), [(9, 1, False), (2, 2, False), (3, 2, True), (2, 3, True)]
+)
+def test_a_vote_is_refused_to_a_candidate_with_an_older_log(last_index: int, last_term: int, is_granted: bool) -> None:
+    """A pre-vote has the same rule, but the voter's log may grow after it, and a leader transfer has no pre-vote."""
+    bench = Bench()
+    bench.append(2, 2, (1, 0), [(1, b"a"), (2, b"b")])
+    ask = raft_pb2.RequestVote(last_index=last_index, last_term=last_term, transfer=True)
+    bench.engine.receive(3, raft_pb2.RaftMessage(term=4, request_vote=ask))
+    assert any(message.HasField("vote") for _, message in bench.engine.take_messages()) == is_granted
+
+
+@pytest.mark.parametrize("during_sync", [False, True])
+def test_an_entry_of_an_old_term_is_committed_only_with_an_entry_of_the_leaders_term(during_sync: bool) -> None:
+    """Figure 8 of the Raft paper: a later leader may replace an old entry, although a majority holds it."""
+    bench = Bench()
+    bench.append(2, 1, (1, 0), [(1, b"old")])
+    term = bench.lead()
+    bench.tick()
+
+    def commit_index_after_acknowledgements(index: int) -> int:
+        for peer in (2, 3, 4):
+            if during_sync:
+                bench.engine.commit_acknowledged(peer, term, raft_pb2.NextIndex(next_index=index + 1, success=True))
+            else:
+                bench.ack(peer, term, index)
+                bench.tick()
+        return bench.engine.commit_index
+
+    assert commit_index_after_acknowledgements(2) == 1
+    assert commit_index_after_acknowledgements(3) == 3
+
+
 def test_an_exception_of_the_state_machine_propagates() -> None:
     bench = Bench(members=1)
 
