@@ -16,7 +16,7 @@ from typing import Any, Final
 from chaos.history import Mark, Op, Stalled
 from chaos.judge.availability import Window
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, Verdict, judge
+from chaos.judge.findings import Finding, Verdict, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
 from controlplane.base.errors import ConfigError
 
@@ -225,7 +225,7 @@ class Surge:
         if took_s is None:
             return judge(rule, len(held), [f"it was {after}"] if held else [])
         late = [f"only after {took_s:g} s, but {within_s:g} s are allowed"] if took_s > within_s else []
-        return judge(rule, len(held), late, note=f"after {took_s:g} s; {after}")
+        return speed_goal(judge(rule, len(held), late, note=f"after {took_s:g} s; {after}"))
 
     def _pods_added(self) -> Finding:
         before, most = self._grown[0].ready, max(size.ready for size in self._grown)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-__all__ = ["Finding", "Verdict", "judge", "worst"]
+__all__ = ["Finding", "Verdict", "judge", "speed_goal", "worst"]
 
 _SHOWN: Final = 5
 
@@ -24,7 +24,7 @@ class Verdict(Enum):
 @dataclass(frozen=True, slots=True)
 class Finding:
     """The result of one rule. ``violations`` has the first few violations as text, and ``violated`` counts all of
-    them."""
+    them. ``is_speed`` is set by :func:`speed_goal`; all other findings concern safety."""
 
     rule: str
     verdict: Verdict
@@ -32,6 +32,7 @@ class Finding:
     violated: int = 0
     violations: tuple[str, ...] = ()
     note: str = ""
+    is_speed: bool = False
 
 
 def judge(rule: str, checked: int, violations: Iterable[str], *, at_least: int = 1, note: str = "") -> Finding:
@@ -44,6 +45,12 @@ def judge(rule: str, checked: int, violations: Iterable[str], *, at_least: int =
         why = f"checked on {checked}, but at least {at_least} are needed"
         return Finding(rule, Verdict.INCONCLUSIVE, checked, note=f"{note}; {why}" if note else why)
     return Finding(rule, Verdict.PASS, checked, note=note)
+
+
+def speed_goal(finding: Finding, *, happened: bool = True) -> Finding:
+    """Mark a finding that only limits how long an event took. If the event never ``happened``, the cluster is broken
+    and not merely slow, so the finding still concerns safety."""
+    return replace(finding, is_speed=happened)
 
 
 def worst(verdicts: Iterable[Verdict]) -> Verdict:

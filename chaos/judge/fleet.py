@@ -19,7 +19,7 @@ from typing import Any, Final
 from chaos.history import Mark, Op, Stalled
 from chaos.judge.availability import Window
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, judge
+from chaos.judge.findings import Finding, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = ["API", "FLEET", "FORBIDDEN", "ROWS", "ROWS_MACHINE", "fleet_findings"]
@@ -144,12 +144,14 @@ def _diagnosed(mark: Mark, faults: Sequence[_Fault], within_s: float) -> Finding
     # Of several faults of one machine, one may hide the others.
     lasting = [fault for fault in faults if fault.cause and fault.active.holds(asked_ns)]
     is_named = any(_names(text, one.victims) and re.search(one.cause, text) for one in lasting for text in problems)
+    late = []
     if lasting and asked_ns - lasting[0].active.begin_ns >= 1e9 * _ASKED_AFTER * within_s:
         if not is_named:
             broken.append(f"{lasting[0].says}, but the problems were: {' | '.join(problems) or 'none'}")
         elif (took_s := (mark.at_ns - lasting[0].active.begin_ns) / 1e9) > within_s:
-            broken.append(f"the answer came {took_s:.1f} s after the fault")
-    return judge(f"qd status named the machine and the cause within {within_s:g} s, and nothing else", 1, broken)
+            late.append(f"the answer came {took_s:.1f} s after the fault")
+    rule = f"qd status named the machine and the cause within {within_s:g} s, and nothing else"
+    return speed_goal(judge(rule, 1, [*broken, *late]), happened=not broken)
 
 
 def _subject(problem: str) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, judge
+from chaos.judge.findings import Finding, judge, speed_goal
 from chaos.judge.stalls import doubted
 
 __all__ = ["observed_findings"]
@@ -78,7 +78,8 @@ def _within(what: str, name: str, budget_s: float, observed: Mapping[str, Any]) 
     elif took_s is not None and float(took_s) > budget_s:
         broken.append(f"took {float(took_s):.3f} s")
     note = f"{float(took_s):.3f} s" if took_s is not None else ""
-    return judge(f"{what} within {budget_s:g} s", int(name in observed), broken, note=note)
+    found = judge(f"{what} within {budget_s:g} s", int(name in observed), broken, note=note)
+    return speed_goal(found, happened=took_s is not None)
 
 
 def _untouched(observed: Mapping[str, Any], allowed: int) -> Finding:
@@ -124,7 +125,8 @@ def _replaced(observed: Mapping[str, Any], budget_s: float | None) -> Finding:
         broken.append(f"took {float(took_s):.2f} s")
     note = f"{killed} pods in {float(took_s):.2f} s" if took_s is not None else f"{killed} pods"
     rule = "pods Ready elsewhere" + ("" if budget_s is None else f" within {budget_s:g} s")
-    return judge(rule, killed, broken, note=note)
+    found = judge(rule, killed, broken, note=note)
+    return found if budget_s is None else speed_goal(found, happened=took_s is not None and killed > 0)
 
 
 def _scaled(observed: Mapping[str, Any]) -> Finding:
@@ -180,4 +182,5 @@ def _during(during: Mapping[str, Any], allowed_s: float | None) -> Finding:
     samples = int(during.get("samples", 0))
     note = f"asked {samples} times; " + ("deviated: " + "; ".join(said) if said else "it held" if not broken else "")
     rule = "steady state during" if allowed_s is None else f"steady state during: lost for at most {allowed_s:g} s"
-    return judge(rule, samples, broken, at_least=1 if allowed_s is not None else 0, note=note.rstrip("; "))
+    result = judge(rule, samples, broken, at_least=1 if allowed_s is not None else 0, note=note.rstrip("; "))
+    return result if allowed_s is None else speed_goal(result)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from chaos.history import Mark, Op, Stalled
 from chaos.judge.availability import Window
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, judge
+from chaos.judge.findings import Finding, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = ["LOAD_RECOVERED", "bystander_findings", "incident_of", "slowest_p99_s", "strain_findings"]
@@ -53,7 +53,7 @@ def bystander_findings(
             during = [op for op in own if incident.touches(op)]
             note = f"p99 {(p99_s := _p99_s(during)):.3f} s"
             rule, broken = f"99 % of {name} answered within {limit_s:g} s", [note] if p99_s > limit_s else []
-            found = judge(rule, len(during), broken, at_least=_REQUESTS_MIN, note=note)
+            found = speed_goal(judge(rule, len(during), broken, at_least=_REQUESTS_MIN, note=note))
             findings.append(doubted(found, bool(broken) and _p99_s(during, stalls) <= limit_s))
     return findings
 

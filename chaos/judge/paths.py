@@ -15,7 +15,7 @@ from typing import Final
 from chaos.history import Mark, Op, Stalled
 from chaos.judge.availability import Window, longest_gap
 from chaos.judge.budgets import TrialBudgets
-from chaos.judge.findings import Finding, Verdict, judge
+from chaos.judge.findings import Finding, Verdict, judge, speed_goal
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = [
@@ -135,6 +135,8 @@ def _address_gap(ops: Sequence[Op], incident: _Incident, limit_s: float, stalls:
     if not broken and any(gap.holds(active.end_ns) and gap.seconds > active.seconds / 2 for gap in gaps.values()):
         note += f", which ended only after the fault was undone; the fault lasted {active.seconds:.1f} s"
         return Finding(rule, Verdict.INCONCLUSIVE, found.checked, note=note)
+    has_moved = not any(gap.holds(active.end_ns) for gap in over.values())
+    found = speed_goal(found, happened=has_moved and all(len(own) <= most for own in failed.values()))
     gaps_explained = all(gap.seconds - gap.stalled_s(stalls) <= limit_s for gap in over.values())
     return doubted(found, gaps_explained and _are_explained(failed, most, stalls))
 
@@ -178,7 +180,7 @@ def _reset(ops: Sequence[Op], part: str, incident: _Incident, limit_s: float, st
     if unended and not broken:
         return Finding(rule, Verdict.INCONCLUSIVE, len(kept), note=f"the fault lasted only {active.seconds:.1f} s")
     note = f"the last after {max(wait.seconds for _, wait in hung):.1f} s" if hung and not unended else ""
-    found = judge(rule, len(kept), broken, note=note)
+    found = speed_goal(judge(rule, len(kept), broken, note=note), happened=bool(kept) and not unended)
     return doubted(
         found, all(op not in unended and wait.seconds - wait.stalled_s(stalls) <= limit_s for op, wait in over)
     )

@@ -21,7 +21,7 @@ from chaos.judge.checks import check_all
 from chaos.judge.checks.pods import check_evictions, pauses, reasons
 from chaos.judge.claims import claim_findings
 from chaos.judge.control import against_control
-from chaos.judge.findings import Finding, Verdict, judge, worst
+from chaos.judge.findings import Finding, Verdict, judge, speed_goal, worst
 from chaos.judge.fleet import FLEET, fleet_findings
 from chaos.judge.limits import check_history, check_trials
 from chaos.judge.objects import Objects
@@ -94,6 +94,20 @@ class Report:
         return worst(
             [*(trial.verdict for trial in self.trials), *(f.verdict for f in self.findings)] if self.trials else []
         )
+
+    @property
+    def safety(self) -> Verdict:
+        """The verdict without the speed goals."""
+        return worst(self._verdicts(is_speed=False) if self.trials else [])
+
+    @property
+    def speed(self) -> Verdict | None:
+        """The verdict of the speed goals, or None if the run had none."""
+        return worst(verdicts) if (verdicts := self._verdicts(is_speed=True)) else None
+
+    def _verdicts(self, *, is_speed: bool) -> list[Verdict]:
+        findings = [*(finding for trial in self.trials for finding in trial.findings), *self.findings]
+        return [finding.verdict for finding in findings if finding.is_speed == is_speed]
 
 
 def judge_history(history: History) -> Report:
@@ -388,7 +402,7 @@ class _Trial:
             rule, seen = f"reads answered again within {budgets.read_gap_s:g} s", found.reads_answered
             gap_s, stalled_s = found.longest_read_gap_s, found.read_gap_stalled_s
             findings.append(_gap_finding(rule, seen if steady else 0, gap_s, stalled_s, budgets.read_gap_s))
-        return findings
+        return [speed_goal(finding) for finding in findings]
 
     def _failure_findings(self, found: ClientResults) -> list[Finding]:
         """Judge the operations and requests that failed."""

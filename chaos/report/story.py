@@ -17,7 +17,7 @@ from chaos.judge.checks import Lineage
 from chaos.judge.findings import Finding, Verdict, worst
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import COLUMNS
-from chaos.report.text import line, lost_writes
+from chaos.report.text import line, lost_writes, safety_and_speed
 from controlplane.base.text import printable
 
 __all__ = ["PROMISES", "render_story"]
@@ -291,5 +291,5 @@ def _checks(report: Report) -> list[str]:
     named += [("", finding) for finding in report.findings]
     wrong = [line(finding, before) for before, finding in named if finding.verdict is not Verdict.PASS]
     passed = sum(1 for _, finding in named if finding.verdict is Verdict.PASS and finding.checked)
-    count = f"{passed} of {_count(passed + len(wrong), 'check')} passed."
-    return [*wrong, f"{count} The report lists them, and so does --verbose (make demo VERBOSE=1)."]
+    count = f"{passed} of {_count(passed + len(wrong), 'check')} passed ({safety_and_speed(report)})."
+    return [*wrong, f"{count} --verbose (make demo VERBOSE=1) lists them."]

@@ -30,6 +30,7 @@ __all__ = [
     "render_checks",
     "render_repeats",
     "repeats",
+    "safety_and_speed",
     "slack_advice",
     "targets_met",
 ]
@@ -61,7 +62,12 @@ def render(report: Report, history: History | None = None) -> str:
     an application's run, return the screen of :func:`render_app` instead."""
     if history is not None and is_app_run(history):
         return render_app(report, history)
-    return f"{render_checks(report)}\n\nverdict: {report.verdict.value}"
+    return f"{render_checks(report)}\n\n{safety_and_speed(report)}\nverdict: {report.verdict.value}"
+
+
+def safety_and_speed(report: Report) -> str:
+    """Return the two parts of the verdict, such as ``safety PASS, speed FAIL``."""
+    return f"safety {report.safety.value}, speed {report.speed.value if report.speed else 'not judged'}"
 
 
 def render_checks(report: Report) -> str:
@@ -123,6 +129,8 @@ def as_dict(report: Report, history: History | None = None) -> dict[str, Any]:
     return {
         "run": report.run,
         "verdict": report.verdict.value,
+        "safety": report.safety.value,
+        "speed": report.speed.value if report.speed else None,
         **({"app": app_as_dict(explain(report, history))} if history is not None and is_app_run(history) else {}),
         "acts": [
             {
@@ -253,7 +261,8 @@ def render_brief(report: Report, probes: Collection[str] = ()) -> str:
             text = text.replace(term, plain)
         lines.append(_labelled(one.verdict.value, text))
     passed = sum(one.verdict is Verdict.PASS and one.checked > 0 for _, one in found)
-    lines.append(_labelled("checks", f"{passed} of {passed + len(bad)} passed; -v shows every step and check"))
+    counted = f"{passed} of {passed + len(bad)} passed ({safety_and_speed(report)})"
+    lines.append(_labelled("checks", f"{counted}; -v shows every step and check"))
     return "\n".join([*lines, f"verdict: {report.verdict.value}"])
 
 
@@ -320,6 +329,7 @@ def matrix(reports: Iterable[Report]) -> str:
     for name, trials in played.items():
         found = rules.get(name, [])
         verdict = worst([*(trial.verdict for trial in trials), *(finding.verdict for finding in found)])
+        is_safe = Report(name, trials, found).safety is Verdict.PASS
         restarted = [count for trial in trials if (count := pods_restarted(trial)) is not None]
         rows.append(
             [
@@ -331,7 +341,7 @@ def matrix(reports: Iterable[Report]) -> str:
                 _times(trials, lambda trial: trial.observed.get("replaced_s")),
                 _times(trials, lambda trial: trial.observed.get("leader_s")),
                 lost_writes(found),
-                _verdict(verdict, trials),
+                _verdict(verdict, trials) + " (speed)" * (verdict is not Verdict.PASS and is_safe),
                 _targets(trials),
             ]
         )
@@ -388,5 +398,6 @@ def targets_met(reports: Iterable[Report]) -> str:
     return (
         "write gap, replaced, new leader: median / worst of the trials; VIP failed: failed requests to the application "
         "(the load http retries once; the loads paths, on test machines, and urls do not retry on new connections); "
-        f"verdict n/m: number of passed trials; target: for information only, {met} of {measured} met"
+        "verdict n/m: number of passed trials; (speed): all checks of safety passed; "
+        f"target: for information only, {met} of {measured} met"
     )

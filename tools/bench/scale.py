@@ -142,7 +142,7 @@ def main(
         click.echo(f"error: {error}", err=True)
         sys.exit(_NOT_STARTED)
     except (QuarterdeckError, RuntimeError) as error:
-        click.echo(f"  FAIL  {error}\nverdict: FAIL")
+        click.echo(f"  FAIL  {error}\nsafety FAIL, speed not judged\nverdict: FAIL")
         sys.exit(_FAILED)
     passed, lines = judge(outcome, stall_s=stall, slack=slack)
     click.echo("\n".join(lines))

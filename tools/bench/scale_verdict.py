@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 from tools.bench.figures import percentile
 from tools.bench.kwok import LATE_S
@@ -24,10 +24,18 @@ _REQUEST_S, _LIST_S, _POD_START_S = 1.0, 30.0, 5.0
 _REQUESTS: Final = (TimedKind.GET, TimedKind.WRITE, TimedKind.CREATE, TimedKind.DELETE)
 #: A stall counts as the effect of a kill if it reaches into this time after the kill.
 _AFTER_KILL_S: Final = 2.0
+#: A request that is unanswered for this time at the end of a run shows an outage, not a slow cluster.
+_HUNG_S: Final = 10.0
 _BAR: Final = 12
 _NAMES_SHOWN: Final = 3
 
-_Check = tuple[bool, str]
+
+class _Check(NamedTuple):
+    """``is_speed``: the check only limits the time of an event that has happened. All other checks concern safety."""
+
+    holds: bool
+    text: str
+    is_speed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,29 +106,36 @@ def judge(outcome: ScaleOutcome, *, stall_s: float = STALL_S, slack: float = 1.0
         # A node without heartbeats stays Ready for longer than a run may last.
         late_s = (LATE_S + stall_s) * slack
         text = f"oldest heartbeat of a node: {outcome.heartbeat_s:.1f} s (limit {late_s:g} s)"
-        checks.append((outcome.heartbeat_s <= late_s, text))
-    passed = all(holds for holds, _ in checks)
-    lines = [f"  {'ok  ' if holds else 'FAIL'}  {text}" for holds, text in checks]
+        checks.append(_Check(outcome.heartbeat_s <= late_s, text))
+    passed = all(check.holds for check in checks)
+    lines = [f"  {'ok  ' if check.holds else 'FAIL'}  {check.text}" for check in checks]
     own_s = _longest_s(outcome.timed(TimedKind.OWN_DELAY))
     if math.inf > own_s > stall_s * slack / 3:
         lines.append(f"  note  the prober itself waited up to {own_s:.2f} s for a processor; --slack raises the limits")
     with_slack = f" (time limits multiplied by {slack:g})" if slack != 1 else ""
-    return passed, [*lines, f"verdict: {'PASS' if passed else 'FAIL'}{with_slack}"]
+    safety, speed = (_verdict([one for one in checks if one.is_speed == is_speed]) for is_speed in (False, True))
+    return passed, [*lines, f"safety {safety}, speed {speed}", f"verdict: {_verdict(checks)}{with_slack}"]
+
+
+def _verdict(checks: Sequence[_Check]) -> str:
+    if not checks:
+        return "not judged"
+    return "PASS" if all(check.holds for check in checks) else "FAIL"
 
 
 def _losses(outcome: ScaleOutcome) -> Iterator[_Check]:
-    yield outcome.ready_pods == outcome.pods, f"pods ready: {outcome.ready_pods:,} of {outcome.pods:,}"
-    yield outcome.ready_nodes == outcome.nodes, f"nodes ready: {outcome.ready_nodes:,} of {outcome.nodes:,}"
+    yield _Check(outcome.ready_pods == outcome.pods, f"pods ready: {outcome.ready_pods:,} of {outcome.pods:,}")
+    yield _Check(outcome.ready_nodes == outcome.nodes, f"nodes ready: {outcome.ready_nodes:,} of {outcome.nodes:,}")
     for what, names in (
         ("surplus pods", outcome.surplus_pods),
         ("lost pods", outcome.lost_pods),
         ("lost nodes", outcome.lost_nodes),
     ):
-        yield not names, f"{what}: {len(names):,}{_some(names)}"
+        yield _Check(not names, f"{what}: {len(names):,}{_some(names)}")
     acknowledged = {write.name for write in outcome.timed(TimedKind.WRITE) if write.finished}
     lost = acknowledged - set(outcome.stored)
     text = f"acknowledged writes lost: {len(lost):,} of {len(acknowledged):,}{_some(lost)}"
-    yield bool(acknowledged) and not lost, text
+    yield _Check(bool(acknowledged) and not lost, text)
 
 
 def times_and_limits(outcome: ScaleOutcome) -> dict[str, tuple[float, float]]:
@@ -148,26 +163,27 @@ def _write_gaps(outcome: ScaleOutcome) -> list[ProbeTiming]:
 def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
     for what, stalls in (("longest write gap", _write_gaps(outcome)), ("slowest GET", outcome.timed(TimedKind.GET))):
         if not stalls:
-            yield False, f"{what}: the prober has measured nothing"
+            yield _Check(False, f"{what}: the prober has measured nothing")
             continue
         worst = max(stalls, key=lambda stall: stall.seconds)
         text = f"{what}: {worst.seconds:.2f} s (limit {limit_s:g} s), at {worst.began_s - outcome.began_s:.1f} s"
         for kill_s in outcome.kills_s:
             near = (stall for stall in stalls if stall.ended_s >= kill_s and stall.began_s <= kill_s + _AFTER_KILL_S)
             text += f"; {_longest_s(near):.2f} s at the kill at {kill_s - outcome.began_s:.1f} s"
-        yield worst.seconds <= limit_s, text
+        yield _Check(worst.seconds <= limit_s, text, is_speed=worst.finished or worst.seconds < _HUNG_S)
 
 
 def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
     """Judge the part of the run in which the cluster had its full size."""
     if (since_s := outcome.changes_began_s) is None:
-        yield False, "the cluster did not reach its size in time, so nothing was measured at that size"
+        yield _Check(False, "the cluster did not reach its size in time, so nothing was measured at that size")
         return
     if outcome.kills_s:
         what, limit_s = "controllers and scheduler work again after the last kill", control_limit_s(outcome.pods)
         took_s = _control_s(outcome)
         took = f"{took_s:.2f} s" if took_s < math.inf else "not until the end of the run"
-        yield took_s <= limit_s * slack, f"{what}: {took} (limit {limit_s * slack:.2f} s at this size)"
+        text = f"{what}: {took} (limit {limit_s * slack:.2f} s at this size)"
+        yield _Check(took_s <= limit_s * slack, text, is_speed=took_s < math.inf)
 
     def seconds(kind: TimedKind) -> list[float]:
         return [timing.seconds for timing in outcome.timed(kind, since_s)]
@@ -179,7 +195,8 @@ def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:
         ("starts of pods", seconds(TimedKind.POD_START), _POD_START_S),
     ):
         figure = f"{_p99(values):.2f} s of {len(values):,} (limit {objective_s * slack:g} s)"
-        yield _p99(values) <= objective_s * slack, f"p99 at {CHANGES_PER_S} changes/s, {what}: {figure}"
+        text = f"p99 at {CHANGES_PER_S} changes/s, {what}: {figure}"
+        yield _Check(_p99(values) <= objective_s * slack, text, is_speed=bool(values))
 
 
 def _p99(values: Sequence[float]) -> float:

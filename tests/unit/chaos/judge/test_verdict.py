@@ -33,6 +33,33 @@ def test_an_act_that_disturbs_nobody_passes(trial: str) -> None:
     assert report.verdict is Verdict.PASS
 
 
+@pytest.mark.parametrize(
+    ("budget", "observed", "safety", "speed"),
+    [
+        ("leader_s", {"leader_s": 1}, "PASS", "PASS"),
+        ("leader_s", {"leader_s": 3}, "PASS", "FAIL"),
+        ("leader_s", {"leader_s": None}, "FAIL", "PASS"),
+        ("leader_s", {}, "INCONCLUSIVE", "PASS"),
+        ("leader_s", {"leader_s": 3, "pods_restarted": 1}, "FAIL", "FAIL"),
+        ("replaced_s", {"replaced_s": 3, "pods_killed": 2}, "PASS", "FAIL"),
+        ("replaced_s", {"replaced_s": None, "pods_killed": 2}, "FAIL", "PASS"),
+    ],
+)
+def test_a_late_event_fails_only_speed_but_a_missing_one_fails_safety(budget, observed, safety, speed) -> None:
+    report = judge_history(tried(budgets={budget: 2}, **observed).history())
+    assert (as_dict(report)["safety"], as_dict(report)["speed"]) == (safety, speed)
+    assert report.verdict is worst([Verdict(safety), Verdict(speed)])
+    assert f"safety {safety}, speed {speed}\nverdict: " in render(report)
+
+
+def test_a_long_write_gap_fails_only_speed_and_a_traceback_fails_safety() -> None:
+    made = tried(budgets={"write_gap_s": 0})
+    report = judge_history(made.history())
+    assert (report.safety, report.speed) == (Verdict.PASS, Verdict.FAIL)
+    made.mark("logged-errors", "isolate", errors=["KeyError"])
+    assert judge_history(made.history()).safety is Verdict.FAIL
+
+
 def test_a_planted_false_eviction_fails_the_trial_that_it_was_in() -> None:
     """The history has an agent that was away for 0.9 s, its condemned node and its deleted pod. It is recorded, read
     from the file, and judged."""

@@ -81,7 +81,7 @@ def test_each_promise_has_its_actions_requests_and_figures() -> None:
    Figures: The control plane took writes again 1.2 s after the loss.
             The restore dropped 4 writes made after the snapshot; all 240 others were read back.
 
-38 of 38 checks passed. The report lists them, and so does --verbose (make demo VERBOSE=1).
+38 of 38 checks passed (safety PASS, speed PASS). --verbose (make demo VERBOSE=1) lists them.
 verdict: PASS"""
     )
 

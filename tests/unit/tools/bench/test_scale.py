@@ -80,6 +80,14 @@ def test_each_check_fails_the_run_alone(change: dict[str, Any], line: str) -> No
     assert lines[-1] == "verdict: FAIL"
 
 
+def test_delays_miss_only_the_speed_goals_but_losses_and_hangs_fail_safety() -> None:
+    *delays, silent_node = (change for change, _ in DELAYS)
+    broken = [*(change for change, _ in LOSSES), silent_node, instead(TimedKind.WRITE, 10.25, 30, finished=False)]
+    assert judge(GOOD)[1][-2] == "safety PASS, speed PASS"
+    assert {judge(replace(GOOD, **change))[1][-2] for change in delays} == {"safety PASS, speed FAIL"}
+    assert all(judge(replace(GOOD, **change))[1][-2].startswith("safety FAIL") for change in broken)
+
+
 def test_slack_excuses_delays_but_not_losses() -> None:
     assert all(judge(replace(GOOD, **change), slack=2)[0] for change, _ in DELAYS)
     assert not any(judge(replace(GOOD, **change), slack=100)[0] for change, _ in LOSSES)
