@@ -19,7 +19,7 @@ from tests.ports import free_port
 from tools.drill.site import DrillSite
 from tools.harness.waiting import until
 
-pytestmark = [pytest.mark.needs("restic", "restic"), pytest.mark.hosts, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.needs("restic", "restic"), pytest.mark.hosts, pytest.mark.timeout(600)]
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 
@@ -60,7 +60,6 @@ async def start_application(site: DrillSite) -> None:
     await wait_for_starts(site, "m2", 1)
 
 
-@pytest.mark.long
 async def test_other_clusters_leave_the_backups_of_the_first_one_alone(site: DrillSite) -> None:
     """Regression: a second cluster overwrote the saved authority, and a restore chose that empty cluster."""
     enable, restore = ("backup", "enable", "place"), ("--restore", "place", "--key-file", "secret")
@@ -91,7 +90,6 @@ async def test_other_clusters_leave_the_backups_of_the_first_one_alone(site: Dri
         assert (site.folder / name / "pki/ca.crt").read_text() == wanted
 
 
-@pytest.mark.long
 @pytest.mark.needs("etcd", "etcd-server")
 def test_a_place_without_an_archive_knows_its_cluster(tmp_path: Path) -> None:
     qd, enable = Qd(tmp_path), ("backup", "enable", "place")
@@ -109,7 +107,6 @@ def test_a_place_without_an_archive_knows_its_cluster(tmp_path: Path) -> None:
         qd.clean_up()
 
 
-@pytest.mark.long
 @pytest.mark.needs("weed", "seaweedfs of conda-forge")
 async def test_a_locked_bucket_with_a_private_authority_restores_a_cluster(
     site: DrillSite, monkeypatch: pytest.MonkeyPatch

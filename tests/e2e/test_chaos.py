@@ -29,6 +29,7 @@ def qd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Qd]:
         yield found
 
 
+@pytest.mark.long
 def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refuses_until_then(qd: Qd) -> None:
     raw = yaml.safe_load((FOLDER / "leader-pause.yaml").read_text())
     raw["method"][1]["pauses"]["after"] = 120  # so that the pause does not end before the runner is killed
@@ -66,6 +67,7 @@ def test_a_runner_killed_in_mid_fault_leaves_what_heals_it_and_the_next_run_refu
     assert f"started {victim};" in qd.ok("chaos", "heal").stdout
 
 
+@pytest.mark.long
 def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
     before = qd.status()["leader"]
     journal = chaos_run(qd, str(FOLDER / "leader-kill.yaml"))
@@ -78,6 +80,7 @@ def test_the_real_chaos_run_runs_an_experiment_file_unchanged(qd: Qd) -> None:
     assert qd.status()["leader"] != before
 
 
+@pytest.mark.long
 def test_the_real_chaos_run_restores_the_snapshot_that_an_earlier_action_saved(tmp_path: Path) -> None:
     """Regression: each action forgot the snapshot, so the loss of the control plane was refused."""
     with cluster_up(tmp_path, "--port-base", str(PORT_BASE + 200), "--apply", str(WEB)) as qd:
@@ -96,6 +99,7 @@ def random_faults(qd: Qd, **arguments: Any) -> str:
     return str(path)
 
 
+@pytest.mark.long
 def test_the_real_chaos_run_plays_random_faults_too(qd: Qd) -> None:
     file = random_faults(qd, faults=[{"fault": "pause", "target": "replica", "for_s": 0.5}])
     journal = chaos_run(qd, file, QD_CHAOS_SEED="7")
@@ -104,6 +108,7 @@ def test_the_real_chaos_run_plays_random_faults_too(qd: Qd) -> None:
     assert undo_list(qd) == []
 
 
+@pytest.mark.long
 def test_a_real_chaos_run_that_broke_nothing_is_interrupted_not_completed(qd: Qd) -> None:
     # The majority of three replicas must not be killed, and the schedule has no other fault.
     file = random_faults(qd, faults=[{"fault": "kill", "target": "majority", "for_s": 0.5}])
@@ -112,6 +117,7 @@ def test_a_real_chaos_run_that_broke_nothing_is_interrupted_not_completed(qd: Qd
     assert undo_list(qd) == []
 
 
+@pytest.mark.long
 def test_our_journal_is_one_of_chaos_toolkit_with_more(qd: Qd) -> None:
     done = qd.run("chaos", "run", "minority-loss", *SLACK, "--seed", "7")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -170,6 +176,7 @@ def test_a_dry_run_names_victims_and_what_undoes_them_and_does_nothing(qd: Qd) -
     assert said == again
 
 
+@pytest.mark.long
 def test_one_container_is_killed_starts_again_and_nothing_else_does(qd: Qd) -> None:
     said = qd.ok("chaos", "run", "-v", "container-kill", *SLACK, "--seed", "4").stdout
     assert "PASS         container-kill: every killed container started again (2 checked); 2 killed, 2 restarts" in said
@@ -185,11 +192,10 @@ def test_one_container_is_killed_starts_again_and_nothing_else_does(qd: Qd) -> N
     ("name", "rules"),
     [
         ("manager-hang", ["no other leader elected", "controllers and scheduler at work within"]),
-        pytest.param(
-            "poison-objects", ["no other leader elected", "reads answered again within"], marks=pytest.mark.long
-        ),
+        ("poison-objects", ["no other leader elected", "reads answered again within"]),
     ],
 )
+@pytest.mark.long
 def test_controllers_go_on_and_no_replica_is_elected(qd: Qd, name: str, rules: list[str]) -> None:
     """A manager that hangs is replaced. Objects that the manager cannot read or process do not keep it from handling
     others."""

@@ -12,7 +12,7 @@ import pytest
 from chaos.workload.application import container, manifest, replicated
 from tests.e2e.support import QD, Qd
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 NOTES = Path(__file__).with_name("notes.yaml")
 SHOP = Path(__file__).parents[2] / "examples" / "shop"
@@ -42,13 +42,11 @@ def test_the_data_of_a_volume_is_back_after_the_restore_of_its_namespace(qd: Qd)
 
 
 @pytest.mark.hosts
-@pytest.mark.long
 def test_ctrl_c_while_machines_join_removes_them(qd: Qd) -> None:
     code, said = qd.interrupted("chaos", "app", str(NOTES), when=lambda said: "m2: qd join" in said)
     assert code == 130, said
 
 
-@pytest.mark.long
 @pytest.mark.hosts
 @pytest.mark.parametrize("options", [(), ("--no-machines",)])
 def test_heal_removes_the_cluster_of_a_killed_run(qd: Qd, options: tuple[str, ...]) -> None:
@@ -60,13 +58,11 @@ def test_heal_removes_the_cluster_of_a_killed_run(qd: Qd, options: tuple[str, ..
     assert "removed the cluster" in qd.ok("chaos", "heal").stdout
 
 
-@pytest.mark.long
 def test_ctrl_c_during_a_trial_removes_a_local_cluster(qd: Qd) -> None:
     code, said = qd.interrupted("chaos", "app", str(NOTES), "--no-machines", when=lambda said: "1 of" in said)
     assert (code, "Traceback" in said) == (130, False), said
 
 
-@pytest.mark.long
 def test_a_crash_loop_gives_its_log_and_no_verdict(qd: Qd) -> None:
     broken = qd.folder / "broken.yaml"
     broken.write_text(NOTES.read_text().replace("import http.server, os", "import no_such_module, os"))
@@ -75,7 +71,6 @@ def test_a_crash_loop_gives_its_log_and_no_verdict(qd: Qd) -> None:
     assert "No module named 'no_such_module'" in done.stderr
 
 
-@pytest.mark.long
 @pytest.mark.hosts
 @pytest.mark.needs("kubectl", "kubernetes-client")
 def test_a_run_that_left_out_trials_for_time_does_not_pass(qd: Qd) -> None:
@@ -84,7 +79,6 @@ def test_a_run_that_left_out_trials_for_time_does_not_pass(qd: Qd) -> None:
     assert "--budget was used up" in done.stdout
 
 
-@pytest.mark.long
 def test_the_pods_of_a_custom_resource_are_a_workload(qd: Qd) -> None:
     site = qd.folder / "site.yaml"
     site.write_text("{apiVersion: example.com/v1, kind: Site, metadata: {name: blog}}")
@@ -95,7 +89,6 @@ def test_the_pods_of_a_custom_resource_are_a_workload(qd: Qd) -> None:
     assert "survived 0 of 1 faults" in done.stdout
 
 
-@pytest.mark.long
 @pytest.mark.needs("kubectl", "kubernetes-client")
 def test_proven_advice_is_a_patch_that_kubectl_applies(qd: Qd) -> None:
     server = container(

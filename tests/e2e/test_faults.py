@@ -23,6 +23,8 @@ from controlplane.raft.snapshots import SNAPSHOT_DIR
 from tests.conftest import not_run
 from tests.e2e.support import PATIENCE_S, Qd
 
+pytestmark = pytest.mark.long
+
 PORT_BASE = "15750"
 
 
@@ -148,7 +150,6 @@ async def test_replicas_killed_in_the_middle_of_a_snapshot_leave_half_a_file_and
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
 async def test_a_damaged_snapshot_is_set_aside_for_the_one_before_and_without_one_the_replica_refuses(qd: Qd) -> None:
     # The cluster is restored from a snapshot, so none of its logs reaches back to the beginning.
     file = str(qd.folder / "all.qdsnap")

@@ -20,7 +20,7 @@ from node.dns.dns_server import address_for
 from tests.e2e.machine_network_support import running_containerd
 from tests.e2e.support import wait_until
 
-pytestmark = [pytest.mark.hosts, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.hosts, pytest.mark.timeout(900)]
 
 PATIENCE_S = 120
 ROWS_PORT = 8001
@@ -42,7 +42,7 @@ def empty_fleet(tmp_path):
         made.remove()
 
 
-@pytest.fixture(params=["process", pytest.param("cri", marks=pytest.mark.long)])
+@pytest.fixture(params=["process", "cri"])
 def containerds(request, empty_fleet):
     with ExitStack() as stack:
         names = empty_fleet.names if request.param == "cri" else ()

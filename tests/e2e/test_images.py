@@ -17,7 +17,7 @@ from tests.e2e.images_support import PrivateRegistry
 from tests.e2e.support import PATIENCE_S, Qd, wait_until
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.timeout(400),
     pytest.mark.needs("docker-registry", "docker-registry"),
     pytest.mark.needs("skopeo", "skopeo"),

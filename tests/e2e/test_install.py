@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e.support import PATIENCE_S, REPOSITORY, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 PORT_BASE = 24200
 

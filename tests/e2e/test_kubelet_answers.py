@@ -16,6 +16,7 @@ from tests.kubelet_diff.recorded import FOLDER
 @pytest.mark.needs("docker-registry", "docker-registry")
 @pytest.mark.needs("go", "golang")
 @pytest.mark.needs("skopeo", "skopeo")
+@pytest.mark.long
 def test_agents_agree_with_the_recorded_answers_of_a_kubelet(capfd):
     files = sorted(FOLDER.glob("*.json"))
     command = [sys.executable, "-m", "tests.kubelet_diff", *files]

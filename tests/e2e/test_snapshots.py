@@ -22,7 +22,7 @@ from controlplane.raft.snapshots import encode_snapshot_file, read_snapshot_file
 from tests.e2e.kubectl_support import Kubectl
 from tests.e2e.support import PATIENCE_S, QD, Qd, cluster_up, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PORT_BASE = "15950"
 
@@ -151,7 +151,6 @@ def test_a_cluster_goes_back_to_a_revision_and_to_a_moment(qd: Qd) -> None:
     assert found(qd, "moment") == "three"
 
 
-@pytest.mark.long
 def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
     namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: part}\n---\n"
     apply(qd, namespace, config_map("changed", "old", "part"), config_map("lost", "there", "part"))
@@ -196,7 +195,6 @@ def test_a_namespace_and_an_object_come_back_and_the_rest_stays(qd: Qd) -> None:
 
 
 @pytest.mark.needs("kubectl", "kubernetes-client")
-@pytest.mark.long
 def test_what_differs_is_exported_and_imported(qd: Qd) -> None:
     namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: moved}\n---\n"
     apply(qd, namespace, config_map("kept", "old", "moved"), config_map("lost", "there", "moved"))
@@ -243,7 +241,6 @@ def test_what_differs_is_exported_and_imported(qd: Qd) -> None:
         assert re.search(reason, done.stderr), done.stderr
 
 
-@pytest.mark.long
 def test_what_is_not_restored_is_refused_with_its_reason_and_nothing_changes(
     qd: Qd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Runs the controllers' tests on the real API, with each of the two clients that controllers use."""
+"""The two clients with which controllers reach the real API."""
 
 from __future__ import annotations
 
@@ -16,3 +16,9 @@ def each_client(request, monkeypatch):
     makes = {"in-process": InProcessClient, "socket": socket_client}
     monkeypatch.setattr(real_api_support, "make_client", makes[request.param])
     return request.param
+
+
+@pytest.fixture
+def managers_client(monkeypatch):
+    """Only the client of a manager process, with which clusters run their controllers."""
+    monkeypatch.setattr(real_api_support, "make_client", socket_client)

@@ -24,7 +24,7 @@ from tests.fakes.iterations import run_iterations
 from tests.fakes.world import RecordedEvents
 from tests.unit.api.support import Cluster
 
-#: The fixture ``each_client`` replaces this class.
+#: The fixtures ``each_client`` and ``managers_client`` replace this class.
 make_client: Any = InProcessClient
 
 

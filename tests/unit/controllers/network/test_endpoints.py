@@ -15,7 +15,7 @@ from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 ROW: Any = info_of(Endpoints).as_type
 PORTS = [{"name": "http", "port": 80}, {"name": "admin", "port": 81, "targetPort": 8081}]

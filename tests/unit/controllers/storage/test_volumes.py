@@ -21,7 +21,7 @@ from controlplane.pb.k8s.storage_v1_pb2 import VolumeAttributesClass
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 CLAIM: dict[str, Any] = {
     "apiVersion": "v1",

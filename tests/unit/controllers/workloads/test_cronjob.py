@@ -13,7 +13,7 @@ from controlplane.kube.kinds import info_of
 from controlplane.pb.k8s.batch_v1_pb2 import CronJob, Job
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 CRON = """
 apiVersion: batch/v1

@@ -14,7 +14,7 @@ from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 from tests.unit.controllers.workload_rig import Fleet, add_node, fleet
 from tests.unit.controllers.workloads.daemonset_support import SET
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 
 def template(image: str = "host", **spec: Any) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.workload_rig import fleet
 from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, depose_after_writes, template, true
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 
 async def test_a_job_runs_one_pod_to_success_and_is_complete() -> None:

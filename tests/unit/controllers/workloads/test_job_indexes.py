@@ -19,7 +19,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from tests.unit.controllers.workload_rig import Fleet, fleet
 from tests.unit.controllers.workloads.job_support import JOB, RUNS_ON, depose_after_writes, template, true
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 INDEX = "batch.kubernetes.io/job-completion-index"
 FAILURES = "batch.kubernetes.io/job-index-failure-count"

@@ -16,7 +16,7 @@ from tests.unit.controllers.real_api_support import web
 from tests.unit.controllers.workload_rig import add_node
 from tests.unit.controllers.workloads.podautoscaler_support import MANIFEST, Scaled
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 
 @pytest.fixture

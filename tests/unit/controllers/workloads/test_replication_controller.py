@@ -12,7 +12,7 @@ from controlplane.client.interface import ApiError, InvalidError
 from controlplane.pb.k8s.core_v1_pb2 import Pod, ReplicationController
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 CONTROLLER = """
 apiVersion: v1

@@ -16,7 +16,7 @@ from controlplane.pb.k8s.apps_v1_pb2 import StatefulSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.controllers.workload_rig import Fleet, fleet
 
-pytestmark = pytest.mark.usefixtures("each_client")
+pytestmark = pytest.mark.usefixtures("managers_client")
 
 SET = """
 apiVersion: apps/v1
