@@ -38,12 +38,12 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # These goals run the processes of a cluster. Other systems learn this before the set-up, not after it.
 SYSTEM := $(shell uname -s)
-LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage,$(MAKECMDGOALS))
+LINUX_GOALS := $(filter cluster down demo prometheus chaos soak bench scale dr-drill conformance e2e image test test-all test-unit test-sim test-promises test-clusters test-slice test-long coverage release-check rotation,$(MAKECMDGOALS))
 ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutants test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -197,12 +197,13 @@ TWO_WORKERS += $(if $(CI),--randomly-seed=1)
 PYTEST = $(BIN)/python -m pytest $(if $(CI),--junitxml=reports/ci/$@.xml)
 UNIT_FOLDERS := tests/unit tests/tidy
 SIM_FOLDERS := tests/sim tests/controller_diff
+PROMISE_TESTS := tests/e2e/test_promises.py
 
 test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real cluster
 	@$(PYTEST) -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: ## Run the next five targets; about 30 minutes
+test-all: ## Run the next five targets; about 25 minutes
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-sim test-native test-promises test-clusters
 
 # Many of these tests wait, so a third worker fills two cores.
@@ -229,10 +230,10 @@ test-native: setup-dev native ## Test the compiled modules
 
 test-promises: setup-dev ## Run the README's four experiments; needs an idle machine (root)
 ## SLACK=2                 the factor for their time limits
-	@QD_PROMISE_SLACK=$(or $(SLACK),2) $(PYTEST) -p no:randomly tests/e2e/test_promises.py
+	@QD_PROMISE_SLACK=$(or $(SLACK),2) $(PYTEST) -p no:randomly -m "not long" $(PROMISE_TESTS)
 
 test-clusters: setup-dev ## Run the tests that start processes and clusters
-	@$(PYTEST) -m "slow and not long and not promise" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS) $(SIM_FOLDERS))
+	@$(PYTEST) -m "slow and not long" $(TWO_WORKERS) $(addprefix --ignore=,$(UNIT_FOLDERS) $(SIM_FOLDERS) $(PROMISE_TESTS))
 
 test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7 (needs Go)
 	@current=$$($(BIN)/python -c 'from tools.bench.go_programs import current_etcd; print(current_etcd(None, str))') && \
@@ -244,16 +245,19 @@ test-etcd: setup-dev ## Test etcd as the store, on the installed etcd and on 3.7
 
 # Many of these tests take longer than faulthandler_timeout, which would print their stacks as if they hung.
 test-long: setup-dev ## Run all long tests; takes hours (root)
-	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0 --junitxml=reports/ci/$@.xml
+	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
-test-slice: setup-dev ## Run a few long tests, chosen by their recorded durations (root)
-## SLICE=COMMIT            chooses the tests (default: HEAD)
-## SLICE_S=300             the time limit in seconds; the tests need a quarter of it
-	@$(PYTEST) -m long -o faulthandler_timeout=0 -v -p no:randomly \
-	  --slice $(or $(SLICE),$$(git rev-parse HEAD | cut -c-8)) --slice-seconds $(or $(SLICE_S),300)
+test-slice: setup-dev kube-apiserver ## Run a short rotation of the files with long tests (root)
+## SLICE=COMMIT            chooses among files whose results are equally old (default: HEAD)
+## SLICE_S=300             the time limit in seconds
+	@$(BIN)/python -m tools.release_check --rotate $(or $(SLICE_S),300) $(SLICE:%=--order %) test-long
 
-durations: setup-dev ## Renew tests/durations.txt after .ci/run or make test-long
+mutants: setup-dev ## Apply each deliberate fault to a copy of the source, and show which test catches it
+## ONLY="NAME ..."         only these faults
+	@$(BIN)/python -m tests.mutants $(ONLY)
+
+durations: setup-dev ## Renew tests/durations.txt after .ci/run
 	@$(BIN)/python -m tests.durations
 
 # Tests with a time limit may fail while they are measured, so their failures do not stop the report.
@@ -412,6 +416,16 @@ lowest: setup ## Test the wheel with the oldest allowed libraries
 pythons: setup ## Test the wheel on each available Python from 3.11 to 3.14
 	@$(BIN)/python tools/pythons.py
 
-release-check: setup-dev kube-apiserver ## Run all checks before a release; takes hours (root)
-## STEPS="NAME ..."        only these steps
-	@$(BIN)/python -m tools.release_check $(STEPS)
+# The shell gets the excuse from the environment, so that it may have any characters.
+release-check: export QD_EXCUSE := $(value EXCUSE)
+release-check: setup-dev kube-apiserver ## Run CI and then the blocking set; about two hours (root, Go)
+## STEPS="NAME ..."        only these steps or sets, such as blocking
+## EXCUSE="TEXT"           why the last failure of these steps was no fault of the code
+	@$(BIN)/python -m tools.release_check --excuse="$$QD_EXCUSE" $(STEPS)
+
+rotation: setup-dev kube-apiserver ## Run all other checks, the oldest result first (root, Go); takes STEPS
+## MINUTES=60              the time limit
+	@$(BIN)/python -m tools.release_check --rotate $(or $(MINUTES),60)m $(STEPS)
+
+results: setup-dev ## Show each step's last result, commit and age, and what blocks a release; takes STEPS
+	@$(BIN)/python -m tools.release_check --results $(STEPS)

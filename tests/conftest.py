@@ -2,8 +2,8 @@
 
 ``make test`` runs the quick tests, and ``make test-all`` the slow ones. A test is slow if it is marked so, if its
 file takes too long (see ``durations.py``), or if it is not in one of the folders ``unit``, ``tidy`` and ``sim``. The
-marker ``quick`` overrules the duration and the folder. ``make test-long`` runs the tests with the marker ``long``:
-whole applications, drills, and Kubernetes' own programs. CI takes a slice of them (see ``long_slice.py``).
+marker ``quick`` overrules the duration and the folder. CI runs all tests except those with the marker
+``long``, which belong to the blocking set or to the rotation (see ``tools/release_steps.py``).
 
 No test in the three quick folders may depend on the machine's speed. Only the tests with the marker ``promise`` check
 real time limits, so ``make test-promises`` runs them alone.
@@ -26,6 +26,7 @@ import signal
 import threading
 from collections import Counter
 from collections.abc import Generator
+from functools import cache
 from pathlib import Path
 
 import hypothesis
@@ -35,7 +36,7 @@ from hypothesis.internal.conjecture import providers
 from controlplane.local.hosts import missing
 from tests.durations import ROOT, Tiers, file_of
 
-pytest_plugins = ["tests.log_check", "tests.long_slice"]
+pytest_plugins = ["tests.log_check"]
 
 #: Folders with programs that are not in an ordinary user's PATH.
 _MORE_PATHS = ("/usr/local/sbin", "/usr/sbin", "/sbin")
@@ -125,16 +126,27 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # this runs before pytest selects tests by their markers
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    seconds = Counter()
-    for name, duration in _TIERS.record.items():
-        seconds[file_of(name)] += duration.seconds
+    seconds = Counter({file: duration.seconds for file, duration in _TIERS.record.items()})
     items.sort(key=lambda item: 0 if _times_clusters(item) else -(seconds[file_of(item.nodeid)] // _LONG_FILE_S))
     # The tests of applications share a cluster, so no other test may run between them.
     items.sort(key=lambda item: (not _times_clusters(item), "apps" in item.path.parts))
     for item in items:
+        _check_markers(item)
         if not _TIERS.is_quick(item.nodeid) and item.get_closest_marker("quick") is None:
             item.add_marker(pytest.mark.slow)
         item.add_marker(pytest.mark.xdist_group(_group(item)))
+
+
+def _check_markers(item: pytest.Item) -> None:
+    """Refuse a test that no set would run. The release check and ``make test`` find files by their names and text."""
+    for name in ("long", "quick"):
+        if item.get_closest_marker(name) and not _is_found_by(item.path, name):
+            raise pytest.UsageError(f"no set runs {item.nodeid}: write pytest.mark.{name} in a file named test_*.py")
+
+
+@cache
+def _is_found_by(path: Path, marker: str) -> bool:
+    return path.match("test_*.py") and f"pytest.mark.{marker}" in path.read_text()
 
 
 def _group(item: pytest.Item) -> str:

@@ -1,6 +1,6 @@
-"""The recorded durations of tests, which choose the files of ``make test`` and the long tests of CI.
+"""The recorded durations of tests, which choose the files of ``make test``.
 
-A line of ``durations.txt`` has a file or one long test, its number of cases, and their seconds. ``make durations``
+A line of ``durations.txt`` has a file, the number of its cases that CI runs, and their seconds. ``make durations``
 renews the lines from the JUnit reports in ``reports/ci``.
 """
 
@@ -23,7 +23,6 @@ _CORE = ("tests/unit/raft/", "tests/unit/store/")
 _SAMPLE_TESTS = 2
 #: A file's cases are spread over these reports, so they count only together.
 _FILE_REPORTS = ("test.xml", "test-unit.xml", "test-sim.xml", "test-clusters.xml")
-_LONG_REPORTS = ("test-long*.xml", "test-slice.xml")
 #: The record is stale with this many new files, or if the quick files' share of the time has grown by this factor.
 _STALE_FILES, _STALE_GROWTH = 20, 1.5
 _MARKED_FILE = re.compile(r"^pytestmark = (?:.|\n )*mark\.(slow|long)", re.MULTILINE)
@@ -95,28 +94,18 @@ def measured(reports: Path) -> Record:
         for test, seconds in (case for name in _FILE_REPORTS for case in _passed(reports / name)):
             cases, before_s = found.get(file_of(test), (0, 0))
             found[file_of(test)] = Duration(cases + 1, before_s + seconds)
-    long_reports = (path for pattern in _LONG_REPORTS for path in reports.glob(pattern))
-    for report in sorted(long_reports, key=lambda path: path.stat().st_mtime):
-        found |= {test: Duration(1, seconds) for test, seconds in _passed(report)}
     return found
 
 
 def renew(root: Path, new: Record) -> None:
-    """Write the new durations, keep the others, and drop those of tests that are gone."""
-    kept = sorted((name, one) for name, one in {**read(root), **new}.items() if _exists(root, name))
-    (root / RECORD).write_text("".join(f"{name} {one.cases} {one.seconds:.2f}\n" for name, one in kept))
-
-
-def _exists(root: Path, name: str) -> bool:
-    file, *inner = name.partition("[")[0].split("::")
-    return (root / file).is_file() and (not inner or f"def {inner[-1]}(" in (root / file).read_text())
+    (root / RECORD).write_text("".join(f"{file} {one.cases} {one.seconds:.2f}\n" for file, one in sorted(new.items())))
 
 
 def staleness(tiers: Tiers, new: Record) -> Iterator[str]:
     """Yield the reasons to renew the record. A machine that is slower at everything gives none."""
     if (count := len(new.keys() - tiers.record.keys())) >= _STALE_FILES:
         yield f"{count} test files have no recorded duration"
-    files = [name for name in new if name in tiers.record and name == file_of(name)]
+    files = [name for name in new if name in tiers.record]
 
     def quick_share(record: Record) -> float:
         total_s = sum(record[file].seconds for file in files)
@@ -136,7 +125,7 @@ def main() -> None:
     elif new:
         renew(ROOT, new)
     else:
-        parser.error("reports/ci has no reports of a whole run; first run .ci/run or `make test-long`")
+        parser.error("reports/ci has no reports of a whole run; first run .ci/run")
 
 
 if __name__ == "__main__":

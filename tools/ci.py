@@ -20,10 +20,8 @@ from pathlib import Path
 from typing import Final
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
-#: The time limit of the long tests ends when the run has lasted this long, but it always has room for one test.
-_RUN_S: Final = 43 * 60
-_SLICE_MIN_S: Final = 90
-_SLICE_MAX_S: Final = 210
+#: The default stages should end within this time on two cores, including the set-up of a new machine.
+_GOAL_S: Final = 25 * 60
 #: Gives a shell and its session the lowest priority, because a kernel with autogroups shares time among sessions first.
 #: Plain users may change only one session in 0.1 s.
 _BECOME_IDLE: Final = """chrt --idle --pid 0 $$
@@ -39,8 +37,8 @@ _REMARK: Final = re.compile(r"REMARK: (.+)$", re.MULTILINE)
 
 @dataclass(frozen=True, slots=True)
 class CiStep:
-    """A shell command, in which ``{commit}`` and ``{slice_s}`` are replaced. Unless it runs ``beside_builds``, it first
-    waits for all builds.
+    """A shell command, in which ``{commit}`` is replaced. Unless it runs ``beside_builds``, it first waits for all
+    builds.
 
     A step that ``fills_idle_time`` has no time limits. It runs at the lowest priority beside the next steps with
     ``leaves_idle_time``, or else at the end of the run.
@@ -70,7 +68,7 @@ class StepResult:
     output: str
 
 
-DEFAULT_STAGES: Final = ("unit", "clusters", "slice")
+DEFAULT_STAGES: Final = ("unit", "clusters")
 STAGES: Final[Mapping[str, Stage]] = {
     "unit": Stage(
         [
@@ -83,26 +81,20 @@ STAGES: Final[Mapping[str, Stage]] = {
     "clusters": Stage(
         [
             CiStep("test-promises", "make test-promises"),
-            # The C compiler's optimization would take minutes. The slow copy is removed, so that no benchmark uses it.
-            CiStep("native", "MYPYC_OPT_LEVEL=0 make native", fills_idle_time=True),
             CiStep("test-clusters", "make test-clusters", leaves_idle_time=True),
-            CiStep("test-go", "make test-go", leaves_idle_time=True),
-            CiStep(
-                "test-native", "make test-native; failed=$?; rm -rf .venv/native; exit $failed", leaves_idle_time=True
-            ),
+            CiStep("durations", ".venv/bin/python -m tests.durations --check"),
         ],
-        builds=["kube-apiserver", "grpc-examples", "go-operator"],
+        builds=["kube-apiserver"],
     ),
     "slice": Stage(
         [
-            CiStep("conformance-slice", "make conformance SLICE={commit}", leaves_idle_time=True),
-            CiStep("durations", ".venv/bin/python -m tests.durations --check"),
-            CiStep("test-slice", "make test-slice SLICE={commit} SLICE_S={slice_s}"),
-        ],
-        builds=["kube-apiserver", "grpc-examples", "go-operator"],
+            CiStep("conformance-slice", "make conformance SLICE={commit}"),
+            CiStep("test-slice", "make test-slice SLICE={commit}"),
+        ]
     ),
     "long": Stage(
-        [CiStep("test-long", "make release-check STEPS='upgrade test-long'")], ["grpc-examples", "go-operator"]
+        [CiStep("test-long", "make release-check STEPS='upgrade old-place test-native test-go test-long'")],
+        ["grpc-examples", "go-operator"],
     ),
     "conformance": Stage([CiStep("conformance", "make release-check STEPS='conformance api-diff controller-diff'")]),
     "e2e": Stage([CiStep("e2e", "make release-check STEPS='e2e e2e-containerd e2e-other e2e-kills e2e-restarts'")]),
@@ -165,8 +157,7 @@ class Run:
 
     def _run(self, step: CiStep) -> None:
         began_s = self._elapsed_s()
-        slice_s = int(min(max(_RUN_S - began_s, _SLICE_MIN_S), _SLICE_MAX_S))
-        command = step.command.format(commit=self._commit, slice_s=slice_s)
+        command = step.command.format(commit=self._commit)
         print(f"\n== {command}", flush=True)
         log = self._logs / f"{step.name}.log"
         shell = ("bash", "-o", "pipefail", "-c", f'({command}) 2>&1 | tee -i "$0"', str(log))
@@ -175,7 +166,7 @@ class Run:
         try:
             process.wait()
         finally:
-            _interrupt(process)
+            interrupt(process)
             self._add(step.name, command, process.returncode, began_s, log)
 
     @contextmanager
@@ -198,14 +189,14 @@ class Run:
         try:
             yield wait
         finally:
-            _interrupt(process)
+            interrupt(process)
 
     def _add(self, name: str, command: str, exit_code: int, began_s: float, log: Path) -> None:
         output = log.read_text(errors="replace")
         self.results.append(StepResult(name, command, exit_code, self._elapsed_s() - began_s, output))
 
 
-def _interrupt(process: subprocess.Popen[bytes]) -> None:
+def interrupt(process: subprocess.Popen[bytes]) -> None:
     """Send Ctrl-C to the group of a process that still runs, and wait until it has cleaned up."""
     if process.poll() is None:
         with suppress(ProcessLookupError):
@@ -245,6 +236,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 130
     finally:
         print(f"\n== results after {time.monotonic() - began_s:.0f} s", *report(run.results), sep="\n")
+    if not options.stages and time.monotonic() - began_s > _GOAL_S:
+        print(f"CI should end within {_GOAL_S // 60} minutes; tests/durations.txt shows which files to make quicker")
     return int(any(result.exit_code for result in run.results))
 
 

@@ -1,277 +1,284 @@
-"""``make release-check``: runs everything that CI has no time for, and prints the result of each step.
+"""Runs the blocking set (``make release-check``) or the rotation (``make rotation``), and shows the recorded results
+(``make results``). ``release_steps.py`` defines the steps.
 
-A step that fails does not stop the later ones, because a run takes hours. The installations use the commit that is
-checked out, as users would get it. A second run skips the steps that have passed with the same source.
+A step that fails does not stop the later ones. Its failure blocks a release, whichever set the step belongs to. A
+missed speed goal blocks nothing.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
+import math
 import os
+import re
 import secrets
 import shlex
-import shutil
+import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from pathlib import Path
+import uuid
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Final
+from unittest.mock import patch
 
-from chaos.experiment import file as experiments
-from chaos.run.actions import catalogue
+import psutil
+
 from controlplane.base.errors import ConfigError
-from tools.bench.go_programs import CONTROL_PLANE, current_kubernetes, current_kwok
-from tools.release_record import RECORD, ReleaseRecord
+from controlplane.cli.tables import table
+from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
+from tools.release_steps import ALIASES, ROOT, STEPS, CheckSet, Step, StepError, install_long_programs
 
-_ROOT: Final = Path(__file__).resolve().parent.parent
-_QD: Final = Path(sys.executable).with_name("qd")
-_PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
-_UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
-_PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
-_HOST_TESTS: Final = "tests/real_host"
-#: These tests need the control plane of Kubernetes, whose build takes longer than a test may.
-_COMPARISONS: Final = ("tests/autoscaler_diff/", "tests/controller_diff/")
-_CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
-#: The programs that only the long tests need, and their Debian packages.
-_DEBIAN_PACKAGES: Final = {
-    "cpio": "cpio",
-    "keepalived": "keepalived",
-    "patroni": "patroni",
-    "psql": "postgresql",
-    "qemu-system-x86_64": "qemu-system-x86",
-}
-_HOST_PACKAGES: Final = {
-    "debootstrap": "debootstrap",
-    "qemu-system-x86_64": "qemu-system-x86",
-    "qemu-system-aarch64": "qemu-system-arm",
-    "depmod": "kmod",
-    "ssh": "openssh-client",
-}
+#: Every process of a step inherits this variable, with a value that only this attempt has.
+_MARK: Final = "TEST_STEP_ID"
+_GRACE_S: Final = 15
+_DETAIL_CHARS_MAX: Final = 400
+_INTERRUPTED: Final = 130
 
 
-def _run(*command: object, cwd: Path = _ROOT, env: Mapping[str, str] | None = None) -> None:
-    words = [str(word) for word in command]
-    print(f"$ {shlex.join(words)}", flush=True)
-    subprocess.run(words, cwd=cwd, env=env, check=True)
+class _TimeIsOver(KeyboardInterrupt):
+    """Ends a step as Ctrl-C does."""
 
 
-def _make(*words: str) -> None:
-    _run("make", "--no-print-directory", *words)
+@dataclass(frozen=True, slots=True)
+class Checks:
+    """Runs steps, and records their results.
+
+    Attributes:
+        seed: the seed of all steps. By default, a step repeats the seed of its open failure, or draws a fresh one.
+        excuse: why the open failures of the steps were no fault of the code.
+    """
+
+    steps: Mapping[str, Step]
+    record: ReleaseRecord
+    seed: int | None = None
+    excuse: str = ""
+
+    def attempt(self, name: str, limit_s: float = math.inf) -> Outcome:
+        """Run a step, but interrupt it after ``limit_s``."""
+        step, seed, began_s = self.steps[name], self._seed_of(name), time.monotonic()
+        repeat = "" if seed is None else f"; repeat with: make release-check STEPS={name} SEED={seed}"
+        print(f"\n== {name}{repeat}", flush=True)
+        outcome, detail = Outcome.INTERRUPTED, ""
+        try:
+            with _ending_leftovers(), _time_limit(limit_s):
+                step.run(*[seed] * step.is_seeded)
+            outcome = Outcome.PASSED
+        except StepError as error:
+            outcome, detail = error.outcome, str(error)
+        except subprocess.CalledProcessError as error:
+            outcome, detail = Outcome.FAILED, f"{shlex.join(error.cmd)} exited with {error.returncode}"
+        except (OSError, ConfigError) as error:
+            outcome, detail = Outcome.NO_VERDICT, str(error)
+        except _TimeIsOver:
+            detail = "the time was over"
+        finally:
+            seconds, detail = round(time.monotonic() - began_s), detail[:_DETAIL_CHARS_MAX]
+            excuse = self.excuse if outcome.is_safe and self.record.open_failure(name) else ""
+            self.record.add(Attempt(name, outcome, seconds, detail=detail, seed=seed, excuse=excuse))
+            print(f"== {name}: {outcome} after {seconds} s{f': {detail}' if detail else ''}", flush=True)
+        return outcome
+
+    def _seed_of(self, name: str) -> int | None:
+        if not self.steps[name].is_seeded:
+            return None
+        failure = self.record.open_failure(name)
+        known = (seed for seed in (self.seed, failure and failure.seed) if seed is not None)
+        return next(known, 10**6 + secrets.randbelow(10**9))
+
+    def run(self, names: Sequence[str]) -> bool:
+        """Run these steps, even if they have passed. Return whether all of them are safe."""
+        with self._summary(names):
+            outcomes = [self.attempt(name) for name in names]
+        return all(outcome.is_safe for outcome in outcomes) and not any(map(self.record.open_failure, names))
+
+    def check_release(self) -> bool:
+        """Run CI and then the blocking set, except for the steps that have passed with this source. Return whether
+        nothing blocks a release."""
+        ci, blocking = self.named([CheckSet.CI]), self.named([CheckSet.BLOCKING])
+        with self._summary([*ci, *blocking]):
+            for names in (ci, blocking):
+                outcomes = [self.attempt(name) for name in names if not self.record.has_passed(name)]
+                if not all(outcome.is_safe for outcome in outcomes):
+                    break
+        print(*self.verdict(), sep="\n")
+        return not any(self._obstacles())
+
+    def rotate(self, names: Sequence[str], limit_s: float, order: str) -> bool:
+        """Run steps for ``limit_s``, the oldest result first. Return whether one has passed, and none has failed.
+
+        A step is left out if it would not end in time, so it stays first for a longer run. A step without a recorded
+        duration is always drawn. ``order`` shuffles the steps whose results are equally old.
+        """
+
+        def rank(name: str) -> tuple[int, bytes]:
+            last = self.record.last(name)
+            return last.ended_s if last else 0, hashlib.sha256(f"{order} {name}".encode()).digest()
+
+        end_s, drawn, outcomes = time.monotonic() + limit_s, list[str](), list[Outcome]()
+        with self._summary(drawn):
+            for name in sorted(names, key=rank):
+                if (left_s := end_s - time.monotonic()) <= 0:
+                    break
+                if (expected_s := self.record.expected_s(name)) > limit_s:
+                    print(f"\n== {name} is left out, because it needs {math.ceil(expected_s / 60)} minutes", flush=True)
+                elif expected_s <= left_s:
+                    drawn.append(name)
+                    outcomes.append(self.attempt(name, left_s))
+        if not any(outcome.is_safe or outcome is Outcome.FAILED for outcome in outcomes):
+            print(f"no step has reached a verdict within {limit_s:g} s")
+            return False
+        return Outcome.FAILED not in outcomes and not any(map(self.record.open_failure, drawn))
+
+    def named(self, words: Iterable[str]) -> list[str]:
+        """Return the steps that the words name. A word is a step, a set, or the part of names before their slash."""
+        found = (
+            name
+            for word in words
+            for name, step in self.steps.items()
+            if ALIASES.get(word, word) in (name, name.partition("/")[0], step.check_set)
+        )
+        return list(dict.fromkeys(found))
+
+    def results(self, names: Iterable[str]) -> str:
+        """Return a table with the last result of each step."""
+        rows = []
+        for name in names:
+            row = [name, str(self.steps[name].check_set), "never run", "-", "-", "-", ""]
+            if last := self.record.last(name):
+                age = _age(time.time() - last.ended_s)
+                row[2:] = str(last.outcome), last.commit or "uncommitted", age, f"{last.seconds} s", last.detail
+            if (failure := self.record.open_failure(name)) and failure is not last:
+                row[-1] = f"its failure on {failure.commit} is still open"
+            rows.append(row)
+        return table(["STEP", "SET", "RESULT", "COMMIT", "AGE", "TIME", "DETAIL"], rows, gap=2)
+
+    def verdict(self) -> Iterator[str]:
+        """Yield a line for each set, and then what blocks a release."""
+        for check_set in CheckSet:
+            lasts = [self.record.last(name) for name in self.named([check_set])]
+            counts = Counter(str(last.outcome) if last else "never run" for last in lasts)
+            minutes = sum(last.seconds for last in lasts if last) / 60
+            yield f"{check_set}: {', '.join(f'{n} {word}' for word, n in counts.items())}; {minutes:.1f} minutes"
+        yield from list(self._obstacles()) or [f"nothing blocks a release of {self.record.commit}"]
+
+    def _obstacles(self) -> Iterator[str]:
+        for name in self.steps:
+            if failure := self.record.open_failure(name):
+                yield (
+                    f"blocked: {name} has failed on {failure.commit}. Commit a fix, and run `make release-check "
+                    f'STEPS={name}`. If the code was not at fault, add EXCUSE="the cause".'
+                )
+        needed = self.named([CheckSet.CI, CheckSet.BLOCKING])
+        if missing := [name for name in needed if not self.record.has_passed(name)]:
+            yield f"blocked: {len(missing)} of {len(needed)} steps must still pass with this source, first {missing[0]}"
+
+    @contextmanager
+    def _summary(self, names: Sequence[str]) -> Iterator[None]:
+        """Print the results of these steps at the end, also after Ctrl-C."""
+        began_s = time.monotonic()
+        try:
+            yield
+        finally:
+            print(f"\n== results after {time.monotonic() - began_s:.0f} s\n{self.results(names)}", flush=True)
 
 
-def _pytest(*words: str, env: Mapping[str, str] | None = None) -> None:
-    _run(sys.executable, "-m", "pytest", "-v", "-o", "faulthandler_timeout=0", *words, env=env or _skipping_no_test())
+def _age(seconds: float) -> str:
+    minutes = max(0, int(seconds) // 60)
+    if minutes < 120:
+        return f"{minutes} min"
+    return f"{minutes // 60} h" if minutes < 48 * 60 else f"{minutes // (24 * 60)} d"
 
 
-def _skipping_no_test() -> dict[str, str]:
-    return {**os.environ, "QD_SKIP_NO_TEST": "1"}
+@contextmanager
+def _time_limit(seconds: float) -> Iterator[None]:
+    def end(*_: object) -> None:
+        raise _TimeIsOver
 
-
-def _install_and_start(requirement: str, folder: Path) -> None:
-    """Install into a new environment, and run the manual's first commands in an empty folder."""
-    environment, empty = folder / "venv", folder / "empty"
-    empty.mkdir()
-    _run(sys.executable, "-m", "venv", "--without-pip", environment)
-    pip = (sys.executable, "-m", "pip", "--python", environment / "bin" / "python")
-    _run(*pip, "install", "--quiet", "--disable-pip-version-check", requirement, cwd=empty)
-    size_bytes = sum(file.lstat().st_size for file in (environment / "lib").rglob("*"))
-    print(f"the installation has {size_bytes / 1e6:.0f} MB", flush=True)
-    qd = partial(_run, environment / "bin" / "qd", cwd=empty)
-    qd("--version")
-    qd("proto")
-    try:
-        qd("local", "up", "--replicas", 1, "--nodes", 1, "--port-base", _PORT_BASE, "--apply", "examples/web.yaml")
-        qd("rollout", "status", "deployment/web")
-    finally:
-        if (empty / ".quarterdeck").exists():
-            qd("local", "down", "--destroy", "--yes")
-
-
-def _from_wheel() -> None:
-    with tempfile.TemporaryDirectory(prefix="quarterdeck-wheel-") as name:
-        folder = Path(name)
-        _run("git", "clone", "--quiet", _ROOT, folder / "clone")
-        _run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder, cwd=folder / "clone")
-        (wheel,) = folder.glob("*.whl")
-        _install_and_start(str(wheel), folder)
-
-
-def _from_git_url() -> None:
-    with tempfile.TemporaryDirectory(prefix="quarterdeck-git-") as name:
-        _install_and_start(f"git+{_ROOT.as_uri()}", Path(name))
-
-
-def _with_long_programs() -> dict[str, str]:
-    """Install Kubernetes' programs, KWOK and SeaweedFS, and return the environment for tests that need them."""
-    conda = Path(sys.prefix) / "long-tests"
-    if not (conda / "bin" / "weed").exists():
-        _run("micromamba", "create", "--yes", "--quiet", "--prefix", conda, "--channel=conda-forge", *_CONDA_PACKAGES)
-    path = os.pathsep.join((os.environ["PATH"], str(conda / "bin"), str(Path(current_kwok(print)).parent)))
-    return {**_skipping_no_test(), "PATH": path}
-
-
-def _seed_for(step: str) -> int:
-    """Return a fresh seed, or that of the variable SEED."""
-    seed = int(os.environ.get("SEED") or 10**6 + secrets.randbelow(10**9))
-    print(f"seed {seed}; repeat with: make release-check STEPS={step} SEED={seed}", flush=True)
-    return seed
-
-
-def _kubelet_diff(step: str, *words: str) -> None:
-    seed = _seed_for(step)
-    _make("kubelet-diff", f"HISTORIES={seed}-{seed + 200}", *words)
-
-
-def _owner() -> None:
-    _run(_QD, "chaos", "soak", "--machines", "--owner", "--seed", _seed_for("owner"), "--trials", 3)
-
-
-def _experiment(name: str) -> None:
-    """Run an experiment on a new cluster, so that no failure spreads. After a failure, its files stay."""
-    settings = experiments.read(name, catalogue()).settings
-    folder = _ROOT / "reports" / "experiments" / f"{name}-{int(time.time())}"
-    qd = partial(_run, _QD, "--folder", folder, env=_with_long_programs())
-    if settings.machines:
-        qd("chaos", "run", name)
+    if math.isinf(seconds):
+        yield
         return
-    hosts = "links" if name == "autoscaling" else "netns"
+    before = signal.signal(signal.SIGALRM, end)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
     try:
-        options = ("--hosts", hosts, "--store", settings.store or "embedded", "--port-base", _PORT_BASE)
-        qd("local", "up", *options, "--apply", "examples/web.yaml")
-        qd("chaos", "run", name, "--verbose")
+        yield
     finally:
-        qd("local", "down")
-    qd("local", "down", "--destroy", "--yes")
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGALRM, before)
 
 
-def _searches() -> None:
-    """Run every short search. A failure stops no other search."""
-    seed = _seed_for("searches")
-    python = shlex.quote(sys.executable)
-    pytest, forecasts = f"{python} -m pytest -o faulthandler_timeout=0", ",".join(map(str, range(seed, seed + 20)))
-    commands = {
-        "raft": f"PYTHONHASHSEED=0 {python} -m tests.sim --first {seed} --seeds 40",
-        "volumes": f"PYTHONHASHSEED=0 {python} -m tests.sim.volumes --first {seed} --seeds 100",
-        "links": f"{python} -m tests.sim.links {seed} 200",
-        "fuzz": "make fuzz FUZZ_S=10 ONLY=",  # atheris draws its own seed, and saves an input that fails
-        "controllers": f"make controller-diff HISTORIES={seed}-{seed + 60}",
-        "mirror": f"QD_MIRROR_SEED={seed} QD_MIRROR_SEEDS=3 {pytest} tests/integration/test_etcd_mirror.py -k random",
-        "move": f"QD_MOVE_SEED={seed} {pytest} tests/e2e/test_store_move.py -k killed_move",
-        "forecast": f"FORECAST_SEEDS={forecasts} {pytest} tests/e2e/test_forecast_stock.py",
-        "machines": f"{shlex.quote(str(_QD))} chaos soak --machines --hours 0.07 --seed {seed}",
-    }
-    run = partial(_run, "env", env=_with_long_programs())
-    if not run_steps({name: partial(run, *shlex.split(command)) for name, command in commands.items()}):
-        raise ConfigError(f"a search has failed with SEED={seed}; its command is in the results above")
+@contextmanager
+def _ending_leftovers() -> Iterator[None]:
+    """Finally end the processes that were started within the block, and only these.
 
-
-def _long_files() -> Iterator[str]:
-    """Yield the files with long tests, except those of the steps ``upgrade`` and ``real-host``."""
-    for path in sorted(_ROOT.glob("tests/**/test_*.py")):
-        file = path.relative_to(_ROOT).as_posix()
-        if b"mark.long" in path.read_bytes() and not file.startswith((*_UPGRADE_TESTS, _HOST_TESTS)):
-            yield file
-
-
-def _long_tests(file: str) -> None:
-    if file.startswith(_COMPARISONS):  # this is no step of its own, because the check may resume on another machine
-        current_kubernetes(CONTROL_PLANE, print)
-    report = f"--junitxml=reports/ci/test-long-{file.replace('/', '-')}.xml"  # for `make durations`
-    _pytest("-m", "long", report, file, env=_with_long_programs())
-
-
-def _long_goal(goal: str) -> None:
-    _run("make", "--no-print-directory", goal, env=_with_long_programs())
-
-
-#: The steps, in their order. Each raises CalledProcessError, OSError or ConfigError if it fails.
-STEPS: Final[Mapping[str, Callable[[], None]]] = {
-    "install-wheel": _from_wheel,
-    "install-git": _from_git_url,
-    "upgrade": partial(_pytest, *_UPGRADE_TESTS),
-    "old-place": partial(_pytest, _PLACE_TEST),
-    "pulled-plug": partial(_run, _QD, "chaos", "run", "plug-holder"),
-    "test-native": partial(_make, "test-native"),
-    "scale": partial(_make, "scale", "NODES=1000", "PODS=10000", "NATIVE=on"),
-    **{f"experiments/{name}": partial(_experiment, name) for name in experiments.names()},
-    "owner": _owner,
-    "real-host": partial(_pytest, _HOST_TESTS),
-    "conformance": partial(_make, "conformance"),
-    "e2e": partial(_make, "e2e"),
-    "e2e-containerd": partial(_make, "e2e", "RUNTIME=cri", "STORE=etcd"),
-    "e2e-other": partial(_make, "e2e", "TESTS=other"),
-    "e2e-kills": partial(_make, "e2e", "FAULTS=kills"),
-    "e2e-restarts": partial(_make, "e2e", "FAULTS=restarts"),
-    "api-diff": partial(_make, "api-diff"),
-    "controller-diff": partial(_make, "controller-diff"),
-    "kubelet-diff": partial(_kubelet_diff, "kubelet-diff"),
-    "agent-restarts": partial(_kubelet_diff, "agent-restarts", "FAULTS=restarts"),
-    "agent-upgrade": partial(_kubelet_diff, "agent-upgrade", "FAULTS=upgrade"),
-    "test-etcd": partial(_make, "test-etcd"),
-    "searches": _searches,
-    "calibration": partial(_make, "calibrate"),
-    "dr-drill": partial(_make, "dr-drill"),
-    **{f"test-long/{file}": partial(_long_tests, file) for file in _long_files()},
-    **{f"test-long/{goal}": partial(_long_goal, goal) for goal in ("clients", "lowest", "pythons", "sim")},
-}
-
-
-def _attempt(step: Callable[[], None]) -> str:
-    began = time.monotonic()
+    An interruption can hit a program while it starts or removes a cluster. The replicas then stay, because they have
+    their own sessions and no parent.
+    """
+    mark = uuid.uuid4().hex
     try:
-        step()
-    except subprocess.CalledProcessError as error:
-        return f"FAILED: {shlex.join(error.cmd)} exited with {error.returncode}"
-    except (OSError, ConfigError) as error:
-        return f"FAILED: {error}"
-    return f"passed in {time.monotonic() - began:.0f} s"
-
-
-def run_steps(
-    steps: Mapping[str, Callable[[], None]], record: ReleaseRecord | None = None, *, resume: bool = False
-) -> bool:
-    """Run the steps and print their results, also after Ctrl-C. Return whether all of them passed."""
-    results = {name: (record.result_of(name) if record and resume else "") or "not run" for name in steps}
-    try:
-        for name in [name for name in steps if not results[name].startswith("passed")]:
-            print(f"\n== {name}", flush=True)
-            results[name] = "interrupted"
-            results[name] = _attempt(steps[name])
-            if record is not None:
-                record.add(name, results[name])
-                results[name] = record.result_of(name) or f"{results[name]}, with uncommitted source"
+        with patch.dict(os.environ, {_MARK: mark}):
+            yield
     finally:
-        print("\n== results")
-        for name, result in results.items():
-            print(f"{name:<{max(map(len, steps))}} {result}")
-    return all(result.startswith("passed") for result in results.values())
+        for number in (signal.SIGTERM, signal.SIGKILL):  # after SIGTERM, agents end their pods, which have no mark
+            left = []
+            for process in psutil.process_iter():
+                with suppress(psutil.Error):  # the process has ended, or belongs to another user
+                    if process.environ().get(_MARK) == mark:
+                        process.send_signal(number)
+                        left.append(process)
+            psutil.wait_procs(left, _GRACE_S)
+
+
+def _seconds(text: str) -> float:
+    if not (found := re.fullmatch(r"(\d{1,6}(?:\.\d+)?)(m?)", text)) or not float(found[1]):
+        raise argparse.ArgumentTypeError(f"{text.removesuffix('m')!r} is not a positive number below a million")
+    return float(found[1]) * (60 if found[2] else 1)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=f"Run CI and the blocking set, and record the results in {RECORD}.")
+    add, mode = parser.add_argument, parser.add_mutually_exclusive_group().add_argument
+    add("steps", nargs="*", metavar="STEP", help="only these steps or sets, even if they have passed")
+    mode("--rotate", type=_seconds, metavar="TIME", help="run the rotation for this time, such as 300 (seconds) or 60m")
+    mode("--results", action="store_true", help="only show the last result of each step")
+    add("--order", metavar="TEXT", help="shuffles the steps whose results are equally old (default: the commit)")
+    add("--seed", type=int, default=os.environ.get("SEED") or None, help="the seed of the steps (default: fresh ones)")
+    add("--excuse", default="", metavar="TEXT", help="why the failures of the named steps were no fault of the code")
+    return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    groups = dict.fromkeys(name.partition("/")[0] for name in STEPS)
-    known = f"{', '.join(groups)}, experiments/NAME, and test-long/FILE"
-    parser = argparse.ArgumentParser(description=f"Run everything that CI has no time for, and record it in {RECORD}.")
-    parser.add_argument("steps", nargs="*", metavar="STEP", help=f"run only these, even if they have passed: {known}")
-    named = parser.parse_args(arguments).steps
-    if unknown := [name for name in named if name not in STEPS and name not in groups]:
-        parser.error(f"there is no step {unknown[0]!r}; the steps are {known}")
-    chosen = [name for wanted in named or groups for name in STEPS if wanted in (name, name.partition("/")[0])]
-    if os.geteuid() != 0 and not all(name.startswith("install-") for name in chosen):
+    options = (parser := _parser()).parse_args(arguments)
+    checks = Checks(STEPS, ReleaseRecord(ROOT), options.seed, options.excuse)
+    if unknown := [word for word in options.steps if not checks.named([word])]:
+        groups = ", ".join(dict.fromkeys(name.partition("/")[0] for name in STEPS))
+        parser.error(f"there is no step {unknown[0]!r}; the steps are {groups}. `make results` lists their parts")
+    names = checks.named(options.steps)
+    if options.results:
+        print(checks.results(names or checks.named(CheckSet)), "", *checks.verdict(), sep="\n")
+        return 0
+    if options.excuse and not names:
+        parser.error("an excuse needs the names of its steps")
+    if os.geteuid() != 0 and not (names and all(name.startswith("install-") for name in names)):
         parser.error("only the installations work without root; the other steps would skip most of their tests")
-    for step, packages in (("test-long", _DEBIAN_PACKAGES), ("real-host", _HOST_PACKAGES)):
-        missing = [package for program, package in packages.items() if shutil.which(program) is None]
-        if missing and any(name.startswith(step) for name in chosen):
-            parser.error(f"the step {step} needs more programs than CI installs: apt install {' '.join(missing)}")
-    record = ReleaseRecord(_ROOT)
-    if not record.is_committed():
+    if not checks.record.is_committed():
         print("warning: the source has uncommitted changes, so the results count for no commit", file=sys.stderr)
+    for number in (signal.SIGINT, signal.SIGTERM):  # a background job would inherit that Ctrl-C is ignored
+        signal.signal(number, signal.default_int_handler)
     try:
-        return 0 if run_steps({name: STEPS[name] for name in chosen}, record, resume=not named) else 1
+        if options.rotate is None:
+            return int(not (checks.run(names) if names else checks.check_release()))
+        install_long_programs()  # this does not count towards the time
+        order = options.order or checks.record.commit
+        return int(not checks.rotate(names or checks.named([CheckSet.ROTATION]), options.rotate, order))
+    except ConfigError as error:
+        parser.error(str(error))
     except KeyboardInterrupt:
-        return 130
+        return _INTERRUPTED
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [unit, clusters, slice]
+        stage: [unit, clusters]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}

@@ -6,6 +6,7 @@ The environment variable PATIENCE multiplies all time limits. KUBECTL names anot
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import shlex
 import shutil
@@ -14,7 +15,6 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -25,7 +25,6 @@ from controlplane.local.containerd import missing
 from tests.conformance.cluster import running_cluster
 from tests.conformance.results import FAILED, NOT_RUN, PASSED, RUNTIMES, read_results, record_results
 from tests.e2e.support import REPOSITORY
-from tests.long_slice import rank
 from tools.harness.logs import collected_logs
 
 SLICE_SIZE: Final = 32
@@ -66,7 +65,7 @@ def matches(name: str, texts: Sequence[str]) -> bool:
 
 def slice_of(names: Sequence[str], commit: str) -> list[str]:
     """Return the behaviours that a commit chooses."""
-    return sorted(names, key=partial(rank, commit))[:SLICE_SIZE]
+    return sorted(names, key=lambda name: hashlib.sha256(f"{commit} {name}".encode()).digest())[:SLICE_SIZE]
 
 
 def run_behaviours(names: Sequence[str], jobs: int, recorder: Recorder, reports: Path) -> None:

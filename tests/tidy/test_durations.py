@@ -43,13 +43,12 @@ def test_new_files_short_cases_and_a_sample_of_each_folder_are_quick(tmp_path: P
 
 
 def test_a_renewal_takes_passed_tests_of_whole_runs_and_drops_removed_tests(tmp_path: Path) -> None:
-    tiers_of(tmp_path, f"{A} 1 1\n{B} 1 2\n{B}::test_gone 1 9\ntests/test_gone.py 1 1\n")
+    tiers_of(tmp_path, f"{A} 1 1\n{B} 1 2\ntests/test_gone.py 1 1\n")
     for name in ("test", "test-unit", "test-sim", "test-clusters"):
         assert durations.measured(tmp_path) == {}
-        write_report(tmp_path / f"{name}.xml", ("test_x", 2, ""))
-    write_report(tmp_path / "test-long.xml", ("test_x[a b]", 30, ""), ("test_x[c]", 1, "<failure/>"))
+        write_report(tmp_path / f"{name}.xml", ("test_x", 2, ""), ("test_y", 1, "<failure/>"))
     durations.renew(tmp_path, durations.measured(tmp_path))
-    assert durations.read(tmp_path) == {A: (4, 8), f"{A}::test_x[a b]": (1, 30), B: (1, 2)}
+    assert durations.read(tmp_path) == {A: (4, 8)}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import re
 import time
 from pathlib import Path
 
-import pytest
 import yaml
 
 from tests.golden.public_names import make_targets
@@ -66,10 +65,8 @@ def test_a_failed_build_is_a_failure(tmp_path: Path) -> None:
     assert [result.exit_code for result in played(tmp_path, Stage([], builds=["built"])).results] == [2]
 
 
-@pytest.mark.parametrize(("minutes", "seconds"), [(0, 210), (41, 120), (50, 90)])
-def test_the_slice_gets_the_remaining_time_but_never_too_little(tmp_path: Path, minutes: int, seconds: int) -> None:
-    run = played(tmp_path, Stage([CiStep("slice", "echo {commit} {slice_s}")]), elapsed=lambda: 60 * minutes)
-    assert run.results[0].output == f"c0ffee {seconds}\n"
+def test_a_step_gets_the_commit(tmp_path: Path) -> None:
+    assert played(tmp_path, Stage([CiStep("slice", "echo {commit}")])).results[0].output == "c0ffee\n"
 
 
 def test_the_stages_call_targets_that_exist() -> None:
