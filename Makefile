@@ -43,7 +43,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutants test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -253,9 +253,9 @@ test-slice: setup-dev kube-apiserver ## Run a short rotation of the files with l
 ## SLICE_S=300             the time limit in seconds
 	@$(BIN)/python -m tools.release_check --rotate $(or $(SLICE_S),300) $(SLICE:%=--order %) test-long
 
-mutants: setup-dev ## Apply each deliberate fault to a copy of the source, and show which test catches it
+mutations: setup-dev ## Apply each deliberate fault to a copy of the source, and show which test catches it
 ## ONLY="NAME ..."         only these faults
-	@$(BIN)/python -m tests.mutants $(ONLY)
+	@$(BIN)/python -m tests.mutations $(ONLY)
 
 durations: setup-dev ## Renew tests/durations.txt after .ci/run
 	@$(BIN)/python -m tests.durations

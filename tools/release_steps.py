@@ -351,7 +351,7 @@ STEPS: Final[Mapping[str, Step]] = {
     },
     "dr-drill": _blocking(_drill),
     "e2e": _blocking(_make, "e2e"),
-    "mutants": _rotating(_make, "mutants"),
+    "mutations": _rotating(_make, "mutations"),
     "scale": _rotating(_scale),
     "owner": _rotating(_soak, "owner", "--owner --trials 3 --hours 2", is_seeded=True),
     "real-host": _rotating(_pytest, "-m", "long", _HOST_TESTS),

@@ -71,7 +71,7 @@ def test_a_step_gets_the_commit(tmp_path: Path) -> None:
 
 def test_the_stages_call_targets_that_exist() -> None:
     commands = " ".join(step.command for stage in STAGES.values() for step in stage.steps)
-    called = {*re.findall(r"make (?:--\S+ )*([a-z-]+)", commands), *(t for s in STAGES.values() for t in s.builds)}
+    called = {*re.findall(r"make (?:--\S+ )*([a-z0-9-]+)", commands), *(t for s in STAGES.values() for t in s.builds)}
     assert {"check", "test"} <= called <= make_targets()
 
 

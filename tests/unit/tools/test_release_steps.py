@@ -47,7 +47,7 @@ def test_the_blocking_set_has_what_users_rely_on():
     files = {f"test-long/{file}" for file in release_steps._BLOCKING_FILES}
     others = {"install-wheel", "install-git", "upgrade", "old-place", "e2e", "dr-drill", "experiments/leader-kill"}
     assert files | others <= blocking
-    assert blocking.isdisjoint({"scale", "mutants", "experiments/relist-storm"})
+    assert blocking.isdisjoint({"scale", "mutations", "experiments/relist-storm"})
 
 
 def finding(verdict, is_speed):
