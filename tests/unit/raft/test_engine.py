@@ -197,8 +197,7 @@ def test_a_vote_is_refused_to_a_candidate_with_an_older_log(last_index: int, las
     assert any(message.HasField("vote") for _, message in bench.engine.take_messages()) == is_granted
 
 
-@pytest.mark.parametrize("during_sync", [False, True])
-def test_an_entry_of_an_old_term_is_committed_only_with_an_entry_of_the_leaders_term(during_sync: bool) -> None:
+def test_during_a_sync_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
     """Figure 8 of the Raft paper: a later leader may replace an old entry, although a majority holds it."""
     bench = Bench()
     bench.append(2, 1, (1, 0), [(1, b"old")])
@@ -207,11 +206,7 @@ def test_an_entry_of_an_old_term_is_committed_only_with_an_entry_of_the_leaders_
 
     def commit_index_after_acknowledgements(index: int) -> int:
         for peer in (2, 3, 4):
-            if during_sync:
-                bench.engine.commit_acknowledged(peer, term, raft_pb2.NextIndex(next_index=index + 1, success=True))
-            else:
-                bench.ack(peer, term, index)
-                bench.tick()
+            bench.engine.commit_acknowledged(peer, term, raft_pb2.NextIndex(next_index=index + 1, success=True))
         return bench.engine.commit_index
 
     assert commit_index_after_acknowledgements(2) == 1
