@@ -248,8 +248,8 @@ test-long: setup-dev ## Run all long tests; takes hours (root)
 	@$(BIN)/python -m pytest -m long -o faulthandler_timeout=0
 	@$(MAKE) --no-print-directory clients lowest pythons sim
 
-test-slice: setup-dev kube-apiserver ## Run a short rotation of the files with long tests (root)
-## SLICE=COMMIT            chooses among files whose results are equally old (default: HEAD)
+test-slice: setup-dev kube-apiserver ## Run a short rotation of the steps test-long (root)
+## SLICE=COMMIT            chooses among steps whose results are equally old (default: HEAD)
 ## SLICE_S=300             the time limit in seconds
 	@$(BIN)/python -m tools.release_check --rotate $(or $(SLICE_S),300) $(SLICE:%=--order %) test-long
 

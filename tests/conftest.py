@@ -161,8 +161,8 @@ def _times_clusters(item: pytest.Item) -> bool:
 
 
 def not_run(why: str) -> None:
-    """Skip this test for the given reason. In CI and in the release check, the test fails instead."""
+    """Skip this test for the given reason. In CI, and with QD_SKIP_NO_TEST, the test fails instead."""
     reason = f"NOT RUN: {why}"
     if os.environ.get("CI") or os.environ.get("QD_SKIP_NO_TEST"):
-        pytest.fail(f"{reason}; CI and the release check skip nothing", pytrace=False)
+        pytest.fail(f"{reason}; this run skips no test", pytrace=False)
     pytest.skip(reason)

@@ -22,6 +22,7 @@ from typing import Final
 _ROOT: Final = Path(__file__).resolve().parent.parent
 #: The default stages should end within this time on two cores, including the set-up of a new machine.
 _GOAL_S: Final = 25 * 60
+_CLEAN_UP_S: Final = 120
 #: Gives a shell and its session the lowest priority, because a kernel with autogroups shares time among sessions first.
 #: Plain users may change only one session in 0.1 s.
 _BECOME_IDLE: Final = """chrt --idle --pid 0 $$
@@ -197,11 +198,13 @@ class Run:
 
 
 def interrupt(process: subprocess.Popen[bytes]) -> None:
-    """Send Ctrl-C to the group of a process that still runs, and wait until it has cleaned up."""
-    if process.poll() is None:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGINT)
-        process.wait()
+    """Send Ctrl-C to the group of a process that still runs, and wait until it has cleaned up. Kill it if it hangs."""
+    for number, limit_s in ((signal.SIGINT, _CLEAN_UP_S), (signal.SIGKILL, None)):
+        if process.poll() is None:
+            with suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                os.killpg(process.pid, number)
+                process.wait(limit_s)
+    process.wait()
 
 
 def report(results: Sequence[StepResult]) -> Iterator[str]:

@@ -18,6 +18,7 @@ import signal
 import subprocess
 import sys
 import time
+import traceback
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -31,7 +32,16 @@ import psutil
 from controlplane.base.errors import ConfigError
 from controlplane.cli.tables import table
 from tools.release_record import RECORD, Attempt, Outcome, ReleaseRecord
-from tools.release_steps import ALIASES, ROOT, STEPS, CheckSet, Step, StepError, install_long_programs
+from tools.release_steps import (
+    ALIASES,
+    ROOT,
+    STEPS,
+    CheckSet,
+    Step,
+    StepError,
+    add_programs_of_ci,
+    install_long_programs,
+)
 
 #: Every process of a step inherits this variable, with a value that only this attempt has.
 _MARK: Final = "TEST_STEP_ID"
@@ -68,14 +78,10 @@ class Checks:
             with _ending_leftovers(), _time_limit(limit_s):
                 step.run(*[seed] * step.is_seeded)
             outcome = Outcome.PASSED
-        except StepError as error:
-            outcome, detail = error.outcome, str(error)
-        except subprocess.CalledProcessError as error:
-            outcome, detail = Outcome.FAILED, f"{shlex.join(error.cmd)} exited with {error.returncode}"
-        except (OSError, ConfigError) as error:
-            outcome, detail = Outcome.NO_VERDICT, str(error)
-        except _TimeIsOver:
-            detail = "the time was over"
+        except (Exception, KeyboardInterrupt) as error:
+            outcome, detail = _result_of(error)
+            if any(type(one) is KeyboardInterrupt for one in _chain(error)):
+                raise KeyboardInterrupt from error
         finally:
             seconds, detail = round(time.monotonic() - began_s), detail[:_DETAIL_CHARS_MAX]
             excuse = self.excuse if outcome.is_safe and self.record.open_failure(name) else ""
@@ -87,7 +93,7 @@ class Checks:
         if not self.steps[name].is_seeded:
             return None
         failure = self.record.open_failure(name)
-        known = (seed for seed in (self.seed, failure and failure.seed) if seed is not None)
+        known = (seed for seed in (self.seed, failure.seed if failure else None) if seed is not None)
         return next(known, 10**6 + secrets.randbelow(10**9))
 
     def run(self, names: Sequence[str]) -> bool:
@@ -167,12 +173,13 @@ class Checks:
         yield from list(self._obstacles()) or [f"nothing blocks a release of {self.record.commit}"]
 
     def _obstacles(self) -> Iterator[str]:
-        for name in self.steps:
-            if failure := self.record.open_failure(name):
-                yield (
-                    f"blocked: {name} has failed on {failure.commit}. Commit a fix, and run `make release-check "
-                    f'STEPS={name}`. If the code was not at fault, add EXCUSE="the cause".'
-                )
+        for failure in filter(None, map(self.record.open_failure, self.record.steps)):
+            advice = (
+                f'Commit a fix, and run `make release-check STEPS={failure.step}`; EXCUSE="the cause" needs no fix.'
+            )
+            if failure.step not in self.steps:
+                advice = f"That step is gone: give its lines in {RECORD} the name of the step that has its tests."
+            yield f"blocked: {failure.step} has failed on {failure.commit}. {advice}"
         needed = self.named([CheckSet.CI, CheckSet.BLOCKING])
         if missing := [name for name in needed if not self.record.has_passed(name)]:
             yield f"blocked: {len(missing)} of {len(needed)} steps must still pass with this source, first {missing[0]}"
@@ -185,6 +192,30 @@ class Checks:
             yield
         finally:
             print(f"\n== results after {time.monotonic() - began_s:.0f} s\n{self.results(names)}", flush=True)
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, and the earlier ones during whose handling it was raised."""
+    while error is not None:
+        yield error
+        error = error.__context__
+
+
+def _result_of(error: BaseException) -> tuple[Outcome, str]:
+    """Return the outcome of a step that has raised. Neither an interruption nor a clean-up hides a failure."""
+    for one in _chain(error):
+        if isinstance(one, StepError) and one.outcome is Outcome.FAILED:
+            return one.outcome, str(one)
+    if any(isinstance(one, KeyboardInterrupt) for one in _chain(error)):
+        return Outcome.INTERRUPTED, ""
+    if isinstance(error, StepError):
+        return error.outcome, str(error)
+    if isinstance(error, subprocess.CalledProcessError):
+        return Outcome.FAILED, f"{shlex.join(error.cmd)} exited with {error.returncode}"
+    if isinstance(error, OSError | ConfigError):
+        return Outcome.NO_VERDICT, str(error)
+    traceback.print_exception(error)
+    return Outcome.FAILED, repr(error)
 
 
 def _age(seconds: float) -> str:
@@ -213,7 +244,7 @@ def _time_limit(seconds: float) -> Iterator[None]:
 
 @contextmanager
 def _ending_leftovers() -> Iterator[None]:
-    """Finally end the processes that were started within the block, and only these.
+    """Finally end the processes that were started within the block, and only these. Restore the environment.
 
     An interruption can hit a program while it starts or removes a cluster. The replicas then stay, because they have
     their own sessions and no parent.
@@ -269,10 +300,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("warning: the source has uncommitted changes, so the results count for no commit", file=sys.stderr)
     for number in (signal.SIGINT, signal.SIGTERM):  # a background job would inherit that Ctrl-C is ignored
         signal.signal(number, signal.default_int_handler)
+    add_programs_of_ci()
     try:
         if options.rotate is None:
             return int(not (checks.run(names) if names else checks.check_release()))
-        install_long_programs()  # this does not count towards the time
+        with patch.dict(os.environ):  # only the steps that ask for these programs get them on PATH
+            install_long_programs()  # this does not count towards the time
         order = options.order or checks.record.commit
         return int(not checks.rotate(names or checks.named([CheckSet.ROTATION]), options.rotate, order))
     except ConfigError as error:

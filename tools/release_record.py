@@ -19,6 +19,8 @@ _CODE: Final = (
     "--", ".", ":!docs", ":!*.md", f":!{RECORD}", ":!tests/durations.txt", ":!tests/*/results.*",
 )  # fmt: skip
 _SOURCE: Final = (*_CODE, ":!tests")
+#: A change of the tests voids the result of this step, and of no other.
+_CI_STEP: Final = "ci"
 #: Only the last commit before a release names it. So most steps ignore the version's line.
 _VERSION_FILE: Final = "pyproject.toml"
 _VERSION_LINE: Final = '^expression = "build_version'
@@ -77,6 +79,11 @@ class ReleaseRecord:
         for attempts in self._attempts.values():
             attempts.sort(key=lambda attempt: attempt.ended_s)  # a merge appends the lines of another clone
 
+    @property
+    def steps(self) -> list[str]:
+        """The steps that have an attempt."""
+        return list(self._attempts)
+
     def is_committed(self) -> bool:
         """Whether the source is that of the commit with which this run began."""
         return self._has_source_of(self.commit)
@@ -130,15 +137,17 @@ class ReleaseRecord:
         return failures[0] if failures else None
 
     def _closes(self, passed: Attempt, failure: Attempt) -> bool:
-        has_changed = self._git("diff", "--quiet", failure.commit, passed.commit, *_CODE).returncode != 0
+        # git exits with 128 if this clone lacks one of the commits.
+        has_changed = self._git("diff", "--quiet", failure.commit, passed.commit, *_CODE).returncode == 1
         return failure.seed in (None, passed.seed) and (has_changed or bool(passed.excuse))
 
     def _has_source_of(self, commit: str, step: str = "") -> bool:
-        if not commit or self._git("ls-files", "--others", "--exclude-standard", *_SOURCE).stdout:
+        paths = _CODE if step == _CI_STEP else _SOURCE
+        if not commit or self._git("ls-files", "--others", "--exclude-standard", *paths).stdout:
             return False
         # With this option, git overlooks renamed and empty files. So it applies only to the file with the version.
         ignored = [f"--ignore-matching-lines={_VERSION_LINE}"] if step and step not in _VERSIONED_STEPS else []
-        diffs = ((commit, *_SOURCE, f":!{_VERSION_FILE}"), (*ignored, commit, "--", _VERSION_FILE))
+        diffs = ((commit, *paths, f":!{_VERSION_FILE}"), (*ignored, commit, "--", _VERSION_FILE))
         return all(self._git("diff", "--quiet", *words).returncode == 0 for words in diffs)
 
     def _git(self, *words: str) -> subprocess.CompletedProcess[str]:

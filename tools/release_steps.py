@@ -32,7 +32,7 @@ from tools.ci import interrupt
 from tools.harness.logs import collected_logs
 from tools.release_record import Outcome
 
-__all__ = ["ALIASES", "ROOT", "STEPS", "CheckSet", "Step", "StepError", "install_long_programs"]
+__all__ = ["ALIASES", "ROOT", "STEPS", "CheckSet", "Step", "StepError", "add_programs_of_ci", "install_long_programs"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 _VENV: Final = Path(sys.prefix)
@@ -41,17 +41,16 @@ _PORT_BASE: Final = os.environ.get("PORT_BASE", "7400")
 _UPGRADE_TESTS: Final = ("tests/e2e/test_release_upgrade.py", "tests/integration/test_rolling_upgrade.py")
 _PLACE_TEST: Final = "tests/e2e/test_backup_places.py::test_the_place_of_an_earlier_release_is_restored_and_used_again"
 _HOST_TESTS: Final = "tests/real_host"
+_CLIENT_TESTS: Final = "tests/e2e/test_grpc_examples.py"
 _BLOCKING_FILES: Final = (
     "tests/e2e/test_demo.py",
-    "tests/e2e/test_grpc_examples.py",
+    _CLIENT_TESTS,
     "tests/e2e/test_install.py",
     "tests/e2e/test_snapshots.py",
 )
 #: These tests need the control plane of Kubernetes, whose build takes longer than a test may.
 _COMPARISONS: Final = ("tests/autoscaler_diff/", "tests/controller_diff/")
 _CONDA_PACKAGES: Final = ("kubernetes-server=1.34.3", "kubernetes-node=1.34.3", "coredns", "seaweedfs")
-#: ``.ci/run`` installs programs into these folders of the virtual environment.
-_CI_PROGRAMS: Final = ("go", "grpcurl", "helm")
 #: An experiment is repeated if it was inconclusive, for example because the machine stalled.
 _EXPERIMENT_RUNS_MAX: Final = 3
 #: Exit codes of ``qd chaos`` and of the drills.
@@ -88,8 +87,7 @@ class Step:
 def _run(*command: object, cwd: Path = ROOT, **variables: str) -> None:
     words = [str(word) for word in command]
     print(f"$ {shlex.join(words)}", flush=True)
-    path = os.pathsep.join((os.environ["PATH"], *(str(_VENV / name / "bin") for name in _CI_PROGRAMS)))
-    environment = {**os.environ, "PATH": path, **variables}
+    environment = {**os.environ, **variables}
     process = subprocess.Popen(words, cwd=cwd, env=environment, stdin=subprocess.DEVNULL, process_group=0)
     try:
         process.wait()
@@ -108,9 +106,28 @@ def _pytest(*words: str, **variables: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         report = Path(folder, "junit.xml")
         options = ("-v", "-o", "faulthandler_timeout=0", f"--junitxml={report}")
-        _run(sys.executable, "-m", "pytest", *options, *words, cwd=ROOT, **variables)
-        if reasons := {one.get("message", "") for one in ET.parse(report).iterfind(".//skipped[@type='pytest.skip']")}:  # noqa: S314
-            raise StepError(Outcome.NO_VERDICT, "; ".join(sorted(reasons)))
+        try:
+            _run(sys.executable, "-m", "pytest", *options, *words, cwd=ROOT, CI="", **variables)
+        except (subprocess.CalledProcessError, KeyboardInterrupt) as error:
+            if failed := _attributes(report, "testcase[failure]", "name"):
+                raise StepError(Outcome.FAILED, failed) from error
+            raise
+        if reasons := _attributes(report, "skipped[@type='pytest.skip']", "message"):
+            raise StepError(Outcome.NO_VERDICT, reasons)
+
+
+def _attributes(junit: Path, elements: str, name: str) -> str:
+    found = ET.parse(junit).iterfind(f".//{elements}") if junit.exists() else ()  # noqa: S314 - pytest wrote it
+    return "; ".join(dict.fromkeys(one.get(name, "") for one in found))
+
+
+def _add_to_path(*folders: Path) -> None:
+    os.environ["PATH"] = os.pathsep.join(dict.fromkeys((*os.environ["PATH"].split(os.pathsep), *map(str, folders))))
+
+
+def add_programs_of_ci() -> None:
+    """Add the programs to PATH that ``.ci/run`` installs into the virtual environment."""
+    _add_to_path(*(_VENV / name / "bin" for name in ("go", "grpcurl", "helm")))
 
 
 def install_long_programs() -> None:
@@ -123,18 +140,17 @@ def install_long_programs() -> None:
             )
         except (subprocess.CalledProcessError, OSError) as error:
             raise ConfigError(f"micromamba cannot install {' '.join(_CONDA_PACKAGES)}: {error}") from error
-    folders = (*os.environ["PATH"].split(os.pathsep), str(conda / "bin"), str(Path(current_kwok(print)).parent))
-    os.environ["PATH"] = os.pathsep.join(dict.fromkeys(folders))
+    _add_to_path(conda / "bin", Path(current_kwok(print)).parent)
 
 
 @contextmanager
 def _without_tracebacks() -> Iterator[None]:
-    """Fail if a process logs a traceback. Tests, experiments and drills check that themselves."""
+    """Fail if a process logs a traceback. This is for steps whose programs do not search the logs themselves."""
     with collected_logs() as logs:
         try:
             yield
         finally:
-            if errors := unexpected_errors(logs.read()):
+            if errors := unexpected_errors(logs.read(), ["KeyboardInterrupt"]):
                 print(errors[0], flush=True)
                 raise StepError(Outcome.FAILED, f"unexpected error in a log: {summary(errors[0])}")
 
@@ -190,6 +206,8 @@ def _chaos(folder: Path, *words: object) -> None:
         _run(_QD, "--folder", folder, "chaos", *words)
     except subprocess.CalledProcessError as error:
         raise _chaos_error(folder, error.returncode) from error
+    except KeyboardInterrupt as error:  # a search may have found a failure in an earlier trial
+        raise _chaos_error(folder, _INCONCLUSIVE) from error
 
 
 def _chaos_error(folder: Path, exit_code: int) -> StepError:
@@ -244,7 +262,8 @@ def _on_new_cluster(name: str, seed: int) -> None:
 
 
 def _soak(name: str, options: str, seed: int) -> None:
-    _chaos(_new_folder(name), "soak", "--machines", "--seed", seed, *options.split())
+    """A soak would stop at a missed speed goal, before it has reached the seed of an open failure."""
+    _chaos(_new_folder(name), "soak", "--machines", "--keep-going", "--seed", seed, *options.split())
 
 
 @_without_tracebacks()
@@ -309,6 +328,8 @@ def _long_files() -> Iterator[str]:
 def _long_tests(file: str) -> None:
     if file not in _BLOCKING_FILES:
         install_long_programs()
+    if file == _CLIENT_TESTS:
+        _make("grpc-examples")  # the first build may take longer than a test may
     if file.startswith(_COMPARISONS):
         current_kubernetes(CONTROL_PLANE, print)
     _pytest("-m", "long", f"--deselect={_PLACE_TEST}", file)
@@ -343,7 +364,7 @@ STEPS: Final[Mapping[str, Step]] = {
     "upgrade": _blocking(_pytest, "-m", "long", *_UPGRADE_TESTS),
     "old-place": _blocking(_pytest, _PLACE_TEST),
     "test-native": _blocking(_make, "test-native"),
-    "test-go": _blocking(_make, "test-go"),
+    "test-go": _blocking(_without_tracebacks()(_make), "test-go"),
     **{f"test-long/{file}": Step(_set_of(file, _BLOCKING_FILES), partial(_long_tests, file)) for file in _long_files()},
     **{
         f"experiments/{name}": Step(_set_of(name, _BLOCKING_EXPERIMENTS), partial(_experiment, name), is_seeded=True)
@@ -360,7 +381,7 @@ STEPS: Final[Mapping[str, Step]] = {
     "e2e-other": _rotating(_make, "e2e", "TESTS=other"),
     "e2e-kills": _rotating(_make, "e2e", "FAULTS=kills"),
     "e2e-restarts": _rotating(_make, "e2e", "FAULTS=restarts"),
-    "api-diff": _rotating(_make, "api-diff"),
+    "api-diff": _rotating(_without_tracebacks()(_make), "api-diff"),
     "controller-diff": _rotating(_make, "controller-diff"),
     "kubelet-diff": _rotating(_kubelet_diff, "", is_seeded=True),
     "agent-restarts": _rotating(_kubelet_diff, "restarts", is_seeded=True),
@@ -369,6 +390,7 @@ STEPS: Final[Mapping[str, Step]] = {
     **{f"searches/{name}": _rotating(search, is_seeded=True) for name, search in _SEARCHES.items()},
     "searches/fuzz": _rotating(_make, "fuzz", "FUZZ_S=10", "ONLY="),  # atheris draws its own seed, and saves its input
     "calibration": _rotating(_make, "calibrate"),
-    **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("clients", "lowest", "pythons", "sim")},
+    "test-long/clients": _rotating(_without_tracebacks()(_long_goal), "clients"),
+    **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("lowest", "pythons", "sim")},
 }
 ALIASES: Final = {"pulled-plug": "experiments/plug-holder"}

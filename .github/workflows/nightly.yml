@@ -11,7 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [slice, long, conformance, e2e, limits, pythons, newest]
+        stage: [long, conformance, e2e, limits, pythons, newest]
     uses: ./.github/workflows/stage.yml
     with:
       stage: ${{ matrix.stage }}

@@ -117,7 +117,7 @@ def _served(
 ) -> Finding:
     excuses = [window for fault in faults for window in fault.excuses(served_s, hung_s)]
     clients = {op.key for op in ops} - ({ROWS, FORBIDDEN} if any(fault.harms_rows for fault in faults) else set())
-    broken, is_explained, longest_s = [], True, 0.0
+    broken, is_explained, has_failures, longest_s = [], True, False, 0.0
     for client in sorted(clients):
         own = [op for op in ops if op.key == client]
         answers_ns = sorted([faults[0].active.begin_ns, *(op.return_ns for op in own if op.outcome == "ok")])
@@ -128,12 +128,14 @@ def _served(
             reason, _ = Counter(op.error for op in late).most_common(1)[0]
             when = f"sent {min(times_s):.1f} to {max(times_s):.1f} s after the first fault"
             broken.append(f"{client}: {len(late)} requests failed, {when} ({reason})")
+            has_failures = True
             is_explained &= all(spoiled_by_stall(op, stalls) for op in late)
         elif gap.seconds > served_s and not any(window.holds(gap.end_ns) for window in excuses):
             broken.append(f"{client}: no answer for {gap.seconds:.1f} s")
             is_explained &= gap.seconds - gap.stalled_s(stalls) <= served_s
     rule = f"outside clients were served again within {served_s:g} s, or {hung_s:g} s after a hang"
-    return doubted(judge(rule, len(ops), broken, note=f"longest gap {longest_s:.2f} s"), is_explained)
+    found = judge(rule, len(ops), broken, note=f"longest gap {longest_s:.2f} s")
+    return doubted(speed_goal(found, happened=bool(ops) and not has_failures), is_explained)
 
 
 def _diagnosed(mark: Mark, faults: Sequence[_Fault], within_s: float) -> Finding:

@@ -46,6 +46,8 @@ __all__ = [
 #: period before the fault and to that after the recovery.
 STEADY_ACKS_MIN: Final = 20
 STEADY_REQUESTS_MIN: Final = 10
+#: A gap that exceeds its budget by this time is an outage, and not merely a missed speed goal.
+_OUTAGE_S: Final = 10.0
 _STEADY_RULES: Final = ("steady load before", "steady load after")
 #: Default parts of the load, for runs whose ``begin`` mark does not list them.
 _WORKLOAD: Final = ("kv", "watch", "http")
@@ -178,8 +180,9 @@ def _gap_finding(rule: str, seen: int, gap_s: float, stalled_s: float, budget_s:
         note += f", the load itself stood still for {stalled_s:.3f} s of it"
     over = bool(seen) and gap_s > budget_s
     if over and gap_s - stalled_s <= budget_s:
-        return Finding(rule, Verdict.INCONCLUSIVE, seen, note=note)
-    return judge(rule, seen, [f"none for {gap_s:.3f} s"] if over else [], note=note)
+        return speed_goal(Finding(rule, Verdict.INCONCLUSIVE, seen, note=note))
+    found = judge(rule, seen, [f"none for {gap_s:.3f} s"] if over else [], note=note)
+    return speed_goal(found, happened=gap_s - stalled_s < budget_s + _OUTAGE_S)
 
 
 class _Trial:
@@ -402,7 +405,7 @@ class _Trial:
             rule, seen = f"reads answered again within {budgets.read_gap_s:g} s", found.reads_answered
             gap_s, stalled_s = found.longest_read_gap_s, found.read_gap_stalled_s
             findings.append(_gap_finding(rule, seen if steady else 0, gap_s, stalled_s, budgets.read_gap_s))
-        return [speed_goal(finding) for finding in findings]
+        return findings
 
     def _failure_findings(self, found: ClientResults) -> list[Finding]:
         """Judge the operations and requests that failed."""

@@ -81,4 +81,5 @@ def test_the_workflows_run_every_stage() -> None:
         return job["strategy"]["matrix"]["stage"]
 
     assert stages("ci.yml") == list(DEFAULT_STAGES)
-    assert [*stages("ci.yml"), *stages("nightly.yml")] == list(STAGES)
+    # The stages long and conformance include the slice.
+    assert [*stages("ci.yml"), "slice", *stages("nightly.yml")] == list(STAGES)

@@ -82,6 +82,7 @@ def test_the_blocking_set_does_not_start_unless_ci_has_passed(clone):
     ("error", "result"),
     [
         (FAILURE, "FAILED"),
+        (KeyError("acts"), "FAILED"),
         (FileNotFoundError("no-such-program"), "no verdict"),
         (ConfigError("install Go"), "no verdict"),
         (StepError(Outcome.NO_VERDICT, "inconclusive"), "no verdict"),
@@ -150,6 +151,29 @@ def test_after_ctrl_c_the_results_are_printed_and_the_check_resumes(clone, capsy
     clone.change("README.md")
     assert clone.checks().check_release()
     assert clone.ran == ["drill"]
+
+
+@pytest.mark.parametrize("is_failure_first", [True, False])
+def test_ctrl_c_does_not_hide_a_failure_and_a_failure_does_not_hide_ctrl_c(clone, is_failure_first):
+    errors = [StepError(Outcome.FAILED, "a write was lost"), KeyboardInterrupt()]
+    first, second = errors if is_failure_first else reversed(errors)
+    second.__context__ = first
+    with pytest.raises(KeyboardInterrupt):
+        clone.run_with("long/a", second)
+    assert ReleaseRecord(clone.root).open_failure("long/a").detail == "a write was lost"
+
+
+def test_the_failure_of_a_renamed_step_still_blocks(clone, capsys):
+    ReleaseRecord(clone.root).add(Attempt("long/gone", Outcome.FAILED, 1))
+    assert not clone.checks().check_release()
+    assert "That step is gone" in capsys.readouterr().out
+
+
+def test_a_change_of_the_tests_repeats_only_ci(clone):
+    assert clone.checks().check_release()
+    clone.change("tests/test_a.py")
+    assert clone.checks().check_release()
+    assert clone.ran == ["ci"]
 
 
 @pytest.mark.parametrize("file", ["source.py", "new.py"])

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from collections import Counter
@@ -30,7 +32,6 @@ def test_the_names_of_earlier_steps_still_work():
 def test_exactly_one_step_runs_the_long_tests_of_each_file(monkeypatch):
     named = Counter()
     monkeypatch.setattr(release_steps, "_run", lambda *words, **_: named.update(words * ("long" in words)))
-    monkeypatch.setattr(release_steps.ET, "parse", lambda _: release_steps.ET.Element("testsuite"))
     monkeypatch.setattr(release_steps, "install_long_programs", lambda: None)
     monkeypatch.setattr(release_steps, "current_kubernetes", lambda *_: None)
     for name, step in STEPS.items():
@@ -96,6 +97,15 @@ def test_a_traceback_fails_a_step_that_was_otherwise_only_slow():
 
     with pytest.raises(StepError, match="ZeroDivisionError") as raised:
         release_steps._without_tracebacks()(step)()
+    assert raised.value.outcome is Outcome.FAILED
+
+
+@pytest.mark.slow
+def test_a_failed_test_fails_its_step_although_a_later_test_is_interrupted(tmp_path):
+    hang = f"import os, time; os.kill({os.getpid()}, {signal.SIGINT.value}); time.sleep(600)"
+    (tmp_path / "test_x.py").write_text(f"def test_a(): assert 0\ndef test_b(): {hang}")
+    with pytest.raises(StepError, match="test_a") as raised:
+        release_steps._pytest("--disable-plugin-autoload", f"--rootdir={tmp_path}", str(tmp_path))
     assert raised.value.outcome is Outcome.FAILED
 
 
