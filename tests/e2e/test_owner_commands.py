@@ -24,6 +24,11 @@ spec:
     spec:
       terminationGracePeriodSeconds: 1
       containers: [{name: main, image: host, command: [sleep, "600"]}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: crowded}
+spec: {selector: {app: crowded}, ports: [{port: 80}]}
 """
 
 
@@ -38,7 +43,7 @@ def qd(shared_cluster: Qd) -> Iterator[Qd]:
     finally:
         shared_cluster.ok("uncordon", "node-2")
     yield shared_cluster
-    shared_cluster.ok("delete", "deployment", "crowded")
+    shared_cluster.ok("delete", "-f", "crowded.yaml")
 
 
 def nodes_of_pods(qd: Qd) -> list[str]:
