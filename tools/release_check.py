@@ -37,7 +37,6 @@ from tools.release_steps import (
     ROOT,
     STEPS,
     CheckSet,
-    Step,
     StepError,
     add_programs_of_ci,
     install_long_programs,
@@ -63,7 +62,7 @@ class Checks:
         excuse: why the open failures of the steps were no fault of the code.
     """
 
-    steps: Mapping[str, Step]
+    steps: Mapping[str, ReleaseStep]
     record: ReleaseRecord
     seed: int | None = None
     excuse: str = ""

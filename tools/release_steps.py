@@ -32,7 +32,16 @@ from tools.ci import interrupt
 from tools.harness.logs import collected_logs
 from tools.release_record import Outcome
 
-__all__ = ["ALIASES", "ROOT", "STEPS", "CheckSet", "Step", "StepError", "add_programs_of_ci", "install_long_programs"]
+__all__ = [
+    "ALIASES",
+    "ROOT",
+    "STEPS",
+    "CheckSet",
+    "ReleaseStep",
+    "StepError",
+    "add_programs_of_ci",
+    "install_long_programs",
+]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 _VENV: Final = Path(sys.prefix)
@@ -73,7 +82,7 @@ class StepError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class ReleaseStep:
     """``run`` gets a seed if the step ``is_seeded``, and otherwise no argument.
 
     It raises StepError, or CalledProcessError for a failure, or ConfigError or OSError if it cannot run here.
@@ -340,12 +349,12 @@ def _long_goal(goal: str) -> None:
     _make(goal)
 
 
-def _blocking(run: Callable[..., None], *arguments: str) -> Step:
-    return Step(CheckSet.BLOCKING, partial(run, *arguments))
+def _blocking(run: Callable[..., None], *arguments: str) -> ReleaseStep:
+    return ReleaseStep(CheckSet.BLOCKING, partial(run, *arguments))
 
 
-def _rotating(run: Callable[..., None], *arguments: str, is_seeded: bool = False) -> Step:
-    return Step(CheckSet.ROTATION, partial(run, *arguments), is_seeded)
+def _rotating(run: Callable[..., None], *arguments: str, is_seeded: bool = False) -> ReleaseStep:
+    return ReleaseStep(CheckSet.ROTATION, partial(run, *arguments), is_seeded)
 
 
 def _set_of(name: str, blocking: Collection[str]) -> CheckSet:
@@ -357,17 +366,22 @@ _BLOCKING_EXPERIMENTS: Final = {
 }  # fmt: skip
 
 #: The blocking set runs in this order, so its quick steps come first.
-STEPS: Final[Mapping[str, Step]] = {
-    "ci": Step(CheckSet.CI, partial(_run, ".ci/run")),
+STEPS: Final[Mapping[str, ReleaseStep]] = {
+    "ci": ReleaseStep(CheckSet.CI, partial(_run, ".ci/run")),
     "install-wheel": _blocking(_from_wheel),
     "install-git": _blocking(_from_git_url),
     "upgrade": _blocking(_pytest, "-m", "long", *_UPGRADE_TESTS),
     "old-place": _blocking(_pytest, _PLACE_TEST),
     "test-native": _blocking(_make, "test-native"),
     "test-go": _blocking(_without_tracebacks()(_make), "test-go"),
-    **{f"test-long/{file}": Step(_set_of(file, _BLOCKING_FILES), partial(_long_tests, file)) for file in _long_files()},
     **{
-        f"experiments/{name}": Step(_set_of(name, _BLOCKING_EXPERIMENTS), partial(_experiment, name), is_seeded=True)
+        f"test-long/{file}": ReleaseStep(_set_of(file, _BLOCKING_FILES), partial(_long_tests, file))
+        for file in _long_files()
+    },
+    **{
+        f"experiments/{name}": ReleaseStep(
+            _set_of(name, _BLOCKING_EXPERIMENTS), partial(_experiment, name), is_seeded=True
+        )
         for name in experiments.names()
     },
     "dr-drill": _blocking(_drill),

@@ -12,7 +12,7 @@ from controlplane.base.errors import ConfigError
 from tools import release_steps
 from tools.release_check import Checks, main
 from tools.release_record import Attempt, Outcome, ReleaseRecord
-from tools.release_steps import CheckSet, Step, StepError
+from tools.release_steps import CheckSet, ReleaseStep, StepError
 
 CI, BLOCKING, ROTATION = CheckSet
 
@@ -47,7 +47,7 @@ class Clone:
 
         self.ran = []
         sets = {"ci": CI, "install": BLOCKING, "drill": BLOCKING, "long/a": ROTATION, "long/b": ROTATION}
-        steps = {name: Step(check_set, step(name), is_seeded=True) for name, check_set in sets.items()}
+        steps = {name: ReleaseStep(check_set, step(name), is_seeded=True) for name, check_set in sets.items()}
         return Checks(steps, ReleaseRecord(self.root), **options)
 
     def run_with(self, name, error, **options):
@@ -243,7 +243,7 @@ def test_a_failure_fails_the_rotation_but_does_not_stop_it(clone):
 def test_at_its_time_limit_the_rotation_ends_the_step_and_its_detached_processes(clone):
     """Regression: replicas stayed, because the program that would have stopped them was interrupted."""
     script = "setsid sleep 600 >&- 2>&- & echo $! >pid; exec sleep 600"
-    step = Step(ROTATION, lambda: release_steps._run("sh", "-c", script, cwd=clone.root))
+    step = ReleaseStep(ROTATION, lambda: release_steps._run("sh", "-c", script, cwd=clone.root))
     with subprocess.Popen(["sleep", "600"]) as stranger:
         assert not Checks({"endless": step}, ReleaseRecord(clone.root)).rotate(["endless"], 2, "")
         assert stranger.poll() is None
