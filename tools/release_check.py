@@ -37,6 +37,7 @@ from tools.release_steps import (
     ROOT,
     STEPS,
     CheckSet,
+    ReleaseStep,
     StepError,
     add_programs_of_ci,
     install_long_programs,

@@ -147,6 +147,16 @@ async def test_etcd_answers_while_the_mirror_is_stuck(guarded, monkeypatch):
         assert (await rig.kv.range(e.RangeRequest(key=KEYS[0]))).kvs[0].value == b"foreign"
 
 
+async def test_a_stuck_mirror_answers_no_read_with_an_older_state_than_etcd_has_shown(guarded, monkeypatch):
+    monkeypatch.setattr("controlplane.external.mirror._WAIT_S", 0)
+    async with mirrored(guarded) as rig:
+        monkeypatch.setattr(rig.mirror, "_apply", lambda *_: None)
+        await rig.etcd.put(e.PutRequest(key=KEYS[0], value=(value := os.urandom(8))))
+        for serializable in (False, True):
+            answer = await rig.kv.range(e.RangeRequest(key=KEYS[0], serializable=serializable))
+            assert [one.value for one in answer.kvs] == [value]
+
+
 async def test_revisions_from_before_the_offset_are_expired_and_match_no_key(guarded):
     async with mirrored(guarded) as rig:
         revision = (await rig.kv.put(e.PutRequest(key=KEYS[0]))).header.revision

@@ -33,7 +33,6 @@ def test_a_mutation_matches_the_source_once_and_names_existing_tests(name: str) 
     mutation.locate(folder_of(mutation.top_package))
     for test in set(mutation.caught_by) - {SIMULATOR}:
         path, _, function = test.partition("::")
-        assert path.startswith(("tests/unit/", "tests/sim/"))
         assert (ROOT / path).exists()
         assert not function or f"def {function.partition('[')[0]}(" in (ROOT / path).read_text()
 

@@ -257,6 +257,24 @@ async def test_a_lease_whose_expiry_is_in_the_log_cannot_be_renewed(pair: Pair) 
     assert not pair.alive(1)
 
 
+async def test_a_renewal_is_not_acknowledged_while_the_expiry_waits_for_slow_disks(pair: Pair, monkeypatch) -> None:
+    """A quorum confirms the leader without a sync, so that confirmation can overtake the expiry."""
+    propose, synced = pair.leader.raft.propose, asyncio.Event()
+
+    async def slowly(payload: bytes, **options) -> Outcome:
+        await synced.wait()
+        return await propose(payload, **options)
+
+    await pair.grant(1, 5)
+    monkeypatch.setattr(pair.leader.raft, "propose", slowly)
+    await pair.advance(6)
+    renewing = asyncio.ensure_future(pair.renew(1))
+    await settle()
+    synced.set()
+    assert await renewing == 0
+    assert not pair.alive(1)
+
+
 async def test_an_expiry_with_an_unknown_outcome_is_retried_and_happens_once(pair: Pair) -> None:
     await pair.grant(1, 5)
     await put(pair.leader.kv, b"k", lease=1)

@@ -49,6 +49,12 @@ def test_the_log_goes_that_the_oldest_snapshot_left_has() -> None:
     assert len(removal.snapshots) == 189
 
 
+@pytest.mark.parametrize("index", [11, 15, 19])
+def test_a_segment_with_entries_after_the_oldest_kept_snapshot_stays(index: int) -> None:
+    snapshot = SnapshotName(1, index, NOW_MS, index)
+    assert decide([snapshot], SEGMENTS, (), KeepRules(last=1), NOW_MS).segments == (SEGMENTS[0],)
+
+
 def test_nothing_goes_while_there_is_no_snapshot() -> None:
     removal = decide((), SEGMENTS, (), KeepRules(last=1), NOW_MS)
     assert (removal.snapshots, removal.segments) == ((), ())
