@@ -203,12 +203,12 @@ test: setup-dev ## Run the quick tests: unit tests, 20 simulations and one real 
 	@$(PYTEST) -m "not slow and not long" $(TWO_WORKERS)
 	@PYTHONHASHSEED=0 $(BIN)/python -m tests.sim --seeds $(if $(call said,SEEDS,yes),$(SEEDS),20)
 
-test-all: ## Run the next five targets; about 25 minutes
+test-all: ## Run the next five targets; about half an hour
 	@$(MAKE) --no-print-directory --jobs=1 --keep-going test-unit test-sim test-native test-promises test-clusters
 
-# Many of these tests wait, so a third worker fills two cores.
+# Many of these tests wait, so four workers fill two cores.
 test-unit: setup-dev ## Run the slow unit tests
-	@PYTHONHASHSEED=0 $(PYTEST) -m "slow and not long" $(TWO_WORKERS) -n 3 $(UNIT_FOLDERS)
+	@PYTHONHASHSEED=0 $(PYTEST) -m "slow and not long" $(TWO_WORKERS) -n 4 $(UNIT_FOLDERS)
 
 # Each command runs even if an earlier one has failed. CI gives them only idle time, so a test may pause for minutes.
 test-sim: setup-dev ## Run the slow tests of simulated clusters, and more simulations

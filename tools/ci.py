@@ -73,9 +73,9 @@ DEFAULT_STAGES: Final = ("unit", "clusters")
 STAGES: Final[Mapping[str, Stage]] = {
     "unit": Stage(
         [
-            CiStep("check", "make --keep-going check", beside_builds=True),
-            CiStep("test", "make test", beside_builds=True),
-            CiStep("test-unit", "make test-unit", beside_builds=True),
+            CiStep("check", "make --keep-going check", fills_idle_time=True),
+            CiStep("test", "make test", beside_builds=True, leaves_idle_time=True),
+            CiStep("test-unit", "make test-unit", beside_builds=True, leaves_idle_time=True),
             CiStep("test-sim", "make test-sim", fills_idle_time=True),
         ]
     ),

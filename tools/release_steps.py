@@ -290,9 +290,9 @@ def _scale() -> None:
 # -- drills, searches and long tests -----------------------------------------------------------------------------------
 
 
-def _drill() -> None:
+def _drill(*options: str) -> None:
     try:
-        _run(sys.executable, "-m", "tools.drill")
+        _run(sys.executable, "-m", "tools.drill", *options)
     except subprocess.CalledProcessError as error:
         if error.returncode != _INCONCLUSIVE:
             raise
@@ -384,9 +384,10 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
         )
         for name in experiments.names()
     },
-    "dr-drill": _blocking(_drill),
+    "dr-drill": _blocking(_drill, "--without-etcd"),
     "e2e": _blocking(_make, "e2e"),
     "mutations": _rotating(_make, "mutations"),
+    "dr-drill/beside-etcd": _rotating(_drill, "--without-data"),
     "scale": _rotating(_scale),
     "owner": _rotating(_soak, "owner", "--owner --trials 3 --hours 2", is_seeded=True),
     "real-host": _rotating(_pytest, "-m", "long", _HOST_TESTS),

@@ -20,7 +20,9 @@ pytestmark = pytest.mark.timeout(600)
 EXTENTS = ["quick", pytest.param("rest", marks=pytest.mark.long)]
 
 
-@pytest.fixture(scope="module", params=[pytest.param(one, marks=[pytest.mark.long] * (one == "cri")) for one in SETUPS])
+@pytest.fixture(
+    scope="module", params=[pytest.param(one, marks=[pytest.mark.long] * (one != "subordinate")) for one in SETUPS]
+)
 def cluster(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[ObservedCluster]:
     with started(tmp_path_factory.mktemp(request.param), request.param) as made:
         yield made

@@ -215,6 +215,7 @@ def test_a_dry_run_refuses_a_container_that_is_not_there(qd: Qd, tmp_path: Path)
     assert f"not possible now: target 'container/{pod}/wbe': {pod} has no container 'wbe'; it has: web" in said
 
 
+@pytest.mark.long
 def test_ctrl_c_in_mid_fault_heals(qd: Qd) -> None:
     code, text = qd.interrupted("chaos", "run", "-v", "majority-loss", when=lambda said: "kill -9" in said)
     assert code == 130, text

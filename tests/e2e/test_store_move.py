@@ -28,7 +28,7 @@ from tests.e2e.support import PATIENCE_S, QD, WEB, Qd, wait_until
 from tests.integration.guarded_etcd import guarded_etcd
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.timeout(1_800),
     pytest.mark.needs("etcd", "etcd-server"),
     pytest.mark.needs("etcdctl", "etcd-client"),
@@ -145,7 +145,6 @@ async def test_a_cluster_moves_to_etcd_and_back_without_a_lost_write_or_a_restar
     assert site.etcd.etcdctl("get", "--keys-only", "/registry/deployments/default/web")
 
 
-@pytest.mark.long
 async def test_a_killed_move_leaves_the_cluster_on_exactly_one_store(site):
     chance = random.Random(os.environ.get("QD_MOVE_SEED", "1"))
 
@@ -157,7 +156,6 @@ async def test_a_killed_move_leaves_the_cluster_on_exactly_one_store(site):
     await under_load(site, work)
 
 
-@pytest.mark.long
 def test_a_replica_returns_after_its_death_has_ended_a_move_away_from_etcd(site):
     """Regression: its start waited for a read, and the read waited for a task that began only after the start."""
     site.qd.ok(*site.next_move())
@@ -169,7 +167,6 @@ def test_a_replica_returns_after_its_death_has_ended_a_move_away_from_etcd(site)
     assert site.settled_on_etcd() == (command.returncode != 0)
 
 
-@pytest.mark.long
 def test_a_move_that_could_lose_data_is_refused(site):
     def refusal(*words):
         done = site.qd.run("store", "move", *words)

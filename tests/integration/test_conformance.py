@@ -46,6 +46,7 @@ def run_pytest(*options: str, **environment: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_behaviours_of_the_api_pass(tmp_path: Path) -> None:
     names = [name for name in read_results() if any(part in name for part in API_ONLY)]
