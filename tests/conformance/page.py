@@ -48,7 +48,7 @@ A run with `FAULTS` leaves out the serial tests. Other clients write, read and w
   watch for a minute. So the replicas of this run have `--shutdown-grace-ms 60000`. Another test reads the endpoints of
   the Service `kubernetes` twice, and fails if a replica leaves between the two reads.
 
-`make conformance` runs our own tests of some of these behaviours. They need no build, so CI runs a slice of them.
+`make conformance` runs our own tests of some of these behaviours. They need no build, and belong to the rotation.
 
 ## Results"""
 
