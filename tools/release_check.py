@@ -174,9 +174,8 @@ class Checks:
 
     def _obstacles(self) -> Iterator[str]:
         for failure in filter(None, map(self.record.open_failure, self.record.steps)):
-            advice = (
-                f'Commit a fix, and run `make release-check STEPS={failure.step}`; EXCUSE="the cause" needs no fix.'
-            )
+            advice = f"Commit a fix, and run `make release-check STEPS={failure.step}`."
+            advice += ' If the machine was at fault, add EXCUSE="the cause" instead of a fix.'
             if failure.step not in self.steps:
                 advice = f"That step is gone: give its lines in {RECORD} the name of the step that has its tests."
             yield f"blocked: {failure.step} has failed on {failure.commit}. {advice}"

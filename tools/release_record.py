@@ -31,7 +31,7 @@ _UNFINISHED_FACTOR: Final = 1.5
 
 
 class Outcome(StrEnum):
-    """How a step has ended. A step is ``SLOW`` if it has passed all checks of safety, but has missed a speed goal."""
+    """The result of a step. A step is ``SLOW`` if it has passed all checks of safety, but has missed a speed goal."""
 
     PASSED = "passed"
     SLOW = "slow"

@@ -74,7 +74,7 @@ class CheckSet(StrEnum):
 
 
 class StepError(Exception):
-    """A step has not simply passed."""
+    """Ends a step with an outcome other than ``PASSED``."""
 
     def __init__(self, outcome: Outcome, detail: str) -> None:
         super().__init__(detail)
@@ -216,7 +216,9 @@ def _chaos(folder: Path, *words: object) -> None:
     except subprocess.CalledProcessError as error:
         raise _chaos_error(folder, error.returncode) from error
     except KeyboardInterrupt as error:  # a search may have found a failure in an earlier trial
-        raise _chaos_error(folder, _INCONCLUSIVE) from error
+        if (found := _chaos_error(folder, _INCONCLUSIVE)).outcome is Outcome.FAILED:
+            raise found from error
+        raise
 
 
 def _chaos_error(folder: Path, exit_code: int) -> StepError:
@@ -271,7 +273,7 @@ def _on_new_cluster(name: str, seed: int) -> None:
 
 
 def _soak(name: str, options: str, seed: int) -> None:
-    """A soak would stop at a missed speed goal, before it has reached the seed of an open failure."""
+    """Run a soak that goes on after a FAIL, so that a missed speed goal cannot hide the seed of an open failure."""
     _chaos(_new_folder(name), "soak", "--machines", "--keep-going", "--seed", seed, *options.split())
 
 

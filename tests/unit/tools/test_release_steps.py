@@ -43,7 +43,7 @@ def test_exactly_one_step_runs_the_long_tests_of_each_file(monkeypatch):
     assert [file for file in long if named[str(file)] + named[str(file.parent)] != 1] == []
 
 
-def test_the_blocking_set_has_what_users_rely_on():
+def test_the_blocking_set_has_installations_upgrade_drills_and_conformance():
     blocking = {name for name, step in STEPS.items() if step.check_set is CheckSet.BLOCKING}
     files = {f"test-long/{file}" for file in release_steps._BLOCKING_FILES}
     others = {"install-wheel", "install-git", "upgrade", "old-place", "e2e", "dr-drill", "experiments/leader-kill"}
@@ -72,6 +72,21 @@ def test_an_experiment_is_only_slow_if_all_checks_of_safety_have_passed(tmp_path
     report = {"findings": [finding(safety, False)], "acts": [{"findings": [finding(speed, True)]}]}
     (tmp_path / "report.json").write_text(json.dumps(report))
     assert release_steps._chaos_error(tmp_path, exit_code).outcome is outcome
+
+
+def test_an_interrupted_experiment_is_not_repeated(monkeypatch):
+    """Regression: Ctrl-C and the rotation's time limit counted as an inconclusive run, which is repeated."""
+    commands = []
+
+    def run(*words):
+        commands.append(words)
+        if "chaos" in words:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(release_steps, "_run", run)
+    with pytest.raises(KeyboardInterrupt):
+        STEPS["experiments/leader-kill"].run(1)
+    assert sum("chaos" in words for words in commands) == 1
 
 
 @pytest.mark.parametrize(
