@@ -43,7 +43,7 @@ ifneq ($(SYSTEM),Linux)
 $(if $(LINUX_GOALS),$(error make $(firstword $(LINUX_GOALS)) needs Linux, but this system is $(subst Darwin,macOS,$(SYSTEM)); use a Linux virtual machine or container))
 endif
 
-.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
+.PHONY: help setup setup-dev native cluster status prometheus down clean demo chaos soak restores test test-all test-unit test-sim durations test-promises test-clusters test-etcd test-slice test-long coverage release-check rotation results mutations test-native go-operator test-go grpc-examples grpc-python grpc-go grpc-node check fix lint types layers gen gen-check docs sim fuzz counts clients api-diff controller-diff kubelet-diff calibrate ageing kube-apiserver conformance e2e kubernetes transcripts bench scale dr-drill picture lock dist image lowest pythons
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Quarterdeck needs Python 3.11 or newer; this is %s. Try: make PYTHON=python3.12 ..." % sys.version.split()[0])'
@@ -147,6 +147,11 @@ soak: setup ## Inject random faults until a check fails; takes SEED too
 ## HOURS=1                 the longest duration
 ## MACHINES=1              break links, disks and processes of test machines (root)
 	@$(BIN)/qd chaos soak $(if $(filter-out 0 off no,$(MACHINES)),--machines $(LOCAL_UP),$(CHAOS_UP)) --hours $(or $(HOURS),1) $(if $(SEED),--seed $(SEED))
+
+restores: setup ## Change settings and restore at random (root, restic); takes SEED, STORE
+## COUNT=20 JOBS=3         the number of histories, and how many run at a time
+## RELEASE=0.8.0           test this earlier release
+	@$(BIN)/python -m chaos.owner $(COUNT:%=--histories %) $(JOBS:%=--jobs %) $(SEED:%=--seed %) $(RELEASE:%=--release %)
 
 bench: setup-dev ## Compare speed with etcd and Kubernetes; about 45 minutes (needs Go)
 ## BENCH=--help            options, such as --quick

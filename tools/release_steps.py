@@ -323,6 +323,7 @@ _SEARCHES: Final[Mapping[str, Callable[[int], None]]] = {
         "tests/integration/test_etcd_mirror.py", "-k", "random", QD_MIRROR_SEED=str(seed), QD_MIRROR_SEEDS="3"
     ),
     "move": lambda seed: _pytest("tests/e2e/test_store_move.py", "-k", "killed_move", QD_MOVE_SEED=str(seed)),
+    "restores": lambda seed: _make("restores", "COUNT=6", f"SEED={seed}"),
     "forecast": _forecasts,
     "machines": partial(_soak, "soak", "--hours 0.07"),
 }

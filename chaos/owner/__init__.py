@@ -4,5 +4,8 @@ Start with ``search``, which gives these trials to the search of ``chaos.run``. 
 plays it on the machines of ``site``. ``advice`` finds the commands in messages, ``credentials`` tries what was revoked,
 and ``rules`` judges the record.
 
+``restores`` plays the steps that change settings and restore, and ``installation`` judges them.
+``python -m chaos.owner`` searches with only these steps.
+
 The load of other trials does not run here, because its checkers would call every restore a loss of writes.
 """

@@ -3,32 +3,41 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from pathlib import Path
 from textwrap import indent
 
+from chaos.cluster.cluster import run_in_thread
+from chaos.cluster.machine_cluster import MachineCluster
 from chaos.experiment.generated import DrawnStep
-from chaos.judge.findings import worst
+from chaos.judge.findings import Finding, worst
+from chaos.owner.installation import restore_findings
 from chaos.owner.play import Owner
+from chaos.owner.restores import RestorePlayer
 from chaos.owner.rules import OwnerRecord, operations_finding, owner_findings
 from chaos.owner.site import Site
-from chaos.owner.steps import MACHINES, draw_history
+from chaos.owner.steps import CLAIMS, MACHINES, RESTORES, draw_history, draw_restores
+from chaos.releases import RELEASES
 from chaos.run.display import timed_printer
 from chaos.run.machines import empty_machines
 from chaos.run.search import DrawnTrial, FaultSearch, JudgedRun, JudgedTrial
+from chaos.workload.fleet import rows_objects
 from controlplane.base.clock import SystemClock
 from controlplane.cli.common import err
 
-__all__ = ["OwnerSearch"]
+__all__ = ["OwnerSearch", "RestoreSearch"]
 
 _LOG_LINES, _LOG_BYTES = 20_000, 4_000_000
+#: These releases lack commands with which the judge of restores reads the installation.
+_OLD_RELEASES = list(RELEASES)[: list(RELEASES).index("0.8.0")]
 
 
 class OwnerSearch(FaultSearch):
     """A search whose trials are an owner's histories. The report of a run is the transcript of its commands."""
 
     def draw(self, seed: int) -> Sequence[DrawnStep]:
-        return draw_history(seed)
+        return [step for step in draw_history(seed) if step.action != RESTORES or self.release not in _OLD_RELEASES]
 
     def replay_command(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> str:
         """Return the command that plays the whole seed."""
@@ -36,15 +45,8 @@ class OwnerSearch(FaultSearch):
 
     async def play(self, trials: Iterator[DrawnTrial], run_seed: int) -> JudgedRun:
         say, judged, records = timed_printer(err), list[JudgedTrial](), list[OwnerRecord]()
-        report = self.root / "chaos" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-owner" / "transcript.txt"
-
-        def note(text: str) -> None:
-            heading, _, rest = text.partition("\n")
-            if not rest:
-                say(heading)
-            with report.open("a") as transcript:
-                print(f"{datetime.now(UTC):%T} {heading}\n{indent(rest, '    ')}".rstrip(), file=transcript)
-
+        report, note = _transcript(self.root, say)
+        counts = Counter[str]()
         async with empty_machines(
             self.root, len(MACHINES) + 1, release=self.release, say=say, store=self.store
         ) as made:
@@ -54,17 +56,71 @@ class OwnerSearch(FaultSearch):
                 for seed, steps in trials:
                     store, actions = site.store, [str(step) for step in steps]
                     note(f"seed {seed}, store {store}: {'; '.join(actions)}")
-                    records.append(record := await Owner(site, seed, steps).play())
-                    judged.append(JudgedTrial(seed, actions, owner_findings(record), store))
-                    for violation in (text for finding in judged[-1].findings for text in finding.violations):
-                        note(f"violation: {violation}")
-                    note(f"seed {seed}: {judged[-1].verdict.value}")
-                    if record.defects or record.between_cas or any(record.lost_rows.values()):
+                    findings, is_whole = list[Finding](), True
+                    if maintenance := [step for step in steps if step.action != RESTORES]:
+                        records.append(record := await Owner(site, seed, maintenance).play())
+                        findings += owner_findings(record)
+                        is_whole = not (record.defects or record.between_cas or any(record.lost_rows.values()))
+                    if (has_restores := len(maintenance) < len(steps)) and is_whole:
+                        player = RestorePlayer(made, SystemClock(), note)
+                        findings += restore_findings(await player.play(draw_restores(seed, with_recoveries=False)))
+                        counts.update(player.outcomes)
+                    judged.append(JudgedTrial(seed, actions, findings, store))
+                    _note_verdict(judged[-1], note)
+                    if has_restores or not is_whole:  # the next seed needs the original settings
                         break
-            for name in MACHINES:
-                report.with_name(f"{name}.log").write_text(made.processes.log_tail(name, _LOG_LINES, _LOG_BYTES))
-        counts = Counter(f"successes of {one.operation}" for each in records for one in each.commands if one.code == 0)
+            _save_logs(made, MACHINES, report)
+        counts.update(f"successes of {one.operation}" for each in records for one in each.commands if one.code == 0)
         counts.update(f"trials that began on {one.store}" for one in judged)
         finding = operations_finding(records)
         verdict = worst([finding.verdict, *(one.verdict for one in judged)])
         return JudgedRun(verdict, judged, report, [finding], counts=counts)
+
+
+class RestoreSearch(FaultSearch):
+    """A search whose trials only change settings and restore. Each trial gets one new machine with one volume."""
+
+    def draw(self, seed: int) -> Sequence[DrawnStep]:
+        return draw_restores(seed, with_recoveries=True)
+
+    def replay_command(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> str:
+        return f"python -m chaos.owner --histories 1 --seed {seed}"
+
+    async def play(self, trials: Iterator[DrawnTrial], run_seed: int) -> JudgedRun:
+        (seed, steps), name = next(trials), MACHINES[0]
+        report, note = _transcript(self.root, lambda _: None)
+        async with empty_machines(self.root, 1, release=self.release, say=lambda _: None, store=self.store) as made:
+            report.parent.mkdir(mode=0o700, parents=True)
+            player = RestorePlayer(made, SystemClock(), note)
+            await run_in_thread(made.machines.found, name)
+            await run_in_thread(made.apply, rows_objects(CLAIMS[name], name))
+            findings = restore_findings(await player.play(steps))
+            _save_logs(made, [name], report)
+        trial = JudgedTrial(seed, [str(step) for step in steps], findings, made.machines.store)
+        _note_verdict(trial, note)
+        return JudgedRun(trial.verdict, [trial], report, counts=player.outcomes)
+
+
+def _transcript(root: Path, say: Callable[[str], None]) -> tuple[Path, Callable[[str], None]]:
+    """Return the path of a new transcript, and a function that appends to it. Single lines also go to ``say``."""
+    report = root / "chaos" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-owner" / "transcript.txt"
+
+    def note(text: str) -> None:
+        heading, _, rest = text.partition("\n")
+        if not rest:
+            say(heading)
+        with report.open("a") as transcript:
+            print(f"{datetime.now(UTC):%T} {heading}\n{indent(rest, '    ')}".rstrip(), file=transcript)
+
+    return report, note
+
+
+def _note_verdict(trial: JudgedTrial, note: Callable[[str], None]) -> None:
+    for violation in (text for finding in trial.findings for text in finding.violations):
+        note(f"violation: {violation}")
+    note(f"seed {trial.seed}: {trial.verdict.value}")
+
+
+def _save_logs(cluster: MachineCluster, names: Sequence[str], report: Path) -> None:
+    for name in names:
+        report.with_name(f"{name}.log").write_text(cluster.processes.log_tail(name, _LOG_LINES, _LOG_BYTES))

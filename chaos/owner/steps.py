@@ -11,7 +11,7 @@ from chaos.cluster.selectors import pick
 from chaos.experiment.generated import DrawnStep
 from controlplane.base.rand import SeededRand
 
-__all__ = ["CLAIMS", "MACHINES", "MISHAPS", "REPLICAS", "SET_UP", "SPARE", "draw_history"]
+__all__ = ["CLAIMS", "MACHINES", "MISHAPS", "REPLICAS", "RESTORES", "SET_UP", "SPARE", "draw_history", "draw_restores"]
 
 REPLICAS: Final = ("m1", "m2", "m3")
 MACHINES: Final = (*REPLICAS, "m4")
@@ -22,6 +22,8 @@ CLAIMS: Final = {name: f"rows-{name}" for name in MACHINES if name != "m3"}
 MISHAPS: Final = ("off", "cut off", "unmounted", "cloned", "cloned and off")
 #: Stands for the line with which a machine was first set up.
 SET_UP: Final = "SET-UP"
+#: Stands for the steps of :func:`draw_restores`, which follow when the cluster is whole again.
+RESTORES: Final = "settings and restores"
 
 #: The variants of each command. Words in capitals get their values when the command is typed.
 _ON_VICTIM: Final = (
@@ -41,6 +43,34 @@ _ON_REPLICA: Final = (
     ("delete node VICTIM",),
 )
 _SLIPS: Final = ("", "", "", "repeat", "kill", "kill", "overlap", "overlap")
+
+_SCHEDULES: Final = ("--every 15s", "--every 30s", "--every 30s --trial-every 12h", "--every 1h")
+_RETENTIONS: Final = ("--keep last=1", "--keep last=40,daily=30")
+_SAVE: Final = "snapshot save NEW-FILE"
+_CHANGES: Final = (
+    ("backup enable NEW-LOCATION", "backup enable NEW-LOCATION --key-file NEW-SECRET"),
+    (*(f"backup enable LOCATION {one}" for one in _SCHEDULES), "backup disable", "backup disable"),
+    *[tuple(f"backup enable LOCATION {one}" for one in _RETENTIONS)] * 2,
+    ("backup now",),
+    ("address api NEW-IP", "address api NEW-IP", "address api --remove", "address add NEW-IP", "address remove IP"),
+    ("certs revoke NEW-USER", "certs revoke NEW-USER", "certs rotate", "certs rotate --revoke-tokens"),
+    ("token create", "token revoke TOKEN"),
+    ("rebalance --auto OTHER-MODE", "rebalance --auto OTHER-MODE", "cordon NODE", "uncordon NODE"),
+)
+_RESTORES: Final = (
+    ("snapshot restore FILE",),
+    ("snapshot restore FILE", "snapshot restore FILE --with-settings", "snapshot restore FILE --with-settings"),
+    ("snapshot restore LOCATION --key-file SECRET --to-time TIME",),
+    (
+        "snapshot restore FILE -n NAMESPACE", "snapshot restore FILE -n kube-system",
+        "backup restore -n NAMESPACE --to-time TIME",
+    ),
+)  # fmt: skip
+_RECOVERIES: Final = tuple(
+    f"server --restore LOCATION --key-file SECRET{when}{authority}"
+    for when in ("", " --to-time TIME")
+    for authority in ("", " --new-authority")
+)
 
 
 def draw_history(seed: int) -> list[DrawnStep]:
@@ -64,4 +94,25 @@ def draw_history(seed: int) -> list[DrawnStep]:
         if slip in ("kill", "overlap"):
             arguments |= {"lines": pick((0, 1, 1, 2, 3, 4), rand), "after_s": round(1.5 * rand.random() ** 2, 1)}
         steps.append(DrawnStep(line, arguments))
+    if rand.random() < 0.25:
+        steps.append(DrawnStep(RESTORES, {"victim": victim}))
     return steps
+
+
+def draw_restores(seed: int, *, with_recoveries: bool) -> list[DrawnStep]:
+    """Return about ten steps in two rounds. A round changes settings and saves snapshots, and then restores once or
+    twice. ``choice`` selects the earlier point. A recovery replaces the cluster with an empty machine."""
+    rand = SeededRand(f"restores-{seed}")
+    restores = (*_RESTORES, *[_RECOVERIES] * with_recoveries)
+    lines = [f"backup enable NEW-LOCATION {pick(_SCHEDULES, rand)} {pick(_RETENTIONS, rand)}", _SAVE]
+    if rand.random() < 0.25:
+        lines.insert(0, _SAVE)
+    for _ in range(2):
+        changes = [pick(pick(_CHANGES, rand), rand) for _ in range(rand.randint(2, 3))]
+        if rand.random() < 0.5:
+            changes.insert(rand.randint(0, len(changes) - 1), _SAVE)
+        lines += [*changes, first := pick(group := pick(restores, rand), rand)]
+        if rand.random() < 0.5:
+            undo = () if first.startswith("server") else ("UNDO",)
+            lines.append(pick((*undo, pick(group, rand), pick(pick(restores, rand), rand)), rand))
+    return [DrawnStep(line, {"choice": rand.randint(0, 11)} if "restore" in line else {}) for line in lines]

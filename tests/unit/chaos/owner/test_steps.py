@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise, product
 
 from chaos.experiment.generated import DrawnStep
-from chaos.owner.steps import MISHAPS, SET_UP, draw_history
+from chaos.owner.steps import MISHAPS, RESTORES, SET_UP, draw_history, draw_restores
 
 HISTORIES = [draw_history(seed) for seed in range(1500)]
 OPERATIONS = ("upgrade", "certs rotate", "store move", "snapshot restore", "member remove", "delete node")
@@ -39,3 +39,21 @@ def test_a_history_harms_only_one_machine_and_types_nothing_on_it_while_it_is_of
             is_on_victim = step.arguments.get("on") == victim
             assert not (is_off and is_on_victim)
             assert is_on_victim or not step.action.startswith("uninstall")
+
+
+def test_some_histories_end_with_settings_and_restores() -> None:
+    assert {steps[-1].action == RESTORES for steps in HISTORIES} == {True, False}
+    assert not any(step.action == RESTORES for steps in HISTORIES for step in steps[:-1])
+
+
+def test_every_restore_follows_every_change_and_every_restore() -> None:
+    histories = [draw_restores(seed, with_recoveries=True) for seed in range(2000)]
+    drawn = {(verb(first), verb(second)) for steps in histories for first, second in pairwise(steps)}
+    restores = ("snapshot restore", "backup restore", "server --restore")
+    changes = ("backup enable", "backup disable", "address api", "certs rotate", "token revoke", "rebalance --auto")
+    assert drawn >= {*product((*changes, *restores), restores), ("snapshot restore", "UNDO")}
+
+
+def test_a_cluster_of_several_machines_gets_no_recovery() -> None:
+    lines = {step.action for seed in range(200) for step in draw_restores(seed, with_recoveries=False)}
+    assert not any(line.startswith("server") for line in lines)
