@@ -10,9 +10,11 @@ from chaos.judge.findings import Finding, judge
 
 __all__ = ["BackupLocation", "Installation", "Restore", "RestoreRecord", "restore_findings"]
 
-#: The answers of the owner's commands, by subject. ``note`` is a ConfigMap of the user. ``backups`` maps the names
-#: ``location``, ``enabled``, ``schedule`` and ``retention`` to their values, and is empty before the first backup.
+#: The answers of the owner's commands, by subject. ``note`` is a ConfigMap of the user. ``cluster`` counts the
+#: recoveries so far. ``backups`` has the values of ``_BACKUP_SETTINGS``, and is empty before the first backup.
 Installation = Mapping[str, Any]
+
+_BACKUP_SETTINGS: Final = ("location", "secret", "enabled", "schedule", "retention")
 
 #: A backup that has begun may still reach a location for this time after the owner has chosen another location.
 _LAST_WRITES_S: Final = 15.0
@@ -38,17 +40,25 @@ class Restore:
     def is_recovery(self) -> bool:
         return self.line.startswith("server")
 
+    def wanted_settings(self) -> dict[str, Any]:
+        """Return the settings that the cluster must have after the restore."""
+        before, point = self.before, self.point
+        wanted = {name: before[name] for name in ("addresses", "rebalancer", "cordons")}
+        wanted |= {name: before["backups"].get(name) for name in _BACKUP_SETTINGS}
+        if self.takes_settings:
+            is_same_cluster = not self.is_recovery and point["cluster"] == before["cluster"]
+            wanted |= _taken_backups(before["backups"], point["backups"], is_same_cluster=is_same_cluster)
+            wanted |= {name: point[name] for name in ("rebalancer", "cordons", *["addresses"] * is_same_cluster)}
+        if self.is_recovery:  # the lost cluster may still use its addresses
+            wanted["addresses"] = {}
+        return wanted
+
     def changed_settings(self) -> Iterator[str]:
         """Yield the settings whose values are wrong after the restore."""
-        before, point, after = ({**one, **one["backups"]} for one in (self.before, self.point, self.after))
-        for name in ("location", "enabled", "schedule", "retention", "addresses", "rebalancer", "cordons"):
-            allowed = [before.get(name)]
-            if self.takes_settings and name not in ("location", "cordons"):
-                # The snapshot's backup settings may belong to a replaced location, which must not return.
-                is_optional = name in self.before["backups"] and point.get("location") != before.get("location")
-                allowed = [point.get(name), *allowed * is_optional]
-            if after.get(name) not in allowed:
-                yield f"`qd {self.line}` left {name} at {after.get(name)}, but it must be {allowed[0]}"
+        after = {**self.after, **self.after["backups"]}
+        for name, wanted in self.wanted_settings().items():
+            if after.get(name) != wanted:
+                yield f"`qd {self.line}` left {name} at {after.get(name)}, but it must be {wanted}"
 
     def revivals(self) -> Iterator[str]:
         """Yield the changes of trust that nobody has asked for."""
@@ -76,6 +86,17 @@ class Restore:
             yield f"`qd {self.line}` left the user's ConfigMap at {self.after['note']}, but it must be {wanted}"
 
 
+def _taken_backups(now: Mapping[str, Any], then: Mapping[str, Any], *, is_same_cluster: bool) -> Mapping[str, Any]:
+    """Return the backup settings that ``--with-settings`` changes. A replaced secret keeps its location retired."""
+    if not now:
+        return then
+    if not then:
+        return {"enabled": False}
+    may_move = is_same_cluster and then["secret"] == now["secret"]
+    taken = {name: then[name] for name in ("enabled", "schedule", *["location"] * may_move)}
+    return taken | {"retention": tuple(map(max, now["retention"], then["retention"]))}
+
+
 @dataclass(slots=True)
 class BackupLocation:
     """The files that a backup location has had. Call :meth:`observe` before and after each change of ``keep_last``."""
@@ -83,7 +104,7 @@ class BackupLocation:
     name: str
     #: The number of newest backups that the owner wants to keep.
     keep_last: int = 1
-    #: When the owner chose another location.
+    #: When the owner chose another location. Infinite while this location is in use.
     retired_s: float = float("inf")
     #: The backups that ``qd backup list`` has shown, as beginnings of their paths. Other files are temporary.
     listed: set[str] = field(default_factory=set)
@@ -91,12 +112,15 @@ class BackupLocation:
     times_s: dict[str, float] = field(default_factory=dict)
     present: set[str] = field(default_factory=set)
     deleted: set[str] = field(default_factory=set)
+    #: The files that arrived while the location was retired.
+    late: set[str] = field(default_factory=set)
 
     def observe(self, files: Mapping[str, float]) -> None:
         """Record the present files with their modification times."""
         self.times_s |= files
         self.deleted |= self.wanted() - files.keys()
         self.present = set(files)
+        self.late |= {path for path, time_s in files.items() if time_s > self.retired_s + _LAST_WRITES_S}
 
     def wanted(self) -> set[str]:
         """Return the backups that the retention keeps for certain. Temporary files count as newer backups."""
@@ -108,9 +132,6 @@ class BackupLocation:
                 if len(newer) <= self.keep_last:
                     found.add(path)
         return found
-
-    def late_files(self) -> list[str]:
-        return sorted(path for path, time_s in self.times_s.items() if time_s > self.retired_s + _LAST_WRITES_S)
 
 
 @dataclass(slots=True)
@@ -138,7 +159,7 @@ def restore_findings(record: RestoreRecord) -> list[Finding]:
             if one.deleted
         ],
         "no retired location got a new file": [
-            f"{one.name} got {len(late)} files, such as {late[0]}" for one in locations if (late := one.late_files())
+            f"{one.name} got {len(one.late)} files, such as {min(one.late)}" for one in locations if one.late
         ],
         "the owner's commands succeeded, and no process logged a traceback": record.errors,
     }

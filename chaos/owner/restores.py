@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+import hashlib
 import json
 import re
 import ssl
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from http import HTTPStatus
 from itertools import count
@@ -33,6 +35,7 @@ __all__ = ["RestorePlayer"]
 _NAMESPACE: Final = "notes"
 _NEW_TOKEN: Final = "/api/v1/namespaces/default/serviceaccounts/default/token"  # noqa: S105
 _WHO_AM_I: Final = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
+_BACKUP_SECRET: Final = "get secret quarterdeck-backup -n kube-system"  # noqa: S105
 _UNDO: Final = re.compile(r"to undo this: qd (?:--folder \S+ )?(.*)")
 #: For each subject: the command that shows it, and the part of the answer that a restore is judged by.
 _QUESTIONS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
@@ -64,12 +67,11 @@ _CLEAN_UP_S, _SETTLE_S = 45.0, 40.0
 
 @dataclass(frozen=True, slots=True)
 class _Point:
-    """A state to which the owner can go back. ``recoveries`` counts the recoveries before it."""
+    """A state to which the owner can go back."""
 
     seen: Installation
     file: Path
     time: str
-    recoveries: int
 
 
 class RestorePlayer:
@@ -80,11 +82,11 @@ class RestorePlayer:
         self._on, self._folder = cluster.names[0], cluster.machines.folder / "owner"
         self._record, self.outcomes = RestoreRecord(), Counter[str]()
         self._logs, self._numbers = LogWatch(lambda: log_paths(cluster)), count(101)
-        self._seen: dict[str, Any] = {}
+        self._seen: dict[str, Any] = {"cluster": 0}
         self._points: list[_Point] = []
         self._undo: tuple[str, Installation] | None = None
         self._addresses: set[str] = set()
-        self._pod_token, self._recoveries, self._restored_s = "", 0, 0.0
+        self._pod_token, self._restored_s = "", 0.0
 
     async def play(self, steps: Sequence[DrawnStep]) -> RestoreRecord:
         """Play the steps. End early if a restore has changed the backup settings, on which later steps rely."""
@@ -134,13 +136,22 @@ class RestorePlayer:
         options, subjects = next(found for start, found in _COMMANDS.items() if line.startswith(start))
         done = await self._qd(f"{_filled(line, values)} {options}")
         if "NEW-LOCATION" in line:
-            if locations:
-                locations[-1].retired_s = self._clock.wall_ms() / 1000
-            locations.append(BackupLocation(str(values["NEW-LOCATION"])))
+            self._use_location(str(values["NEW-LOCATION"]))
             Path(f"{locations[-1].name}.secret").touch(mode=0o600)
             Path(f"{locations[-1].name}.secret").write_text(done.stdout)
         await self._read(*subjects)
-        self._follow_retention()
+        if "--keep" in line or "NEW-LOCATION" in line:
+            locations[-1].keep_last = self._seen["backups"]["retention"][0]
+
+    def _use_location(self, name: str) -> BackupLocation:
+        """Retire the present location, and put this one at the end of the record. It may be an earlier one."""
+        locations = self._record.locations
+        if locations:
+            locations[-1].retired_s = self._clock.wall_ms() / 1000
+        location = next((one for one in locations if one.name == name), BackupLocation(name))
+        location.retired_s = float("inf")
+        locations[:] = [*(one for one in locations if one is not location), location]
+        return location
 
     async def _write_note(self) -> None:
         """Give the user's ConfigMap a value that it has never had."""
@@ -153,14 +164,14 @@ class RestorePlayer:
         await self._write_note()
         await self._qd(f"snapshot save {(file := self._folder / f'{len(self._points)}.qdsnap')}")
         time = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
-        self._points.append(_Point(dict(self._seen), file, time, self._recoveries))
+        self._points.append(_Point(dict(self._seen), file, time))
 
     async def _restore(self, line: str, choice: int) -> bool:
         """Restore, and record what has changed. Return whether the backup settings are as the owner wants them."""
         if line == "UNDO" and self._undo is None:
             return True
         if "--with-settings" in line and "--with-settings" not in (await self._qd("snapshot restore --help")).stdout:
-            line = line.removesuffix(" --with-settings")
+            line = line.replace(" --with-settings", "")
         chosen = await self._choose_point(line, choice)
         await self._write_note()
         location, before = self._record.locations[-1], dict(self._seen)
@@ -176,24 +187,26 @@ class RestorePlayer:
         listed = json.loads((await self._qd("backup list -o json")).stdout)
         location.listed |= {f"volumes/snapshots/{one['snapshot']}" for one in listed["volumes"]}
         location.listed |= {one["file"].removeprefix(f"{location.name}/") for one in listed["objects"]}
+        self._look_at_locations()
         self._undo, is_refused = None, False
         if line.startswith("server"):
             await self._recover(typed)
         else:
-            is_foreign = " -n " not in typed and line != "UNDO" and chosen.recoveries < self._recoveries
+            is_foreign = " -n " not in typed and line != "UNDO" and chosen.seen["cluster"] < before["cluster"]
             done = await self._restore_in_place(f"{typed} --yes{' --force' * is_foreign}")
             is_refused = done.returncode != 0
             if not is_refused and (undo := _UNDO.search(done.stderr + done.stdout)):
                 self._undo = undo[1], before
         self._restored_s = self._clock.monotonic()
         self.outcomes[f"{'refusals' if is_refused else 'successes'} of {line}"] += 1
+        restore = Restore(typed.replace(f"{self._folder}/", ""), before, point, {}, is_refused)
+        wanted = restore.wanted_settings()
+        location = self._use_location(wanted["location"])
+        location.keep_last = max(location.keep_last, wanted["retention"][0])
         await self._read(*_QUESTIONS)
-        shown = typed.replace(f"{self._folder}/", "")
-        restore = Restore(shown, before, point, dict(self._seen), is_refused, await self._wrong_addresses())
+        restore = replace(restore, after=dict(self._seen), wrong_addresses=await self._wrong_addresses())
         self._record.restores.append(restore)
-        if restore.takes_settings:
-            self._follow_retention()
-        return restore.after["backups"] == before["backups"] or not any(restore.changed_settings())
+        return bool(backups := self._seen["backups"]) and backups.items() <= wanted.items()
 
     async def _choose_point(self, line: str, choice: int) -> _Point:
         """Choose an earlier point. A restore from the backups needs one that the present location has."""
@@ -232,7 +245,7 @@ class RestorePlayer:
         self._logs = LogWatch(lambda: log_paths(self._cluster))
         await run_in_thread(machines.type, name, *line.split())
         self._note(f"{name}# qd {line}\n{await run_in_thread(machines.wait_said, name, ' --node')}")
-        self._recoveries += 1
+        self._seen["cluster"] += 1
         if machines.store == "etcd":
             await self._move_to_etcd()
         await self._qd("backup now --timeout 120", may_fail=True)  # the judge reports backups that are off
@@ -243,7 +256,7 @@ class RestorePlayer:
         *retired, location = self._record.locations
         is_elsewhere = self._seen["backups"].get("location", location.name) != location.name
         while self._clock.monotonic() < self._restored_s + _CLEAN_UP_S and not location.deleted:
-            if shortest >= location.keep_last and not (is_elsewhere and not any(one.late_files() for one in retired)):
+            if shortest >= location.keep_last and not (is_elsewhere and not any(one.late for one in retired)):
                 break
             await self._clock.sleep(1.0)
             self._look_at_locations()
@@ -272,6 +285,8 @@ class RestorePlayer:
         for subject in subjects:
             command, part = _QUESTIONS[subject]
             self._seen[subject] = {} if (answer := await self._json(command)) is None else part(answer)
+        if "backups" in subjects and self._seen["backups"]:
+            self._seen["backups"]["secret"] = _secret_digest(await self._json(_BACKUP_SECRET))
         status, _ = await self._request(self._on_address, token=self._pod_token)
         self._seen["pod token"] = status == HTTPStatus.CREATED
         self._addresses |= self._seen["addresses"].keys()
@@ -282,10 +297,6 @@ class RestorePlayer:
         for location in self._record.locations:
             found = self._machines.ask(OUTSIDE, "find", location.name, "-type", "f", "-printf", "%P %T@\n").stdout
             location.observe({path: float(time) for path, time in map(str.split, found.splitlines())})
-
-    def _follow_retention(self) -> None:
-        if self._seen["backups"]:
-            self._record.locations[-1].keep_last = self._seen["backups"]["retention"][0]
 
     async def _wrong_addresses(self) -> tuple[str, ...]:
         listed, deadline_s = self._seen["addresses"], self._clock.monotonic() + _SETTLE_S
@@ -329,6 +340,11 @@ def _backup_settings(plan: dict[str, Any]) -> dict[str, Any]:
         "location": plan["place"], "enabled": plan["enabled"], "schedule": (plan["everyS"], plan["trialEveryS"]),
         "retention": (plan["keepLast"], plan["keepHourly"], plan["keepDaily"]),
     }  # fmt: skip
+
+
+def _secret_digest(stored: dict[str, Any]) -> str:
+    key = json.loads(base64.b64decode(stored["data"]["settings.json"]))["key"]
+    return hashlib.sha256(key.encode()).hexdigest()[:8]
 
 
 def _cordoned(nodes: list[dict[str, Any]]) -> list[str]:

@@ -60,7 +60,7 @@ _CHANGES: Final = (
 _RESTORES: Final = (
     ("snapshot restore FILE",),
     ("snapshot restore FILE", "snapshot restore FILE --with-settings", "snapshot restore FILE --with-settings"),
-    ("snapshot restore LOCATION --key-file SECRET --to-time TIME",),
+    tuple(f"snapshot restore LOCATION --key-file SECRET --to-time TIME{one}" for one in ("", "", " --with-settings")),
     (
         "snapshot restore FILE -n NAMESPACE", "snapshot restore FILE -n kube-system",
         "backup restore -n NAMESPACE --to-time TIME",
@@ -68,7 +68,7 @@ _RESTORES: Final = (
 )  # fmt: skip
 _RECOVERIES: Final = tuple(
     f"server --restore LOCATION --key-file SECRET{when}{authority}"
-    for when in ("", " --to-time TIME")
+    for when in ("", " --to-time TIME", " --to-time TIME --with-settings")
     for authority in ("", " --new-authority")
 )
 
