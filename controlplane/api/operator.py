@@ -5,9 +5,10 @@ It translates what Raft and the store report into messages.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
 import grpc
@@ -20,6 +21,7 @@ from controlplane.etcd.restore import LiveRestore
 from controlplane.pb.quarterdeck.internal.v1 import command_pb2
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2, operator_pb2_grpc
+from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.raft.types import RaftHandle, RaftStatus
 from controlplane.store.store import Store
 from controlplane.transport.tls import caller_of
@@ -28,6 +30,7 @@ __all__ = ["OperatorService", "replica_status"]
 
 _CHUNK_BYTES = 256 * 1024
 _BARRIER_TIMEOUT_MS = 5_000
+_PREFIXES_MAX = 100
 
 
 class OperatorService(operator_pb2_grpc.OperatorServicer):
@@ -77,10 +80,19 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         _check_administrator(self._store, context, "a snapshot of everything, password hashes included,")
         await self._raft.read_barrier(timeout_ms=_BARRIER_TIMEOUT_MS)
         revision = self._store.revision
-        async for data in self._raft.snapshot_file():
+        async for data in self._part(request.prefixes) if request.prefixes else self._raft.snapshot_file():
             for start in range(0, len(data), _CHUNK_BYTES):
                 yield operator_pb2.SnapshotChunk(data=data[start : start + _CHUNK_BYTES], revision=revision)
                 revision = 0
+
+    async def _part(self, prefixes: Sequence[bytes]) -> AsyncIterator[bytes]:
+        if len(prefixes) > _PREFIXES_MAX or not all(prefixes):
+            raise StatusError(Code.INVALID_ARGUMENT, f"give at most {_PREFIXES_MAX} prefixes, and no empty one")
+        store = self._store
+        header = SnapshotHeader(cluster_id=store.cluster_id, index=store.applied_index, revision=store.revision)
+        for piece in encode_snapshot_file(header, store.snapshot_of(prefixes)):
+            yield piece
+            await asyncio.sleep(0)
 
     async def Restore(  # noqa: N802 - the name of gRPC's method
         self, request: operator_pb2.RestoreRequest, context: grpc.aio.ServicerContext[Any, Any]
@@ -99,8 +111,16 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         absent: list[str] = []
         match request.WhichOneof("step"):
             case "begin":
-                opened = await restoring.begin(_begin_of(request), state_bytes=request.begin.state_bytes)
+                begin = request.begin
+                opened = await restoring.begin(
+                    _begin_of(restore_id, begin), state_bytes=begin.state_bytes, samples=begin.samples
+                )
                 progress, absent = opened.progress, list(opened.absent)
+            case "check":
+                begin, progress = request.check, command_pb2.RestoreProgress()
+                absent = await restoring.check(
+                    _begin_of(restore_id, begin), state_bytes=begin.state_bytes, samples=begin.samples
+                )
             case "chunk":
                 progress = await restoring.chunk(restore_id, request.chunk.number, request.chunk.records)
             case "commit":
@@ -108,7 +128,9 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
             case "abort":
                 progress = await restoring.abort(restore_id)
             case _:
-                raise StatusError(Code.INVALID_ARGUMENT, "a restore has the steps begin, chunk, commit and abort")
+                raise StatusError(
+                    Code.INVALID_ARGUMENT, "a restore has the steps check, begin, chunk, commit and abort"
+                )
         return operator_pb2.RestoreResponse(
             next=progress.next,
             digest=progress.digest,
@@ -180,12 +202,11 @@ def replica_status(group: RaftStatus, clock: Clock, started_s: float) -> operato
     )
 
 
-def _begin_of(request: operator_pb2.RestoreRequest) -> command_pb2.RestoreBegin:
-    begin = request.begin
+def _begin_of(restore_id: bytes, begin: operator_pb2.RestoreBegin) -> command_pb2.RestoreBegin:
     try:
         header = SnapshotHeader.FromString(begin.header)
     except DecodeError as error:
         raise StatusError(Code.INVALID_ARGUMENT, "the snapshot's header cannot be decoded") from error
     return command_pb2.RestoreBegin(
-        id=request.id, snapshot=header, file_sha256=begin.file_sha256, total_bytes=begin.total_bytes, force=begin.force
+        id=restore_id, snapshot=header, file_sha256=begin.file_sha256, total_bytes=begin.total_bytes, force=begin.force
     )

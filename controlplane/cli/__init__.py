@@ -10,11 +10,12 @@ the settings and the error handling that all of them share.
 
 The other modules support the commands:
 
-- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``.
+- Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``,
+  ``restore_choices``.
 - The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules,
   and ``global_check`` applies these. ``kubeconfig`` finds the cluster if nothing else names one.
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
-- Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``rejoin``.
+- Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``local_settings``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),
   ``address_checks`` (``qd address``), ``prometheus_config`` (``qd prometheus``),
   ``certs_revoke``, ``certs_roles`` and ``certs_rotate`` (``qd certs``).

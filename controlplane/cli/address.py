@@ -64,6 +64,7 @@ async def add(context: click.Context, ip: str) -> None:
                     await remove_address(client, ip)
     if not is_held:
         fail(NOT_TAKEN.format(host=ip))
+    await settings.report(f"added the address {ip}")
     err.print(f"added {ip}; `qd address list` shows what uses it")
 
 
@@ -91,6 +92,7 @@ async def remove(context: click.Context, ip: str, force: bool, dry_run: bool, ye
         if not may_proceed(action, dry_run=dry_run, yes=yes):
             return
         await remove_address(client, ip)
+    await settings.report(f"removed the address {ip}")
     err.print(f"removed {ip}")
 
 

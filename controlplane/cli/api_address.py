@@ -58,6 +58,7 @@ async def api_address(
             users = await _keep_for_applications(client, before, endpoints, credentials)
             if before:
                 await store_address(client, "")
+                await settings.report(f"removed the API address {before}")
             err.print(
                 f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no API address"
             )
@@ -90,6 +91,7 @@ async def api_address(
                 fail(NOT_TAKEN.format(host=host))
     err.print(f"new kubeconfigs use {chosen.client}: qd certs issue user NAME --kubeconfig FILE")
     if before != chosen.client:
+        await settings.report(action)
         _tell_of_old_address(before, users)
 
 

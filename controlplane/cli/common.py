@@ -242,6 +242,11 @@ class CliSettings:
 
         return ClusterAdmin(self.resolve_endpoints(), self.credentials(), err.print)
 
+    async def report(self, action: str) -> None:
+        """Tell the timeline that the user has changed a setting. A failure only prints a warning."""
+        async with self.admin() as admin:
+            await admin.report(action)
+
     def command_line(self) -> str:
         """Return ``qd`` with the options that chose the cluster, so that a printed command reaches no other one."""
         words = ["qd"]

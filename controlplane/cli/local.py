@@ -25,6 +25,7 @@ from controlplane.cli.options import (
     output_option,
     print_report,
 )
+from controlplane.cli.restore_choices import choice_options
 from controlplane.cli.tables import table
 from controlplane.cli.waiting import POLL_S
 from controlplane.client import GrpcClient, NotFoundError
@@ -310,18 +311,24 @@ async def kill(context: click.Context, name: str, with_pods: bool, signame: str)
 @local.command()
 @click.argument("path", type=click.Path(exists=True, path_type=Path))
 @click.option("--timeout", "timeout_s", type=Seconds(), default=60.0, show_default=True, help="How long to wait.")
+@choice_options
 @destructive_options
 @click.pass_context
 @coroutine
-async def restore(context: click.Context, path: Path, yes: bool, timeout_s: float, dry_run: bool) -> None:
+async def restore(
+    context: click.Context, path: Path, yes: bool, timeout_s: float, dry_run: bool, with_settings: bool,
+    allow_unreadable: bool,
+) -> None:  # fmt: skip
     """Bring the control plane back from a snapshot: new data directories for all replicas, then start them.
 
     Refused while a replica runs. Agents and pods keep running. With an etcd cluster as the store, the file is one of
     `etcdctl snapshot save`. The replaced data stays in a folder before-restore-N. To go back, give that folder as PATH,
     even while the replicas run.
     """
-    cluster = settings_of(context).local()
-    await restore_local(cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s)
+    from controlplane.recovery.restore import RestoreChoices  # a slow import
+
+    cluster, choices = settings_of(context).local(), RestoreChoices(with_settings, allow_unreadable)
+    await restore_local(cluster, path, said=str(path), yes=yes, dry_run=dry_run, timeout_s=timeout_s, choices=choices)
 
 
 @local.command("add-node")

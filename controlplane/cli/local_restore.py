@@ -12,6 +12,7 @@ import tempfile
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from controlplane.base.errors import ConfigError
 from controlplane.cli.common import err
@@ -26,12 +27,16 @@ from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.bolt_file import is_bolt_file
 from controlplane.recovery.object_store import check_cluster
 
+if TYPE_CHECKING:
+    from controlplane.cli.local_settings import LocalSettings
+    from controlplane.recovery.restore import RestoreChoices
+
 __all__ = ["restore_local"]
 
 
 async def restore_local(
     cluster: LocalCluster, path: Path, *, said: str, yes: bool, force: bool = True, timeout_s: float = 60.0,
-    dry_run: bool = False,
+    dry_run: bool = False, choices: RestoreChoices | None = None,
 ) -> None:  # fmt: skip
     """Restore a local cluster, for ``qd snapshot restore`` if no replica is running.
     ``said`` is the snapshot as the user named it, for the question. The file itself may be a temporary one. A folder
@@ -44,55 +49,54 @@ async def restore_local(
         if not (await asyncio.to_thread(path.resolve)).parent.samefile(cluster.root):
             raise ConfigError(f"{said} is not in {cluster.root}; to restore another cluster's data, add --force")
         force = True
-    if dry_run:
-        await asyncio.to_thread(_check, cluster, path, force=force)
-    action = f"replace the data of {len(cluster.spec.replicas)} control-plane replicas with {said}"
-    if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
-        return
+    # These imports are slow.
+    from controlplane.cli.local_settings import LocalSettings
+    from controlplane.recovery.restore import RestoreChoices
+
+    settings = LocalSettings(cluster, choices or RestoreChoices())
+    await asyncio.to_thread(_check, cluster, path, force=force, is_thorough=dry_run)
     kept = next_folder(cluster)
     try:
         with tempfile.TemporaryDirectory(dir=cluster.root) as scratch:
-            file = await asyncio.to_thread(_snapshot_at, cluster, path, Path(scratch, "kept.snapshot"))
-            await _restore(cluster, file, force=force, timeout_s=timeout_s)
+            file = Path(scratch, "kept.snapshot") if await asyncio.to_thread(path.is_dir) else path
+            if file != path:
+                await asyncio.to_thread(_save_kept, cluster, path, file)
+            await settings.compare(file)
+            action = f"replace the data of {len(cluster.spec.replicas)} control-plane replicas with {said}"
+            if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
+                return
+            if file != path:  # the earlier restore has started the control plane
+                for name in _control_plane(cluster):
+                    await asyncio.to_thread(cluster.stop, name)
+                await settings.compare(file)
+            await _restore(cluster, file, settings, force=force, timeout_s=timeout_s)
     finally:
         if kept.exists():
             undo = shlex.join(["qd", "--folder", str(cluster.root), "snapshot", "restore", str(kept), "--yes"])
             err.print(f"the replaced data is kept. To go back: {undo}")
 
 
-def _check(cluster: LocalCluster, path: Path, *, force: bool) -> None:
-    """Run the checks of a restore that change nothing."""
+def _check(cluster: LocalCluster, path: Path, *, force: bool, is_thorough: bool) -> None:
+    """Run the checks of a restore that change nothing. ``is_thorough`` adds those that the restore itself makes."""
     # These imports are slow.
     from controlplane.local.etcd_restore import snapshot_revision
     from controlplane.recovery.lost_quorum import refuse_interrupted
     from controlplane.recovery.restore import plan_of
 
     if path.is_dir():
-        for log in path.glob("*/wal"):
+        for log in path.glob("*/wal") if is_thorough else ():
             refuse_interrupted(log.parent)
-        with tempfile.TemporaryDirectory(dir=cluster.root) as scratch:
-            _save_kept(cluster, path, Path(scratch, "kept.snapshot"))
     elif running := [name for name in _control_plane(cluster) if cluster.processes.pid(name)]:
         raise ProcessError(f"still running: {', '.join(running)}; stop or kill them first")
-    elif cluster.spec.store:
+    elif is_thorough and cluster.spec.store:
         snapshot_revision(path)
-    else:
+    elif is_thorough:
         own_id = cluster_id_of(cluster.spec.token, [one.name for one in cluster.spec.replicas])
         check_cluster(plan_of(path).info.header.cluster_id, own_id, force=force)
 
 
 def _control_plane(cluster: LocalCluster) -> list[str]:
     return [one.name for one in cluster.spec.replicas] + [one.name for one in cluster.spec.store]
-
-
-def _snapshot_at(cluster: LocalCluster, path: Path, scratch: Path) -> Path:
-    """Return a snapshot file. For a folder, create it, and stop the control plane that the earlier restore started."""
-    if not path.is_dir():
-        return path
-    _save_kept(cluster, path, scratch)
-    for name in _control_plane(cluster):
-        cluster.stop(name)
-    return scratch
 
 
 def _save_kept(cluster: LocalCluster, path: Path, scratch: Path) -> None:
@@ -104,7 +108,9 @@ def _save_kept(cluster: LocalCluster, path: Path, scratch: Path) -> None:
         save_kept_state(path, scratch, err.print)
 
 
-async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s: float) -> None:
+async def _restore(
+    cluster: LocalCluster, path: Path, settings: LocalSettings, *, force: bool, timeout_s: float
+) -> None:
     from controlplane.machine.restore_steps import restored_bindings  # a slow import
 
     began = time.monotonic()
@@ -114,12 +120,16 @@ async def _restore(cluster: LocalCluster, path: Path, *, force: bool, timeout_s:
 
         restored = await asyncio.to_thread(restore_store, cluster, path)
     else:
-        restored = await asyncio.to_thread(restore_replicas, cluster, path, force=force)
+        notes = [f"the restore {line}" for line in settings.differences]
+        restored = await asyncio.to_thread(
+            restore_replicas, cluster, path, force=force, installation=settings.kept, notes=notes
+        )
     with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
         await wait_replicas(cluster, waiter)
     async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as api:
         for line in await restored_bindings(api):
             err.print(f"the restore {line}")
+        await settings.continue_backups(api)
     point = f"revision {restored.snapshot_revision}"
     if restored.created_at_ms:
         taken = datetime.fromtimestamp(restored.created_at_ms / 1000, UTC)

@@ -130,6 +130,8 @@ async def rebalance(
             confirm("Delete the emptyDir data of the pods that move?", yes=yes or dry_run)
         if auto:
             await _set_automatic(client, auto, mode, output)
+            if auto != "show":
+                await settings.report(f"turned automatic rebalancing {auto}")
             return
         made: _MovesMade = {}
         with text_as_progress(output):

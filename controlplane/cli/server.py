@@ -8,6 +8,7 @@ import json
 import logging
 import os
 import signal
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from controlplane.base.process import setup_logging
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.cli.global_options import is_typed
+from controlplane.cli.restore_choices import choice_options
 from controlplane.cli.server_restore import restore_cluster
 from controlplane.cli.snapshot.source import Source
 from controlplane.cli.store_options import CREDENTIALS, access_of, etcd_options
@@ -57,6 +59,7 @@ from controlplane.machine.unit import (
     EXIT_REMOVED,
     check_mounted,
     check_unit,
+    exempt_from_restarts,
     install,
     is_installed,
     is_the_service,
@@ -68,6 +71,7 @@ from controlplane.transport.tls import Reloader
 __all__ = [
     "end_if_duplicate",
     "greet",
+    "hint_at_token_file",
     "join_command",
     "join_introduction",
     "log_what_matters",
@@ -121,7 +125,7 @@ def machine_options(function: F) -> F:
 def read_machine_settings(config: Path | None, options: dict[str, Any]) -> tuple[Path, dict[str, Any]]:
     """Return the machine's folder, and its settings from the configuration file and the command line. Raises
     ConfigError."""
-    words = read_file(config, _KEYS) if config is not None else {}
+    words = read_file(config, _KEYS, err.print) if config is not None else {}
     words |= {key: value for key, value in options.items() if value is not None and value != ()}
     folder = _data_folder(words.pop("data_dir", None)).absolute()
     for flag in ("replica_arg", "node_arg"):
@@ -168,6 +172,7 @@ def log_what_matters() -> None:
 async def run(running: MachineProcesses, machine: MachineSettings, serving: life.Serving) -> None:
     """Run the machine until SIGINT or SIGTERM. At the signal MAKE_ROOM, which `qd upgrade` sends, restart as the
     program that is installed then."""
+    exempt_from_restarts(running.folder, err.print)  # an earlier release may have installed the service
     try:
         await until_stopped(
             life.live(running, machine, serving=serving), anew=running.upgrade, on_stop=running.announce_stop
@@ -282,6 +287,7 @@ async def until_stopped(
     "--keep-node", multiple=True, metavar="NAME", help="With --restore: this machine survived with its volumes."
 )
 @click.option("--cluster-keys", type=_FILE, help=f"With --restore: the file {KEYS_FILE}, if it is not in LOCATION.")
+@choice_options
 @click.option("--new-authority", is_flag=True, help="With --restore: refuse all certificates of the old cluster.")
 @coroutine
 async def server(
@@ -294,6 +300,8 @@ async def server(
     keep_node: tuple[str, ...],
     cluster_keys: Path | None,
     new_authority: bool,
+    with_settings: bool,
+    allow_unreadable: bool,
     **options: Any,
 ) -> None:
     """Run this machine. The first start creates a new cluster, unless the machine has joined one with `qd join`.
@@ -308,6 +316,8 @@ async def server(
         raise ConfigError("--restore creates a cluster with the built-in store: afterwards, run `qd store move`")
     if source is None and (key_file or cluster_keys or new_authority):
         raise ConfigError("--key-file, --cluster-keys and --new-authority need --restore")
+    if source is None and (with_settings or allow_unreadable):
+        raise ConfigError("--with-settings and --allow-unreadable need --restore")
     if source is None and (to_time or old_cluster or keep_node):
         raise ConfigError("--to-time, --cluster and --keep-node need --restore")
     if installs:
@@ -347,6 +357,8 @@ async def server(
                 folder,
                 new_authority=new_authority,
                 survivors=keep_node,
+                with_settings=with_settings,
+                allow_unreadable=allow_unreadable,
                 on_missing=missing.append,
             )
             write_private(folder / _ORIGIN_FILE, origin.encode())
@@ -425,6 +437,14 @@ async def _introduce(machine: MachineSettings, cluster: ClusterClient, folder: P
     for role in (REPLICA, NODE):
         token = await cluster.tokens.create(authorities, (role,))
         click.echo(f"{join_command(machine.entrance, str(token), role)}{flag}")
+    hint_at_token_file()
+
+
+def hint_at_token_file() -> None:
+    """Say how a token stays out of the command line. Scripts search the output for ``--token``, so only a terminal
+    gets the hint."""
+    if sys.stderr.isatty():
+        err.print("other users can see a command line: to hide the token, use --token-file FILE, or - to paste it")
 
 
 def join_introduction(machine: MachineSettings) -> str:

@@ -17,6 +17,7 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic
 from controlplane.cli.backup.common import given_secret, warn_about_token
 from controlplane.cli.common import err
+from controlplane.cli.restore_choices import print_settings
 from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
@@ -25,8 +26,8 @@ from controlplane.machine.backups import KEYS_FILE, ClusterKeys, save_keys_in
 from controlplane.machine.founding import choose_settings, restore
 from controlplane.machine.requirements import HostFacts
 from controlplane.machine.restored import VolumeRecovery, plan_recovery
-from controlplane.machine.saved_keys import KeyEvidence, choose_keys, newest_keys
-from controlplane.machine.settings import MachineSettings, pki_of
+from controlplane.machine.saved_keys import KeyEvidence, choose_keys, keys_of_successor, newest_keys
+from controlplane.machine.settings import MachineSettings, flag_value, pki_of
 from controlplane.raft.config import cluster_id_of
 from controlplane.recovery.lineage import other_writer
 from controlplane.recovery.object_store import is_url
@@ -48,9 +49,12 @@ async def restore_cluster(
     new_authority: bool,
     survivors: Collection[str] = (),
     on_missing: Callable[[str], None] = lambda _: None,
+    with_settings: bool = False,
+    allow_unreadable: bool = False,
 ) -> MachineSettings:
     """Create the first machine of a cluster from backups. ``survivors`` are nodes that still have their volumes.
-    ``on_missing`` receives each printed line about data that does not come back.
+    ``on_missing`` receives each printed line about data that does not come back. The installation is the newest
+    one in the backups; the last two arguments are those of ``RestoreChoices``.
 
     Raises ConfigError, or an error of ``snapshot_file``.
     """
@@ -58,7 +62,10 @@ async def restore_cluster(
         raise ConfigError(f"{source.url} does not exist: give --restore a folder of backups, a snapshot or a URL")
     if new_authority and (pki := pki_of(folder)).exists:
         raise ConfigError(f"{pki.folder} has a CA: remove it, or use another --data-dir")
-    from controlplane.machine.restore_steps import returning_bindings  # a slow import
+    # These imports are slow.
+    from controlplane.cli.snapshot.newest import newest_installation, settle_installation
+    from controlplane.machine.restore_steps import returning_bindings
+    from controlplane.recovery.restore import RestoreChoices
 
     recovery, writer, present = VolumeRecovery(SystemRand().token(4).hex()), None, None
     with tempfile.NamedTemporaryFile("w") as key_file:
@@ -76,22 +83,34 @@ async def restore_cluster(
             recovery = replace(recovery, predecessor=f"{header.cluster_id:016x}")
             place = BackupPlace(replace(settings, cluster_id=recovery.predecessor)) if settings else None
             keys, certificates = await asyncio.to_thread(_find_keys, source, place, keys_file, snapshot, options)
+            own_authority = keys.files.get("ca.crt", "")
+            newest = await asyncio.to_thread(newest_installation, source)
             if place is not None:
+                if newest is not None and newest.cluster_id != header.cluster_id:
+                    theirs = await asyncio.to_thread(place.cluster_keys, f"{newest.cluster_id:016x}")
+                    keys = keys_of_successor(keys, ClusterKeys.decode(theirs, source.url)) if theirs else keys
                 keys = newest_keys(
                     keys,
                     (ClusterKeys.decode(one, source.url) for one in await asyncio.to_thread(place.all_cluster_keys)),
                 )
+            if "ca.key" in keys.files and own_authority not in ("", keys.files.get("ca.crt")):
+                certificates = "its CA was replaced after that state, and only certificates of the newest CA are valid"
             if new_authority:
                 keys, certificates = keys.without_authority(), _NEW_CERTIFICATES
             older = {"private_metrics": False, "strict_pods": False}
             machine = choose_settings({**older, **keys.options, **options}, HostFacts.inspect())
+            encryption = flag_value(machine.replica_args, "--encryption-provider-config")
+            choices = RestoreChoices(with_settings, allow_unreadable, folder / encryption if encryption else None)
+            kept, differences = await asyncio.to_thread(settle_installation, snapshot, newest, settings, choices)
             planned, lines = await asyncio.to_thread(
-                plan_recovery, snapshot, folder, machine, survivors, recovery, present
-            )
+                plan_recovery, snapshot, folder, machine, survivors, recovery, present,
+                settings.place_id if settings else "",
+            )  # fmt: skip
             lines += [f"the restore {line}" for line in await returning_bindings(snapshot, None)]
-            machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned)
+            machine = restore(machine, folder, snapshot, keys, rand=SystemRand(), recovery=planned, installation=kept)
     action = f"{login_name()}@{machine.name} restored the state of {moment_text(header.created_at_ms)} on a new machine"
-    note_offline(folder / "replica", action, SystemClock().wall_ms())
+    for text in (action, *(f"the restore {line}" for line in differences)):
+        note_offline(folder / "replica", text, SystemClock().wall_ms())
     err.print(f"restored the cluster from {source.url}; {certificates}")
     if "ca.key" in keys.files:
         names = len({name.rpartition(":")[2] for name in pki_of(folder).revocations().of_certificates})
@@ -101,6 +120,7 @@ async def restore_cluster(
     if len(split_certificates(pki_of(folder).ca.read_bytes())) > 1:
         err.print("the backup was made during a rotation, so an old CA is still valid: run `qd certs rotate`")
     err.print(f"objects: revision {header.revision}, as of {moment_text(header.created_at_ms)}")
+    print_settings(differences, with_settings=with_settings)
     if planned is not None and planned.backups and machine.node and not Restic.is_installed():
         lines.append(f"! the volumes wait, because {INSTALL_HINT}")
     for line in lines:

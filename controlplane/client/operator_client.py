@@ -88,12 +88,12 @@ class OperatorClient:
             raise to_api_error(error, write=False) from error
         return response
 
-    async def snapshot(self) -> AsyncIterator[operator_pb2.SnapshotChunk]:
-        """Stream the snapshot file. The first chunk contains the revision.
+    async def snapshot(self, prefixes: Sequence[bytes] = ()) -> AsyncIterator[operator_pb2.SnapshotChunk]:
+        """Stream the snapshot file. The first chunk contains the revision. ``prefixes`` may limit its keys.
 
         There is no timeout, because a snapshot may take long. Keepalive detects a replica that fails meanwhile.
         """
-        call = self._stub().Snapshot(operator_pb2.SnapshotRequest())
+        call = self._stub().Snapshot(operator_pb2.SnapshotRequest(prefixes=prefixes))
         try:
             async for chunk in call:
                 yield chunk

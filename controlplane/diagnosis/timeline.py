@@ -29,6 +29,7 @@ __all__ = [
     "FILE",
     "KIND_ENTRIES_MAX",
     "SHOWN_S",
+    "STORE_PREFIX",
     "ClusterTimeline",
     "duration_of",
     "key_of",
@@ -41,6 +42,10 @@ log = logging.getLogger("quarterdeck.timeline")
 
 #: A replica's copy in its data directory.
 FILE: Final = "timeline.v1"
+#: Each entry has a key with this prefix. Every transaction also writes the prefix itself, whose revision therefore
+#: shows whether any entry has changed. Replicas with other limits would undo each other's writes, so new limits or
+#: kinds need a new prefix.
+STORE_PREFIX: Final = b"/quarterdeck/timeline/"
 SHOWN_S: Final = 30 * 86_400
 KINDS: Final = ("maintenance", "election", "machine", "address", "failover", "service", "problem")
 #: Entries of one kind, and entries of one kind about one thing. So a flapping Service displaces only its own entries.

@@ -6,7 +6,8 @@ This module proposes the steps. The store executes them, and the client reads th
 * Nothing changes before the commit. The commit changes everything, on every replica at the same entry.
 * Any replica accepts any step, and a step may be repeated. Pieces are numbered. The commit has a request id that is
   derived from the restore's id, so it happens only once.
-* Before the restore begins, every member that can be reached is asked whether its version, disk and quota allow it.
+* Before the restore begins, every member that can be reached is asked whether its version, disk, quota and
+  encryption keys allow it.
 * If nothing is added to a restore for :data:`IDLE_S`, the leader gives it up, so that no memory is held for a client
   that is gone.
 """
@@ -15,16 +16,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final
+
+from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import MIB, RESTORE_REVISIONS
 from controlplane.base.rand import Rand
 from controlplane.etcd.kv import LocalKV
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import (
     Command,
     RestoreAbort,
@@ -70,11 +75,20 @@ class LiveRestore:
 
     Args:
         free_bytes: returns the free space on the disk that has this replica's data.
+        why_unreadable: says why this replica cannot decrypt one of some stored objects, or returns an empty text.
     """
 
     def __init__(
-        self, kv: LocalKV, raft: RaftHandle, store: Store, clock: Clock, rand: Rand, free_bytes: Callable[[], int]
+        self,
+        kv: LocalKV,
+        raft: RaftHandle,
+        store: Store,
+        clock: Clock,
+        rand: Rand,
+        free_bytes: Callable[[], int],
+        why_unreadable: Callable[[Iterable[KeyValue]], str] = lambda _: "",
     ) -> None:
+        self._why_unreadable = why_unreadable
         self._kv = kv
         self._raft = raft
         self._store = store
@@ -83,13 +97,12 @@ class LiveRestore:
         self._free_bytes = free_bytes
         raft.serve(CHANNEL, self._answer)
 
-    async def begin(self, begin: RestoreBegin, *, state_bytes: int) -> RestoreStarted:
-        """Check everything that can be checked before a change, then begin the restore. A call with the id of a restore
-        that is under way continues it.
+    async def check(self, begin: RestoreBegin, *, state_bytes: int, samples: Sequence[bytes] = ()) -> list[str]:
+        """Check everything that can be checked before a change. Return the members that could not be asked.
 
         Raises:
-            StatusError: FailedPrecondition with the reason: the snapshot belongs to another cluster, a member cannot
-                take part, or another restore is under way. Also the errors of a write.
+            StatusError: FailedPrecondition with the reason: the snapshot belongs to another cluster, or a member cannot
+                take part.
         """
         status = self._raft.status()
         theirs = begin.snapshot.cluster_id
@@ -99,21 +112,32 @@ class LiveRestore:
                 f"the file belongs to cluster {theirs:x}, and this is cluster {status.cluster_id:x}; to restore it "
                 "nevertheless, use --force",
             )
-        query = RestoreQuery(total_bytes=begin.total_bytes, state_bytes=state_bytes).SerializeToString()
+        query = RestoreQuery(total_bytes=begin.total_bytes, state_bytes=state_bytes, samples=samples)
+        names = [member.name for member in status.members if member.name]
+        answers = await asyncio.gather(*(self._ask(name, query.SerializeToString()) for name in names))
+        by_obstacle = defaultdict(list)
+        for name, obstacle in zip(names, answers, strict=True):
+            by_obstacle[obstacle].append(name)
+        if found := [f"{', '.join(members)}: {obstacle}" for obstacle, members in by_obstacle.items() if obstacle]:
+            raise StatusError(Code.FAILED_PRECONDITION, f"nothing was changed; {'; '.join(found)}")
+        return by_obstacle[None]
+
+    async def begin(self, begin: RestoreBegin, *, state_bytes: int, samples: Sequence[bytes] = ()) -> RestoreStarted:
+        """Call :meth:`check`, then begin the restore. A call with the id of a restore that is under way continues it.
+
+        Raises:
+            StatusError: as for :meth:`check`, or another restore is under way. Also the errors of a write.
+        """
         if not self._is_staged(begin.id):
             # The restore may have begun through another replica. Then it is in the log, and this replica may be behind.
             await self._raft.read_barrier(timeout_ms=_STEP_TIMEOUT_MS)
-        goes_on = self._is_staged(begin.id)
         # A restore that continues was checked when it began, and its pieces already use their space.
-        names = [] if goes_on else [member.name for member in status.members if member.name]
-        obstacles = dict(zip(names, await asyncio.gather(*(self._ask(name, query) for name in names)), strict=True))
-        if found := [f"{name}: {obstacle}" for name, obstacle in obstacles.items() if obstacle]:
-            raise StatusError(Code.FAILED_PRECONDITION, f"nothing was changed; {'; '.join(found)}")
+        absent = [] if self._is_staged(begin.id) else await self.check(begin, state_bytes=state_bytes, samples=samples)
         progress = await self._kv.restore(Command(restore_begin=begin), timeout_ms=_STEP_TIMEOUT_MS)
         log.warning(
             "event=restore-begun id=%s revision=%d bytes=%d", begin.id.hex(), begin.snapshot.revision, begin.total_bytes
         )
-        return RestoreStarted(progress, [name for name, obstacle in obstacles.items() if obstacle is None])
+        return RestoreStarted(progress, absent)
 
     def _is_staged(self, id: bytes) -> bool:
         stage = self._store.restoring
@@ -194,4 +218,7 @@ class LiveRestore:
         needed, free = _DISK_FACTOR * query.total_bytes + _DISK_SPARE_BYTES, self._free_bytes()
         if free < needed:
             return f"its disk has {free} bytes free, and the restore needs {needed}"
-        return ""
+        try:
+            return self._why_unreadable([KeyValue.FromString(one) for one in query.samples])
+        except DecodeError:
+            return "a sample of the snapshot is not a valid KeyValue"

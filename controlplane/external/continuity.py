@@ -11,7 +11,7 @@ A replica with a data directory saves its newest revision there, so it also noti
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from controlplane.api.stored.objects import mod_compare, put_op
 from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import Code, ConfigError, StatusError, StoreChangedError
-from controlplane.base.limits import RESTORE_REVISIONS
+from controlplane.base.limits import MIB, RESTORE_REVISIONS
 from controlplane.base.rand import Rand
 from controlplane.external.config import REVISION_FILE
 from controlplane.external.connection import EtcdConnection, RawCall
@@ -31,6 +31,8 @@ from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdRecord
 
 _log = logging.getLogger("quarterdeck.store")
 
+#: etcd accepts 128 by default.
+_TXN_OPS_MAX: Final = 120
 _INACTIVE: Final = {
     EtcdRecord.INCOMPLETE: "this etcd has only the copy of a move that has not finished: repeat `qd store move`",
     EtcdRecord.RETIRED: "the cluster has moved from this etcd to its built-in store: join this replica to it again",
@@ -53,6 +55,7 @@ class Continuity:
     Args:
         last_change: returns the newest version or tombstone that the replica has seen.
         reopen: called if the offset has changed.
+        repair: returns the writes that a restored etcd needs before any replica uses it, given its old offset.
     """
 
     def __init__(
@@ -62,7 +65,9 @@ class Continuity:
         rand: Rand,
         last_change: Callable[[], KeyValue | None],
         reopen: Callable[[StoreChangedError], None],
+        repair: Callable[[RawCall, int], Awaitable[Sequence[e.RequestOp]]] | None = None,
     ) -> None:
+        self._repair = repair
         self._connection = connection
         self._path = None if data_dir is None else data_dir / REVISION_FILE
         self._last_change = last_change
@@ -92,6 +97,7 @@ class Continuity:
                 raise self._refusal("this etcd holds another cluster: check its address. To join that cluster")
             revision, etcd_id = answer.header.revision + record.revision_offset, answer.header.cluster_id
             is_restored = revision < seen or etcd_id != record.etcd_id or await self._has_lost(call, change, record)
+            repairs = await self._repair(call, record.revision_offset) if is_restored and self._repair else ()
             if is_restored:
                 _log.error(
                     "event=etcd_restored revision=%d seen=%d: writes after its snapshot are lost", revision, seen
@@ -100,7 +106,7 @@ class Continuity:
                 # With new replicas, this may be a copy, which must not take the original's backups and addresses.
                 record.first_cluster_id, record.cluster_id = _first_id_of(record), self._cluster_id or etcd_id
                 record.etcd_id = etcd_id
-            if (written_at and not is_restored) or await _write(call, record, written_at):
+            if (written_at and not is_restored) or await _write(call, record, written_at, repairs):
                 return self._adopt(record)
 
     def _adopt(self, record: EtcdRecord) -> int:
@@ -166,15 +172,21 @@ def _first_id_of(record: EtcdRecord) -> int:
     return record.first_cluster_id or record.cluster_id
 
 
-async def _write(call: RawCall, record: EtcdRecord, written_at: int) -> bool:
-    """Write the record. Return False if another replica was faster."""
-    put = put_op(RECORD_KEY, record.SerializeToString())
+async def _write(call: RawCall, record: EtcdRecord, written_at: int, repairs: Sequence[e.RequestOp]) -> bool:
+    """Write the repairs, and the record with the last of them. Return False if another replica was faster."""
+    requests = [e.TxnRequest()]
+    for op in (*repairs, put_op(RECORD_KEY, record.SerializeToString())):
+        last = requests[-1]
+        if last.success and (len(last.success) == _TXN_OPS_MAX or last.ByteSize() + op.ByteSize() > MIB):
+            requests.append(e.TxnRequest())
+        requests[-1].success.append(op)
     try:
-        answer: e.TxnResponse = await call(
-            "Txn", e.TxnRequest(compare=[mod_compare(RECORD_KEY, written_at)], success=[put])
-        )
+        for request in requests:
+            request.compare.append(mod_compare(RECORD_KEY, written_at))
+            if not (await call("Txn", request)).succeeded:
+                return False
     except StatusError as error:
         if error.code is Code.RESOURCE_EXHAUSTED and not record.revision_offset:
             return True  # etcd is full, and every replica assumes this record anyway
         raise
-    return answer.succeeded
+    return True

@@ -118,6 +118,15 @@ class BackupPlan(JsonRecord):
     keep_daily: int = 7
     since_ms: int = 0
 
+    @property
+    def schedule(self) -> str:
+        return f"every {span_text(1000 * self.every_s)}, a trial every {span_text(1000 * self.trial_every_s)}"
+
+    @property
+    def retention(self) -> str:
+        """The rules as ``--keep`` takes them."""
+        return f"last={self.keep_last},hourly={self.keep_hourly},daily={self.keep_daily}"
+
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings(BackupPlan):

@@ -128,8 +128,16 @@ class ClusterKeys:
         return Revocations.decode(text.encode(), KEYS_FILE) if text else Revocations()
 
     def without_authority(self) -> Self:
-        """Keep the revocations, because a new CA does not end the tokens in the restored state."""
-        return type(self)(self.options, {name: text for name, text in self.files.items() if name == REVOKED_FILE})
+        """Retire the CA, as a rotation does, so that no later restore trusts it. Keep the revocations, because a new CA
+        does not end the tokens in the restored state."""
+        files = {REVOKED_FILE: self.files.get(REVOKED_FILE, ""), RETIRED_FILE: self.authorities}
+        return type(self)(self.options, {name: text for name, text in files.items() if text})
+
+    @property
+    def authorities(self) -> str:
+        """The certificates of the retired CAs and of the present ones, as PEM."""
+        texts = (self.files.get(name, "").strip() for name in (RETIRED_FILE, "ca.crt"))
+        return "".join(f"{text}\n" for text in texts if text)
 
     def encode(self) -> bytes:
         return json.dumps({"version": _FORMAT, "options": self.options, "files": self.files}, indent=1).encode()

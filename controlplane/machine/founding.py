@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
@@ -18,10 +18,14 @@ from controlplane.machine.backups import REVOKED_FILE, ClusterKeys
 from controlplane.machine.cluster_settings import NFTABLES, USERSPACE, ClusterSettings
 from controlplane.machine.requirements import HostFacts, check_machine
 from controlplane.machine.restored import VolumeRecovery
+from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import check_ports
 from controlplane.machine.settings import MachineSettings, flag_value, pki_of, split_options
 from controlplane.raft.config import MemberConfig
+
+if TYPE_CHECKING:
+    from controlplane.recovery.installation import Installation
 
 __all__ = ["choose_settings", "found", "restore"]
 
@@ -72,10 +76,11 @@ def restore(
     *,
     rand: Rand,
     recovery: VolumeRecovery | None = None,
+    installation: Installation | None = None,
 ) -> MachineSettings:
     """Create a cluster that consists of this machine, with the state of a snapshot. It keeps the old certificate
     authority if ``keys`` has its key. Replicas of the old cluster cannot take part, because the token is new.
-    ``recovery`` is carried out when the machine serves.
+    ``recovery`` is carried out when the machine serves. ``installation`` replaces the snapshot's own.
 
     Raises:
         ConfigError, CorruptStateError: the snapshot or a setting is invalid. The folder is unchanged then.
@@ -93,19 +98,24 @@ def restore(
         raise ConfigError(f"{pki.folder} has another CA: move it away, or use another --data-dir")
     check_ports(machine)
     me = MemberConfig(machine.name, machine.peer, machine.client, machine.http)
-    restore_member(snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token)
+    restore_member(
+        snapshot, folder / "replica", name=machine.name, members=(me,), cluster_token=machine.cluster_token,
+        installation=installation,
+    )  # fmt: skip
     if "ca.key" in keys.files:
         for name, text in keys.files.items():
             if name != REVOKED_FILE:
                 (write_private if name.endswith(".key") else write_public)(pki.folder / name, text.encode())
         keys.revocations.add_to(pki.revoked_names)  # the folder may have a newer list
         stored = revocation_keys(pki.ca.read_bytes())
-        for one in contents(snapshot):  # the keys may be older than the snapshot
+        for one in installation.keys.values() if installation else contents(snapshot):  # the keys may be older
             if one.key in stored:
                 Revocations.decode(one.value, f"the key {one.key.decode()}").add_to(pki.revoked_names)
         pki.issue(ADMIN)
     else:  # the join tokens name the old CA
         (keys.revocations | Revocations({JOIN_TOKENS: SystemClock().wall_ms()})).add_to(pki.revoked_names)
+        if RETIRED_FILE in keys.files:
+            write_public(pki.folder / RETIRED_FILE, keys.files[RETIRED_FILE].encode())
         if not pki.exists:
             Pki.create(pki.folder)
     if recovery is not None:

@@ -17,7 +17,6 @@ from controlplane.kube.encoding.unstructured import fields_of
 from controlplane.machine.admin import ClusterAdmin
 from controlplane.machine.maintenance_lock import MaintenanceLock
 from controlplane.machine.revoking import list_bindings
-from controlplane.machine.tokens import done
 from controlplane.recovery.resources import contents_of
 from controlplane.recovery.restore import LiveRestored
 from controlplane.recovery.snapshot_file import contents
@@ -74,13 +73,11 @@ async def restored_bindings(api: ApiClient) -> list[str]:
 async def replace_state(
     admin: ClusterAdmin, lock: MaintenanceLock, switch: Callable[[], Awaitable[LiveRestored]]
 ) -> LiveRestored:
-    """Call ``switch``, and write back the records of other unfinished work. Raises ApiError and MaintenanceError."""
+    """Call ``switch``, and say what it has kept. Raises ApiError and MaintenanceError."""
     await lock.step("replace the state", must_finish=False)
     restored = await switch()
+    for line in restored.settings:
+        await admin.report(f"ran a restore that {line}")
     for record in lock.before.unfinished:
-        try:
-            done(await admin.store.put(record.key, record.encode().encode()))
-        except StatusError as error:
-            admin.say(f"warning: `qd status` may not show the following ({error.message})")
         admin.say(f"{record.title} is still unfinished: {record.remedy}")
     return restored

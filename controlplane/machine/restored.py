@@ -89,12 +89,14 @@ def plan_recovery(
     survivors: Collection[str],
     recovery: VolumeRecovery,
     present: Collection[str] | None = None,
+    place_id: str = "",
 ) -> tuple[VolumeRecovery | None, list[str]]:
     """Complete ``recovery`` for the first machine, and describe the fate of each volume. The plan is None if the
     cluster had no backups of volumes. Raises ConfigError if a survivor is unknown. Blocks.
 
     Args:
         present: the short ids of restic's snapshots; None: unknown. An earlier state lists backups that have expired.
+        place_id: the id of the place that has the backups. The default is the place in the state's settings.
     """
     from controlplane.recovery.resources import ObjectId, contents_of  # a slow import that other starts do not need
 
@@ -107,7 +109,8 @@ def plan_recovery(
     if unknown := sorted(set(survivors) - nodes.keys()):
         raise ConfigError(f"--keep-node {unknown[0]}: the backup has no such node; it has {', '.join(sorted(nodes))}")
     stored = contents.objects.get(ObjectId("ConfigMap", NAMESPACE, NAME))
-    place_id = BackupStatus.of(stored.data).plan.place_id if stored is not None else None
+    if stored is not None:
+        place_id = place_id or BackupStatus.of(stored.data).plan.place_id
     backups = [one for one in map(backup_in, by_kind["VolumeBackup"]) if one is not None and one.place_id == place_id]
     backups = complete_backups(one for one in backups if present is None or one.snapshot[:8] in present)
     volumes = (read(one, PersistentVolume) for one in by_kind["PersistentVolume"])

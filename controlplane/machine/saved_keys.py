@@ -17,7 +17,7 @@ from controlplane.machine.backups import KEYS_FILE, REVOKED_FILE, ClusterKeys
 from controlplane.machine.rotation import RETIRED_FILE
 from controlplane.recovery.snapshot_file import contents
 
-__all__ = ["KeyEvidence", "choose_keys", "newest_keys"]
+__all__ = ["KeyEvidence", "choose_keys", "keys_of_successor", "newest_keys"]
 
 _AUTHORITIES: Final = "kube-root-ca.crt"
 _RANGES: Final = frozenset({"cluster_cidr", "service_cidr"})
@@ -54,8 +54,7 @@ class KeyEvidence:
         )
 
     def contradicts_authority(self, keys: ClusterKeys) -> bool:
-        present_and_past = keys.files.get("ca.crt", "") + keys.files.get(RETIRED_FILE, "")
-        return bool(self.authorities) and not _certificates(self.authorities) & _certificates(present_and_past)
+        return bool(self.authorities) and not _certificates(self.authorities) & _certificates(keys.authorities)
 
     def contradicts_ranges(self, keys: ClusterKeys) -> bool:
         return any(
@@ -82,6 +81,16 @@ def newest_keys(own: ClusterKeys, saved: Iterable[ClusterKeys]) -> ClusterKeys:
             if named(newest, "ca.crt") & named(other, RETIRED_FILE):
                 newest = other
     return ClusterKeys(own.options, {**newest.files, **({REVOKED_FILE: revoked.encode().decode()} if revoked else {})})
+
+
+def keys_of_successor(own: ClusterKeys, successor: ClusterKeys) -> ClusterKeys:
+    """Take the CA of a cluster that was restored from this one with an unrelated CA. Up to release 0.8.0,
+    ``--new-authority`` did not record which CA it had replaced."""
+    if "ca.key" not in successor.files or _certificates(own.authorities) & _certificates(successor.authorities):
+        return own
+    retired = own.authorities + successor.files.get(RETIRED_FILE, "")
+    revoked = (own.revocations | successor.revocations).encode().decode()
+    return ClusterKeys(own.options, {**successor.files, RETIRED_FILE: retired, REVOKED_FILE: revoked})
 
 
 def choose_keys(

@@ -100,8 +100,8 @@ def plan(
 def _refusals(own: MachineState, build: str, parts: Sequence[MachineState], problems: Sequence[str]) -> Iterable[str]:
     if _release(own.replica or "") > _release(build):
         yield (
-            f"{own.name} runs {own.replica}. The older {build} cannot read its files. To go back, restore a "
-            "snapshot: qd snapshot restore"
+            f"{own.name} runs {own.replica}. The older {build} cannot read its files in every case. To go back, "
+            "follow the steps of a downgrade in docs/operating/upgrading.md"
         )
     for part in parts:
         if part.replica == "":

@@ -14,6 +14,9 @@ Getting a state back, from the command line::
          └─ snapshot_file   verifies and describes the file; `resources` reads its API objects
                └─ restore    loads the file into a running cluster, or founds a new one
 
+A restore keeps the cluster's ``installation``: ``carry_over`` decides about it with ``installation_objects``, and
+``installation_report`` describes the result. ``readability`` checks the encryption keys.
+
 ``objects`` restores single objects and namespaces through the API.
 
 After the loss of a majority, ``lost_quorum`` rebuilds a cluster from a survivor, without a backup. ``quarantine`` keeps

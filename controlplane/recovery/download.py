@@ -1,17 +1,22 @@
-"""Saves the snapshot of a running cluster in a file."""
+"""Fetches the snapshot or the installation of a running cluster."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
 from controlplane.base.atomic_files import replacing
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.client import OperatorClient
+from controlplane.raft.snapshots import read_snapshot_chunks
+from controlplane.recovery.installation import Installation
 from controlplane.recovery.snapshot_file import verify
+from controlplane.store.key_classes import INSTALLATION_PREFIXES
+from controlplane.store.snapshot import load
 from controlplane.transport.channel import Credentials
 
-__all__ = ["download_snapshot"]
+__all__ = ["download_installation", "download_snapshot"]
 
 
 async def download_snapshot(endpoints: Sequence[str], credentials: Credentials | None, path: Path) -> tuple[int, int]:
@@ -31,6 +36,20 @@ async def download_snapshot(endpoints: Sequence[str], credentials: Credentials |
             await client.close()
     assert failure is not None
     raise failure
+
+
+async def download_installation(client: OperatorClient) -> Installation:
+    """Read the present installation, which never reaches the disk. This needs only the permissions of a restore, and
+    also works during an alarm. Raises StatusError."""
+    data = b"".join([chunk.data async for chunk in client.snapshot(INSTALLATION_PREFIXES)])
+
+    def parse() -> Installation:
+        def read(offset: int, length: int) -> bytes:
+            return data[offset : offset + length]
+
+        return Installation.of(load(read_snapshot_chunks(read, len(data), f"of {client.endpoint}")))
+
+    return await asyncio.to_thread(parse)
 
 
 async def _save(client: OperatorClient, path: Path) -> tuple[int, int]:

@@ -12,14 +12,16 @@ file is verified before anything changes. There are two kinds of restore:
 In both cases, keys keep their revisions. The cluster continues at a revision far above any revision that clients may
 have seen. All earlier revisions count as compacted, so clients that watched or cached the lost state must list again.
 
-To put back only a namespace or single objects, use the ordinary API (``objects``).
+The installation is not rewound; see ``installation``. To put back only a namespace or single objects, use the
+ordinary API (``objects``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -29,9 +31,7 @@ from controlplane.base.errors import Code, ConfigError
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import OperatorClient
-from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ApiError, ExpiredError, UnavailableError
-from controlplane.diagnosis.maintenance import LOCK_KEY
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.raft.config import MemberConfig, make_members
@@ -40,10 +40,21 @@ from controlplane.raft.log import LogOwner
 from controlplane.raft.membership import to_wire
 from controlplane.raft.snapshots import SnapshotInfo, read_snapshot_file, seed_data_dir
 from controlplane.raft.types import Member
+from controlplane.recovery.download import download_installation
+from controlplane.recovery.installation import Installation, with_installation
 from controlplane.store.auth import Auth
-from controlplane.store.keyspace import key_range, prefix_end
+from controlplane.store.key_classes import BACKUP_SETTINGS
+from controlplane.store.keyspace import Keyspace
 from controlplane.store.leases import LEASE_BYTES
-from controlplane.store.snapshot import NO_DIGEST, PIECE_BYTES_MAX, chained, load, restored_state, split_state
+from controlplane.store.snapshot import (
+    NO_DIGEST,
+    PIECE_BYTES_MAX,
+    SnapshotState,
+    chained,
+    load,
+    restored_state,
+    split_state,
+)
 from controlplane.transport.channel import Credentials
 
 T = TypeVar("T")
@@ -60,22 +71,75 @@ _PATIENCE_S: Final = 30.0
 _RETRY_S: Final = 0.2
 #: Maximum wait after the commit until the replicas show the same state.
 _AGREE_S: Final = 5.0
+#: The state is sent again if the installation has changed meanwhile.
+_ATTEMPTS: Final = 5
+_UNCHECKED: Final = (
+    "cannot ask replicas before 0.9.0 whether their keys open the snapshot's encrypted objects; to check that, give "
+    "their --encryption-provider-config"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """A verified file, and its state in pieces: the newest version of every key. The keys of the leader and of
-    maintenance are left out, because they describe the past."""
+    """A verified file, and its state in pieces: the newest version of every key, without misleading derived keys.
+
+    Attributes:
+        saved: the installation in the file.
+        state: the loaded state, which :meth:`keeping` changes.
+    """
 
     info: SnapshotInfo
     pieces: Sequence[bytes]
     digest: bytes
     state_bytes: int
     keys: int
+    saved: Installation = field(repr=False)
+    state: SnapshotState = field(repr=False)
 
     @property
     def total_bytes(self) -> int:
         return sum(map(len, self.pieces))
+
+    def keeping(self, installation: Installation) -> RestorePlan:
+        """Return the plan with another installation. Blocks. Raises ConfigError if a record is too big to send."""
+        return _plan(self.info, self.saved, with_installation(self.state, installation), "the restored state")
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreChoices:
+    """The owner's choices for a restore of the whole state.
+
+    Attributes:
+        with_settings: see ``carry_over``.
+        allow_unreadable: go on although the encryption keys do not open all objects.
+        encryption_config: the replicas' file of keys. With it, encrypted settings can be compared and taken.
+    """
+
+    with_settings: bool = False
+    allow_unreadable: bool = False
+    encryption_config: Path | None = None
+
+    def decide(
+        self, present: Installation, saved: Installation, *, has_machines: bool = True
+    ) -> tuple[Installation, list[str]]:
+        """Return the installation after the restore, and the lines that describe it. Raises ConfigError."""
+        # These imports load the whole API, and a restore without a present state does not need them.
+        from controlplane.recovery.carry_over import carry_over
+        from controlplane.recovery.installation_report import describe_differences
+        from controlplane.recovery.readability import read_encryption
+
+        encryption = read_encryption(self.encryption_config)
+        kept = carry_over(present, saved, encryption, with_settings=self.with_settings, has_machines=has_machines)
+        return kept, describe_differences(present, saved, kept, encryption, "present" if has_machines else "newest")
+
+    def check_readable(self, keyspace: Keyspace) -> None:
+        """Raise ConfigError unless ``encryption_config`` opens the objects."""
+        from controlplane.recovery.readability import read_encryption, samples_of, why_unreadable
+
+        if not self.allow_unreadable and (
+            why := why_unreadable(read_encryption(self.encryption_config), samples_of(keyspace))
+        ):
+            raise ConfigError(f"nothing was changed; {why}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +147,8 @@ class LiveRestored:
     """The result of a restore.
 
     ``revision`` is where the cluster continues. ``replicas`` are the replicas that were seen with the restored state,
-    all with ``state_hash`` at ``hash_revision``. ``behind`` are the other replicas.
+    all with ``state_hash`` at ``hash_revision``. ``behind`` are the other replicas. ``settings`` describes where the
+    snapshot's installation differed.
     """
 
     snapshot_revision: int
@@ -95,6 +160,7 @@ class LiveRestored:
     hash_revision: int
     replicas: Sequence[str]
     behind: Sequence[str]
+    settings: Sequence[str] = ()
 
 
 def plan_of(path: Path) -> RestorePlan:
@@ -111,20 +177,23 @@ def plan_of(path: Path) -> RestorePlan:
             f"the header of {path} has revision {info.header.revision}, but its content has revision "
             f"{loaded.header.revision}"
         )
-    left_out = {LEADER_KEY, *loaded.keyspace.keys(key_range(LOCK_KEY, prefix_end(LOCK_KEY)))}
-    pieces = list(split_state(loaded.keyspace, loaded.auth, loaded.leases.values(), without=left_out))
+    saved = Installation.of(loaded)
+    return _plan(info, saved, with_installation(loaded, saved), str(path))
+
+
+def _plan(info: SnapshotInfo, saved: Installation, loaded: SnapshotState, where: str) -> RestorePlan:
+    pieces = list(split_state(loaded.keyspace, loaded.auth, loaded.leases.values()))
     if (biggest := max(map(len, pieces), default=0)) > PIECE_BYTES_MAX:
         raise ConfigError(
-            f"{path} contains a record of {biggest} bytes, and the limit for a restore into a running cluster is "
+            f"{where} contains a record of {biggest} bytes, and the limit for a restore into a running cluster is "
             f"{PIECE_BYTES_MAX}: {_biggest_of(loaded.auth)}. Create a new cluster from the file (qd snapshot restore "
             "--name ...), or make the record smaller and take another snapshot"
         )
     digest = NO_DIGEST
     for piece in pieces:
         digest = chained(digest, piece)
-    keys = loaded.keyspace.key_count - sum(loaded.keyspace.get(key) is not None for key in left_out)
     state_bytes = loaded.keyspace.size_bytes + LEASE_BYTES * len(loaded.leases)
-    return RestorePlan(info, pieces, digest, state_bytes, keys)
+    return RestorePlan(info, pieces, digest, state_bytes, loaded.keyspace.key_count, saved, loaded)
 
 
 def _biggest_of(auth: Auth) -> str:
@@ -151,8 +220,9 @@ async def restore_live(
     say: Callable[[int, int], None] = lambda sent, total: None,
     clock: Clock | None = None,
     rand: Rand | None = None,
+    choices: RestoreChoices | None = None,
 ) -> LiveRestored:
-    """Replace a running cluster's state with the planned state.
+    """Replace a running cluster's state with the planned state, and keep its installation.
 
     Args:
         say: called with the number of pieces that have arrived and their total number.
@@ -160,10 +230,33 @@ async def restore_live(
     Raises:
         ApiError: the restore was refused, with the reason, or given up. The state is unchanged, unless
             ``unknown_outcome`` says that the outcome is not known.
+        ConfigError: the choices cannot be followed. The state is unchanged.
     """
+    async with _clients(endpoints, credentials) as clients:
+        restore = _Restore(plan, clients, clock or SystemClock(), rand or SystemRand(), force=force, say=say)
+        return await restore.run(choices or RestoreChoices())
+
+
+async def preview_live(
+    plan: RestorePlan,
+    endpoints: Sequence[str],
+    *,
+    credentials: Credentials | None,
+    force: bool,
+    choices: RestoreChoices,
+) -> list[str]:
+    """Run the checks of :func:`restore_live`, and describe the differences of the installation. Changes nothing."""
+    async with _clients(endpoints, credentials) as clients:
+        restore = _Restore(plan, clients, SystemClock(), SystemRand(), force=force, say=lambda *_: None)
+        warnings = await restore.check(choices)
+        return [*choices.decide(await restore.present(), plan.saved)[1], *warnings]
+
+
+@asynccontextmanager
+async def _clients(endpoints: Sequence[str], credentials: Credentials | None) -> AsyncIterator[list[OperatorClient]]:
     clients = [OperatorClient(endpoint, credentials=credentials) for endpoint in endpoints]
     try:
-        return await _Restore(plan, clients, clock or SystemClock(), rand or SystemRand(), force=force, say=say).run()
+        yield clients
     finally:
         with keep_cancellation():
             await asyncio.gather(*(client.close() for client in clients))
@@ -184,17 +277,66 @@ class _Restore:
         self._clients = list(clients)
         self._force = force
         self._say = say
+        self._rand = rand
         self._id = rand.token(16)
         self._clock = clock
 
-    async def run(self) -> LiveRestored:
-        begun = await self._step(self._begin)
-        try:
-            await self._send(begun.next)
-        except BaseException:
-            with keep_cancellation():
-                await self._abort()
-            raise
+    async def present(self) -> Installation:
+        return await self._step(download_installation)
+
+    async def check(self, choices: RestoreChoices) -> list[str]:
+        """Ask the replicas whether they can restore the state. Return a warning if they are all too old to say."""
+        from controlplane.recovery.readability import samples_of  # a slow import
+
+        keyspace = self._plan.state.keyspace
+        samples = [] if choices.allow_unreadable else await asyncio.to_thread(samples_of, keyspace)
+        request = operator_pb2.RestoreRequest(id=self._id, check=self._beginning())
+        request.check.samples.extend(one.SerializeToString() for one in samples)
+        too_old: set[OperatorClient] = set()
+        for _ in self._clients:
+            try:
+                await self._step(lambda client: client.restore(request, timeout_ms=_STEP_TIMEOUT_MS))
+            except ApiError as error:
+                if error.code is not Code.INVALID_ARGUMENT:
+                    raise
+                if self._clients[0] in too_old:  # the other replicas do not answer
+                    break
+                too_old.add(self._clients[0])
+                self._clients.append(self._clients.pop(0))
+            else:
+                return []
+        if choices.encryption_config is not None:
+            choices.check_readable(keyspace)
+        elif any(one.value for one in samples):
+            return [_UNCHECKED]
+        return []
+
+    async def _stage(self, choices: RestoreChoices) -> list[str]:
+        """Send the state with the present installation, until that installation is still the present one at the end."""
+        present = await self.present()
+        for _ in range(_ATTEMPTS):
+            kept, settings = choices.decide(present, self._plan.saved)
+            self._plan, self._id = await asyncio.to_thread(self._plan.keeping, kept), self._rand.token(16)
+            begun = await self._step(self._begin)
+            try:
+                await self._send(begun.next)
+                before, present = present, await self.present()
+            except BaseException:
+                with keep_cancellation():
+                    await self._abort()
+                raise
+            if _has_same_settings(before, present):
+                return settings
+            await self._abort()
+        raise ApiError(
+            Code.ABORTED,
+            f"nothing was changed, because the cluster's settings or machines changed during each of {_ATTEMPTS} "
+            "attempts. Try again when they have settled",
+        )
+
+    async def run(self, choices: RestoreChoices) -> LiveRestored:
+        await self.check(choices)
+        settings = await self._stage(choices)
         began_s = self._clock.monotonic()
         commit = operator_pb2.RestoreRequest(id=self._id, commit=operator_pb2.RestoreCommit(digest=self._plan.digest))
         done = await self._step(lambda client: client.restore(commit, timeout_ms=_STEP_TIMEOUT_MS))
@@ -202,19 +344,24 @@ class _Restore:
         state_hash, hash_revision, replicas, behind = await self._agreement(done.revision)
         return LiveRestored(
             self._plan.info.header.revision, done.revision, done.keys, self._plan.digest.hex(), commit_s,
-            state_hash, hash_revision, replicas, behind,
+            state_hash, hash_revision, replicas, behind, settings,
         )  # fmt: skip
 
-    def _begin(self, client: OperatorClient) -> Awaitable[operator_pb2.RestoreResponse]:
-        plan = self._plan
-        begin = operator_pb2.RestoreBegin(
-            header=plan.info.header.SerializeToString(deterministic=True),
+    def _beginning(self) -> operator_pb2.RestoreBegin:
+        plan, header = self._plan, SnapshotHeader()
+        header.CopyFrom(plan.info.header)
+        header.revision = plan.state.header.revision  # no key may be newer
+        return operator_pb2.RestoreBegin(
+            header=header.SerializeToString(deterministic=True),
             file_sha256=bytes.fromhex(plan.info.sha256),
             total_bytes=plan.total_bytes,
             state_bytes=plan.state_bytes,
             force=self._force,
         )
-        return client.restore(operator_pb2.RestoreRequest(id=self._id, begin=begin), timeout_ms=_STEP_TIMEOUT_MS)
+
+    def _begin(self, client: OperatorClient) -> Awaitable[operator_pb2.RestoreResponse]:
+        request = operator_pb2.RestoreRequest(id=self._id, begin=self._beginning())
+        return client.restore(request, timeout_ms=_STEP_TIMEOUT_MS)
 
     async def _send(self, at: int) -> None:
         """Send every piece from ``at`` on.
@@ -293,6 +440,12 @@ class _Restore:
             await self._clock.sleep(_RETRY_S)
 
 
+def _has_same_settings(before: Installation, after: Installation) -> bool:
+    from controlplane.recovery.installation_report import shown_facts  # a slow import
+
+    return before.steady_part() == after.steady_part() and shown_facts(before, None) == shown_facts(after, None)
+
+
 # -- as a new cluster ----------------------------------------------------------------------------------------------
 
 
@@ -343,9 +496,17 @@ class ClusterSeed:
 
 
 def prepare_new_cluster(
-    path: Path, *, members: tuple[MemberConfig, ...], cluster_token: str, clock: Clock | None = None
+    path: Path,
+    *,
+    members: tuple[MemberConfig, ...],
+    cluster_token: str,
+    clock: Clock | None = None,
+    installation: Installation | None = None,
 ) -> ClusterSeed:
     """Read and check the whole file, and prepare the initial state for the members of a new cluster. Writes nothing.
+
+    Args:
+        installation: replaces the snapshot's own.
 
     Raises:
         ConfigError: the file cannot be read, or the token is the lost cluster's.
@@ -358,16 +519,22 @@ def prepare_new_cluster(
             "the cluster token is the token of the lost cluster, so a surviving replica could join the restored "
             "cluster. Choose a new token"
         )
+    loaded = load(chunks)
+    if installation is None and loaded.keyspace.get(BACKUP_SETTINGS.keys[0]) is not None:
+        from controlplane.recovery.carry_over import for_new_cluster  # a slow import
+
+        installation = for_new_cluster(Installation.of(loaded))
+    if installation is not None:
+        loaded = with_installation(loaded, installation)
     header = SnapshotHeader(
         cluster_id=cluster_id,
         members=to_wire(new_members),
         index=info.header.index,
         term=info.header.term + 1,
-        revision=info.header.revision + RESTORE_REVISIONS,
+        revision=loaded.header.revision + RESTORE_REVISIONS,
         created_at_ms=(clock or SystemClock()).wall_ms(),
         state_format_version=info.header.state_format_version,
     )
-    loaded = load(chunks)
     keys, state_hash = loaded.keyspace.key_count, loaded.header.state_hash.hex()
     state = list(
         restored_state(loaded, revision_bump=RESTORE_REVISIONS, applied_index=header.index, cluster_id=cluster_id)
@@ -386,9 +553,12 @@ def restore_member(
     members: tuple[MemberConfig, ...],
     cluster_token: str,
     clock: Clock | None = None,
+    installation: Installation | None = None,
 ) -> Restored:
     """Write the initial state to one member's empty data directory, from a snapshot file. If the file is damaged,
     nothing is written. Raises the same exceptions as :func:`prepare_new_cluster` and :meth:`ClusterSeed.into`."""
-    seed = prepare_new_cluster(path, members=members, cluster_token=cluster_token, clock=clock)
+    seed = prepare_new_cluster(
+        path, members=members, cluster_token=cluster_token, clock=clock, installation=installation
+    )
     seed.into(data_dir, name)
     return seed.restored

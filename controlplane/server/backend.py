@@ -11,6 +11,7 @@ import logging
 import shutil
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import grpc
@@ -44,6 +45,7 @@ from controlplane.raft.replica import Replica
 from controlplane.raft.spacing import runnable_s
 from controlplane.raft.types import RaftHandle, RaftLogReader
 from controlplane.recovery import quarantine
+from controlplane.recovery.readability import read_encryption, why_unreadable
 from controlplane.recovery.recording import Recording, RecordingStore
 from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.member import is_here, keep_published
@@ -260,8 +262,9 @@ class EmbeddedBackend:
         self.etcd: StoreConfig | None = None
         self.integrity = Integrity(self.kv, self.raft, self.store, clock)
         self.restoring = LiveRestore(
-            self.kv, self.raft, self.store, clock, rand, lambda: shutil.disk_usage(config.data_dir).free
-        )
+            self.kv, self.raft, self.store, clock, rand, lambda: shutil.disk_usage(config.data_dir).free,
+            partial(why_unreadable, read_encryption(config.encryption_provider_config)),
+        )  # fmt: skip
         self._clocks = PeerClocks(self.raft, clock)
         self.slow_leader = SlowLeader(self.raft, clock)
         #: Set when a restore has replaced the state.

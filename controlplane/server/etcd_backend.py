@@ -32,6 +32,7 @@ from controlplane.pb.quarterdeck.internal.v1 import peers_pb2, peers_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2
 from controlplane.recovery.mirror_log import MirrorLog
 from controlplane.server.archive import describe_archive, open_archive
+from controlplane.server.etcd_installation import InstallationCopy
 from controlplane.transport.tls import Reloader
 
 #: The time that a failover takes after the failed leader's lease has expired. etcd checks for expired leases twice a
@@ -74,7 +75,10 @@ class ExternalBackend:
         self._connection = connection = EtcdConnection(store, clock=clock, rand=rand)
         self._remote = remote = RemoteKV(connection, clock=clock, rand=rand)
         self._mirror = mirror = Mirror(connection, remote, clock)
-        self._continuity = Continuity(connection, config.own_dir, rand, lambda: mirror.last_change, self._fail)
+        self._installation = InstallationCopy(config, mirror, lambda: self.group.status().cluster_id, clock)
+        self._continuity = Continuity(
+            connection, config.own_dir, rand, lambda: mirror.last_change, self._fail, self._installation.repairs
+        )
         connection.check = self._continuity.check
         self._survey = EtcdSurvey(connection, remote, clock)
         self._compactor = PeriodicCompactor(remote, clock)
@@ -158,6 +162,7 @@ class ExternalBackend:
         await self.kv.close()
         await self._connection.close()
         await self._save_revision()
+        await self._installation.save(at_once=True)
         metrics.reset()
 
     async def begin_term(self, term: int) -> api_pb2.Fence:
@@ -186,8 +191,9 @@ class ExternalBackend:
                 raise ConfigError(f"etcd refuses this replica: {failure.message}; check the flags --store-*")
         cluster_id = self.group.status().cluster_id
         backups = open_archive(self._config, self.log, self.recording, self.kv, cluster_id, self._clock, self._rand)
+        archive = [backups.run()] if backups else []
         try:
-            await run_until_first(self.group.run(), self._keep_saving(), *([backups.run()] if backups else []))
+            await run_until_first(self.group.run(), self._keep_saving(), self._installation.run(), *archive)
         finally:
             if backups is not None:
                 backups.close()

@@ -472,6 +472,13 @@ class Keyspace:
         self._order.add(key)
         self.size_bytes += _VERSION_BYTES + len(version.frame)
 
+    def unload_key(self, key: bytes) -> Version:
+        """Take back :meth:`load_key`, and return the key's version."""
+        version = self._live.pop(key)
+        self._order.remove(key)
+        self.size_bytes -= _VERSION_BYTES + len(version.frame)
+        return version
+
     def load_events(self, versions: list[tuple[bytes, Version]]) -> None:
         """Replay the events of one revision. The events of the compact revision are only added to the log, because the
         loaded keys already include them."""

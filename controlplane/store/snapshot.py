@@ -29,6 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from hashlib import sha256
+from itertools import chain, starmap
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -42,7 +43,7 @@ from controlplane.pb.quarterdeck.internal.v1.command_pb2 import RestoreBegin, Re
 from controlplane.pb.quarterdeck.internal.v1.state_pb2 import DedupRecord, LeaseRecord, StageRecord, StateHeader
 from controlplane.store.applied_log import Dedup, StateHash
 from controlplane.store.auth import Auth, dump_auth, load_auth
-from controlplane.store.keyspace import EVERY_KEY, KeyRange, Keyspace, Version
+from controlplane.store.keyspace import EVERY_KEY, KeyRange, Keyspace, Version, key_range, prefix_end
 from controlplane.store.leases import Lease, Leases
 from controlplane.store.pin import Pin
 from controlplane.store.wire import frame_kv, kv_bytes
@@ -100,6 +101,22 @@ def cut(
     staged = pending.cut() if pending is not None else iter(())
     records = _records(header, keyspace, dump_auth(auth), lease_records, dedup.entries(), staged)
     return _chunks(keyspace, keyspace.pin(), records)
+
+
+def cut_part(
+    cluster_id: int, keyspace: Keyspace, auth: Auth, leases: Leases, prefixes: Iterable[bytes]
+) -> Iterator[bytes]:
+    """Like :func:`cut`, but include only the present keys with these prefixes, all leases, and the auth store."""
+    revision, ranges = keyspace.revision, list[KeyRange]()
+    for prefix in sorted(prefixes):
+        if not ranges or prefix not in ranges[-1]:
+            ranges.append(key_range(prefix, prefix_end(prefix)))
+    header = StateHeader(
+        format_version=FORMAT_VERSION, cluster_id=cluster_id, revision=revision, compact_revision=revision
+    )
+    first = [record(b"H", header.SerializeToString()), *starmap(record, dump_auth(auth)), *map(_lease_record, leases)]
+    versions = (version for keys in ranges for version in keyspace.scan_at(keys, revision))
+    return _chunks(keyspace, keyspace.pin(), chain(first, (_key_record(one.sub, one.frame) for one in versions)))
 
 
 def _chunks(keyspace: Keyspace, pin: Pin, records: Iterator[bytes]) -> Iterator[bytes]:

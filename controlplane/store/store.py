@@ -459,6 +459,10 @@ class Store:
         )
         return snapshot.cut(header, self._keyspace, self.auth, self.leases, self._dedup, self._pending)
 
+    def snapshot_of(self, prefixes: Iterable[bytes]) -> Iterator[bytes]:
+        """Like :meth:`snapshot`, but only with the present keys that have these prefixes."""
+        return snapshot.cut_part(self.cluster_id, self._keyspace, self.auth, self.leases, prefixes)
+
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the whole state with a snapshot, in one step. See :meth:`begin_restore`.
 

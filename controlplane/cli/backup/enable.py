@@ -93,6 +93,11 @@ async def enable(
         await write_settings(client, settings)
         err.print("Keep this secret outside the cluster. Without it, nobody can read the backups:")
         click.echo(settings.key)
+        if replace(settings, since_ms=before.since_ms) != before:
+            secret = ", with a new secret" if before.key not in ("", settings.key) else ""
+            await settings_of(context).report(
+                f"enabled backups to {place}{secret}: {settings.schedule}, keeping {settings.retention}"
+            )
         warn_about_token(settings)
         await _confirm(client, settings)
 
@@ -219,4 +224,6 @@ async def disable(context: click.Context) -> None:
         await current_status(client)
         settings = await read_settings(client) or BackupSettings()
         await write_settings(client, replace(settings, enabled=False))
+    if settings.enabled:
+        await settings_of(context).report(f"disabled the backups to {settings.place}")
     err.print(f"backups are disabled; {settings.place} keeps the existing ones")

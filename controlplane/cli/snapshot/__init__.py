@@ -4,7 +4,7 @@ Each sub-command has its own module, which is imported when it is used. This mod
 
 Start with ``save`` and ``restore``. The sub-commands share ``place``, which finds the backups and their keys, and
 ``source``, which provides the snapshot that a command reads. ``way_back`` and ``undoable`` keep what a restore
-replaces.
+replaces. ``newest`` finds the installation for empty machines.
 """
 
 from __future__ import annotations

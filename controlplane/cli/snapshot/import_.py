@@ -19,9 +19,11 @@ from controlplane.cli.kinds import label_of, row_of
 from controlplane.cli.manifests import read_manifests, refusal_text
 from controlplane.client import ApiError, NotFoundError, UnavailableError
 from controlplane.kube.kinds import KindInfo
+from controlplane.kube.pod_moves import SETTINGS_NAMESPACE
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse, Unstructured
-from controlplane.recovery.objects.selection import in_namespace
+from controlplane.recovery.carry_over import KEPT_ANNOTATIONS
+from controlplane.recovery.objects.selection import INSTALLATION, in_namespace, is_of_installation
 from controlplane.recovery.resources import (
     Contents,
     ObjectId,
@@ -53,7 +55,8 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
 
     Fields that the server sets are ignored. So are objects that the cluster creates itself: Events, Leases, Nodes,
     EndpointSlices, and objects that a controller owns, such as the pods of a Deployment. Existing objects that are not
-    in the manifests stay. New objects get their saved field owners.
+    in the manifests stay. New objects get their saved field owners. The installation keeps its present settings, such
+    as those of backups.
 
     The server validates each object as a new one, so it may refuse an object that an earlier release accepted. Correct
     that manifest, or restore the whole snapshot, which validates nothing.
@@ -81,7 +84,13 @@ async def import_(context: click.Context, folder: Path, dry_run: bool) -> None:
             obj = contents.objects[which]
             if is_derived(obj):
                 continue
+            if is_of_installation(which):
+                err.print(f"skipped {which}: {INSTALLATION}")
+                continue
             wanted = without_server_fields(obj)
+            if which == ObjectId("Namespace", "", SETTINGS_NAMESPACE):
+                for name in KEPT_ANNOTATIONS:
+                    wanted.metadata.annotations.pop(name, None)
             if which.kind == "Pod" and await _is_missing(client, which):
                 unmerge_label_keys(wanted.spec)
             manifest, label = to_dict(wanted), label_of(row_of(obj), which.name)

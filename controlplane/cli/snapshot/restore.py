@@ -31,6 +31,7 @@ from controlplane.cli.common import (
 from controlplane.cli.global_options import given_namespace, is_typed
 from controlplane.cli.local_restore import restore_local
 from controlplane.cli.options import command_line, context_note, destructive_options, may_proceed, offer_namespaces
+from controlplane.cli.restore_choices import choice_options, print_settings
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, OperatorClient
 from controlplane.config import parse_initial_cluster
@@ -42,13 +43,14 @@ if TYPE_CHECKING:
     from controlplane.kube.kinds import KindInfo
     from controlplane.recovery.objects.plan import ObjectStep
     from controlplane.recovery.resources import ObjectId
-    from controlplane.recovery.restore import LiveRestored, RestorePlan
+    from controlplane.recovery.restore import LiveRestored, RestoreChoices, RestorePlan
 
 
 @click.command()
 @click.argument("source")
 @source_options
 @encryption_option
+@choice_options
 @click.option(
     "--namespace",
     "-n",
@@ -79,6 +81,8 @@ async def restore(
     key_file: Path | None,
     cluster: str | None,
     encryption_provider_config: Path | None,
+    with_settings: bool,
+    allow_unreadable: bool,
     namespace: str | None,
     objects: Sequence[str],
     dry_run: bool,
@@ -96,7 +100,10 @@ async def restore(
     In a running cluster, all control-plane replicas replace their state at the same log entry. Clients stay connected,
     watchers must list again, leases start anew, and pods that are in the snapshot continue to run. The present state is
     saved first, and the command prints how to return to it. The restore is refused, and changes nothing, if the file is
-    damaged, if it belongs to another cluster (--force), or if a replica lacks space.
+    damaged, if it belongs to another cluster (--force), or if a replica lacks space or the encryption keys.
+
+    The installation stays as it is now: the settings of backups, addresses, nodes, keys and revocations. The command
+    prints where the snapshot differs.
 
     If no replica runs, the restore creates a new cluster. It restores a local cluster completely. For members on other
     machines, run it once for each with --name, --data-dir, --initial-cluster and --cluster-token, then start them.
@@ -110,9 +117,14 @@ async def restore(
     namespace = given_namespace(context) or (settings_of(context).default_namespace() if objects else "")
     if name is not None and (namespace or objects):
         raise ConfigError("--name writes the whole state for a member: leave out --namespace and --object, or --name")
+    if (with_settings or allow_unreadable) and (namespace or objects or name is not None):
+        raise ConfigError("--with-settings and --allow-unreadable cannot be used with --namespace, --object or --name")
+    from controlplane.recovery.restore import RestoreChoices  # a slow import
+
+    choices = RestoreChoices(with_settings, allow_unreadable, encryption_provider_config)
     is_whole = not (namespace or objects or name or to_time) and to_revision is None
     if is_whole and (local := _local_cluster_for(settings_of(context), Path(source))):
-        await restore_local(local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run)
+        await restore_local(local, Path(source), said=source, yes=yes, force=force, dry_run=dry_run, choices=choices)
         return
     chosen = Source(source, to_revision, to_time, key_file, cluster)
     async with snapshot_file(chosen) as path:
@@ -124,8 +136,9 @@ async def restore(
         else:
             seed = None if name is None else (name, data_dir, initial_cluster, cluster_token)
             await _restore_all(
-                settings_of(context), path, chosen, seed, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force
-            )
+                settings_of(context), path, chosen, seed, choices,
+                dry_run=dry_run, yes=yes, no_undo=no_undo, force=force,
+            )  # fmt: skip
 
 
 async def _restore_all(
@@ -133,6 +146,7 @@ async def _restore_all(
     path: Path,
     source: Source,
     seed: tuple[str, Path | None, str | None, str | None] | None,
+    choices: RestoreChoices,
     *,
     dry_run: bool,
     yes: bool,
@@ -143,6 +157,10 @@ async def _restore_all(
         name, data_dir, initial_cluster, cluster_token = seed
         if data_dir is None or initial_cluster is None or cluster_token is None:
             raise ConfigError("--name also needs --data-dir, --initial-cluster and --cluster-token")
+        if choices.encryption_config is not None:  # only this file tells which keys the member will have
+            from controlplane.recovery.restore import plan_of
+
+            choices.check_readable(plan_of(path).state.keyspace)
         if dry_run:
             _check_seed(path, name, data_dir, initial_cluster, cluster_token)
         if may_proceed(f"write the data of member {name} to {data_dir}", dry_run=dry_run, yes=True):
@@ -150,12 +168,16 @@ async def _restore_all(
         return
     endpoints = [] if _nothing_runs(settings) else await _serving(settings)
     if endpoints:
-        await _restore_live(settings, path, source, endpoints, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force)
+        await _restore_live(
+            settings, path, source, endpoints, choices, dry_run=dry_run, yes=yes, no_undo=no_undo, force=force
+        )
         return
     folder = settings.folder or find_folder()
     if folder is None or not LocalCluster.exists(folder) or settings.endpoints:
         fail(_by_hand(source.words(), settings), EXIT_USAGE)
-    await restore_local(LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run)
+    await restore_local(
+        LocalCluster.open(folder), path, said=source.words(), yes=yes, force=force, dry_run=dry_run, choices=choices
+    )
 
 
 def _local_cluster_for(settings: CliSettings, path: Path) -> LocalCluster | None:
@@ -210,23 +232,25 @@ def _by_hand(said: str, settings: CliSettings) -> str:
 
 
 async def _restore_live(
-    settings: CliSettings, path: Path, source: Source, endpoints: list[str], *, dry_run: bool, yes: bool, no_undo: bool,
-    force: bool,
+    settings: CliSettings, path: Path, source: Source, endpoints: list[str], choices: RestoreChoices,
+    *, dry_run: bool, yes: bool, no_undo: bool, force: bool,
 ) -> None:  # fmt: skip
     # These imports are slow, and other restores do not need them.
     from controlplane.cli.snapshot.way_back import state_saved
     from controlplane.machine.admin import ClusterAdmin
     from controlplane.machine.restore_steps import replace_state, returning_bindings
-    from controlplane.recovery.restore import plan_of
+    from controlplane.recovery.restore import plan_of, preview_live
 
     plan = await asyncio.to_thread(plan_of, path)
     taken = datetime.fromtimestamp(plan.info.header.created_at_ms / 1000, UTC)
+    differences = await preview_live(plan, endpoints, credentials=settings.credentials(), force=force, choices=choices)
     await _wait_for_volumes(settings)
     action = (
         f"replace the state of the running cluster ({', '.join(endpoints)}) with {source.words()}: revision "
         f"{plan.info.header.revision}, {plan.keys} keys, taken {taken.isoformat(timespec='seconds')}"
     )
     async with ClusterAdmin(endpoints, settings.credentials(), err.print) as admin:
+        print_settings(differences, with_settings=choices.with_settings)
         for line in await returning_bindings(path, admin.api):
             err.print(f"the restore {line}")
         if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
@@ -235,10 +259,20 @@ async def _restore_live(
         began = time.monotonic()
         async with (
             admin.lock(MaintenanceKind.RESTORE, command_line(click.get_current_context())) as lock,
-            nullcontext() if no_undo else state_saved(settings, source.key_file, force=force),
+            nullcontext() if no_undo else state_saved(settings, source.key_file, force=force, options=_words(choices)),
         ):
-            restored = await replace_state(admin, lock, partial(_with_progress, settings, plan, endpoints, force=force))
+            switch = partial(_with_progress, settings, plan, endpoints, choices, force=force)
+            restored = await replace_state(admin, lock, switch)
+            for line in restored.settings:
+                if line not in differences:  # the installation has changed since the question
+                    err.print(f"the restore {line}")
             _report(restored, taken, time.monotonic() - began)
+
+
+def _words(choices: RestoreChoices) -> list[str]:
+    """Return the options with which another restore takes back the settings too."""
+    keys = [f"--encryption-provider-config={choices.encryption_config}"] if choices.encryption_config else []
+    return ["--with-settings", *keys] if choices.with_settings else []
 
 
 async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None:
@@ -271,7 +305,7 @@ def _report(restored: LiveRestored, taken: datetime, took_s: float) -> None:
     )
     err.print(
         f"going on at revision {restored.revision}; state hash {restored.state_hash} at revision "
-        f"{restored.hash_revision} on {', '.join(restored.replicas)}; content {restored.digest[:16]}… as in the file"
+        f"{restored.hash_revision} on {', '.join(restored.replicas)}; content {restored.digest[:16]}… as sent"
     )
     if restored.behind:
         err.print(
@@ -280,7 +314,7 @@ def _report(restored: LiveRestored, taken: datetime, took_s: float) -> None:
 
 
 async def _with_progress(
-    settings: CliSettings, plan: RestorePlan, endpoints: list[str], *, force: bool
+    settings: CliSettings, plan: RestorePlan, endpoints: list[str], choices: RestoreChoices, *, force: bool
 ) -> LiveRestored:
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
@@ -294,6 +328,7 @@ async def _with_progress(
             endpoints,
             credentials=settings.credentials(),
             force=force,
+            choices=choices,
             say=lambda sent, total: progress.update(task, completed=sent, total=total),
         )
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+import shlex
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,8 +23,11 @@ __all__ = ["state_saved"]
 
 
 @asynccontextmanager
-async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bool) -> AsyncIterator[None]:
+async def state_saved(
+    settings: CliSettings, key_file: Path | None, *, force: bool, options: Sequence[str] = ()
+) -> AsyncIterator[None]:
     """Save a snapshot, and print the command that restores it after the block. With a key file, it is encrypted.
+    The command gets ``options``.
 
     The snapshot also stays after a refusal, because an earlier attempt of the commit may have been applied.
     """
@@ -44,4 +48,5 @@ async def state_saved(settings: CliSettings, key_file: Path | None, *, force: bo
     try:
         yield
     finally:
-        print_undo(f"snapshot restore {Source(str(path), key_file=key_file).words()}{' --force' if force else ''}")
+        more = shlex.join([*["--force"] * force, *options])
+        print_undo(f"snapshot restore {Source(str(path), key_file=key_file).words()} {more}".rstrip())

@@ -180,8 +180,8 @@ async def plan_objects(client: ApiClient, saved: Contents, named: Collection[Obj
     """Plan the restore of single objects, and of the missing objects that they own. Raises ConfigError."""
     planner = _Planner(client, saved, now_ms, None, is_copy=False)
     for which in named:
-        if selection.why_left_out(saved, which) == selection.FINISHED:
-            planner.plan.left_out[which] = selection.FINISHED
+        if (why := selection.why_left_out(saved, which)) in (selection.FINISHED, selection.INSTALLATION):
+            planner.plan.left_out[which] = why
         else:
             await planner.add(which)
     dependents, owners = selection.dependents_by_owner(saved, saved.objects), list(planner.steps)

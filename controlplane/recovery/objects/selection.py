@@ -10,10 +10,12 @@ from controlplane.api.admission.pod_account import ROOT_CERTIFICATES
 from controlplane.api.codec import to_dict
 from controlplane.api.extension_servers import SETTINGS
 from controlplane.api.kinds import BUILT_IN
-from controlplane.kube.backups import GROUP, NAME, NAMESPACE
+from controlplane.api.stored.storage import storage_key
+from controlplane.kube.backups import GROUP
 from controlplane.kube.encoding.values import at
 from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished
 from controlplane.recovery.resources import Contents, ObjectId, is_made_endpoints
+from controlplane.store.key_classes import KeyClass, fact_of
 
 CLAIM: Final = "PersistentVolumeClaim"
 VOLUME: Final = "PersistentVolume"
@@ -21,6 +23,7 @@ VOLUME: Final = "PersistentVolume"
 HELD: Final = f"{GROUP}/held"
 #: The label of the Secrets of ``undo``. Its value is the namespace that was restored.
 UNDO_LABEL: Final = f"{GROUP}/undo"
+INSTALLATION: Final = "the installation keeps its present settings and records"
 FINISHED: Final = "finished pods must not run again"
 
 _CUSTOM: Final = "custom resources"
@@ -54,6 +57,7 @@ CLASS_FIELDS: Final = {
     "volumeAttributesClassName": "VolumeAttributesClass", "ingressClassName": "IngressClass",
     "deviceClassName": "DeviceClass",
 }  # fmt: skip
+_KINDS: Final = {kind.kind: kind for kind in BUILT_IN}
 _CLUSTER_KINDS: Final = frozenset(kind.kind for kind in BUILT_IN if not kind.namespaced)
 
 
@@ -83,6 +87,8 @@ def why_left_out(saved: Contents, which: ObjectId) -> str:
     """Return why the restore of a namespace leaves an object out, or an empty string."""
     obj = saved.objects[which]
     meta = obj.metadata
+    if is_of_installation(which):
+        return INSTALLATION
     if which.kind == "Event":
         return "events describe the earlier objects"
     if which.kind == "Pod" and pod_is_finished(obj):
@@ -94,10 +100,16 @@ def why_left_out(saved: Contents, which: ObjectId) -> str:
         return "the deletion had begun at that time"
     if HELD in meta.annotations:
         return "another restore had not finished the object at that time"
-    is_ours = which.name == NAME or UNDO_LABEL in meta.labels
-    if is_ours and which.namespace == NAMESPACE and which.kind in ("Secret", "ConfigMap"):
-        return "the backups keep their present settings and records"
     return ""
+
+
+def is_of_installation(which: ObjectId) -> bool:
+    """Whether a restore must leave an object as it is. A missing Node may be created, and cluster-scoped objects are
+    never reset."""
+    if not which.namespace or (kind := _KINDS.get(which.kind)) is None:
+        return False
+    fact = fact_of(storage_key(kind, which.namespace, which.name))
+    return fact is not None and fact.key_class is KeyClass.INSTALLATION
 
 
 def _is_maintained(which: ObjectId, obj: Any) -> bool:

@@ -17,19 +17,15 @@ from google.protobuf.message import DecodeError
 
 from controlplane.api.stored.objects import delete_op, mod_compare, put_op
 from controlplane.base.atomic_files import replace_file
-from controlplane.diagnosis.timeline import FILE, ClusterTimeline
+from controlplane.diagnosis.timeline import FILE, STORE_PREFIX, ClusterTimeline
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest, TxnRequest, WatchCreateRequest
 from controlplane.pb.quarterdeck.internal.v1.timeline_pb2 import TimelineCopy, TimelineEntry
 from controlplane.store.kv import KVStore
 
 __all__ = ["TimelineCopies"]
 
-#: Each entry has a key with this prefix. Every transaction also writes the prefix itself, whose revision therefore
-#: shows whether any entry has changed. Replicas with other limits would undo each other's writes, so new limits or
-#: kinds need a new prefix.
-_PREFIX: Final = b"/quarterdeck/timeline/"
-_READ_REVISION: Final = RangeRequest(key=_PREFIX, serializable=True)
-_READ_ALL: Final = RangeRequest(key=_PREFIX, range_end=_PREFIX[:-1] + b"0", serializable=True)
+_READ_REVISION: Final = RangeRequest(key=STORE_PREFIX, serializable=True)
+_READ_ALL: Final = RangeRequest(key=STORE_PREFIX, range_end=STORE_PREFIX[:-1] + b"0", serializable=True)
 _WRITES_AT_ONCE: Final = 100
 _TIMEOUT_MS: Final = 2_000
 
@@ -62,7 +58,7 @@ class TimelineCopies:
 
     async def watch(self, changed: Callable[[], None]) -> None:
         """Report changes in the store, until it ends the watch. Raises StatusError."""
-        async with self._kv.watch(WatchCreateRequest(key=_PREFIX)) as responses:
+        async with self._kv.watch(WatchCreateRequest(key=STORE_PREFIX)) as responses:
             async for _ in responses:
                 changed()
 
@@ -72,7 +68,7 @@ class TimelineCopies:
         if (revision := found[0].mod_revision if found else 0) == self._revision:
             return
         found = (await self._kv.range(_READ_ALL, timeout_ms=_TIMEOUT_MS)).kvs
-        stored, news = {one.key: one.value for one in found if one.key != _PREFIX}, []
+        stored, news = {one.key: one.value for one in found if one.key != STORE_PREFIX}, []
         for _, value in stored.items() - self._stored.items():
             with suppress(DecodeError):  # the next push replaces or deletes this key
                 news.append(TimelineEntry.FromString(value))
@@ -86,13 +82,13 @@ class TimelineCopies:
         """
         if self._pushed == self._timeline.version:
             return False
-        wanted = {_PREFIX + key: one.SerializeToString() for key, one in self._timeline.entries.items()}
+        wanted = {STORE_PREFIX + key: one.SerializeToString() for key, one in self._timeline.entries.items()}
         writes = [delete_op(key) for key in self._stored if key not in wanted]
         writes += [put_op(key, value) for key, value in wanted.items() if self._stored.get(key) != value]
         if not writes:
             self._pushed = self._timeline.version
             return False
-        writes = [put_op(_PREFIX, b""), *writes[:_WRITES_AT_ONCE]]
-        request = TxnRequest(compare=[mod_compare(_PREFIX, self._revision)], success=writes)
+        writes = [put_op(STORE_PREFIX, b""), *writes[:_WRITES_AT_ONCE]]
+        request = TxnRequest(compare=[mod_compare(STORE_PREFIX, self._revision)], success=writes)
         await self._kv.txn(request, timeout_ms=_TIMEOUT_MS)
         return True

@@ -373,12 +373,21 @@ class SnapshotRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """If set, the file has only the keys with these prefixes (at most 100), and no history. Such a file is no backup.
+        Replicas before 0.9.0 send everything.
+        """
+
     def __init__(
         self,
+        *,
+        prefixes: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["prefixes", b"prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -420,6 +429,7 @@ class RestoreRequest(_message.Message):
     CHUNK_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     ABORT_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     id: _builtins.bytes
     """16 bytes that are the same in all steps, and new for each restore."""
     @_builtins.property
@@ -430,6 +440,10 @@ class RestoreRequest(_message.Message):
     def commit(self) -> Global___RestoreCommit: ...
     @_builtins.property
     def abort(self) -> Global___RestoreAbort: ...
+    @_builtins.property
+    def check(self) -> Global___RestoreBegin:
+        """Runs the checks of `begin`, and changes nothing. Replicas before 0.9.0 answer INVALID_ARGUMENT."""
+
     def __init__(
         self,
         *,
@@ -438,12 +452,13 @@ class RestoreRequest(_message.Message):
         chunk: Global___RestoreChunk | None = ...,
         commit: Global___RestoreCommit | None = ...,
         abort: Global___RestoreAbort | None = ...,
+        check: Global___RestoreBegin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "chunk", b"chunk", "commit", b"commit", "step", b"step"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "check", b"check", "chunk", b"chunk", "commit", b"commit", "step", b"step"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "chunk", b"chunk", "commit", b"commit", "id", b"id", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "check", b"check", "chunk", b"chunk", "commit", b"commit", "id", b"id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["begin", "chunk", "commit", "abort"]  # noqa: Y015
+    _WhichOneofReturnType_step: _TypeAlias = _typing.Literal["begin", "chunk", "commit", "abort", "check"]  # noqa: Y015
     _WhichOneofArgType_step: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_step) -> _WhichOneofReturnType_step | None: ...
 
@@ -460,6 +475,7 @@ class RestoreBegin(_message.Message):
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     STATE_BYTES_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
     header: _builtins.bytes
     """The file's header, a serialized quarterdeck.internal.v1.SnapshotHeader."""
     file_sha256: _builtins.bytes
@@ -469,6 +485,10 @@ class RestoreBegin(_message.Message):
     """The size of the restored state, as the quota counts it."""
     force: _builtins.bool
     """Also accept a snapshot of another cluster, or one that turns authentication on or off."""
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Stored objects of the snapshot, each a serialized mvccpb.KeyValue. Every replica must be able to decrypt them."""
+
     def __init__(
         self,
         *,
@@ -477,10 +497,11 @@ class RestoreBegin(_message.Message):
         total_bytes: _builtins.int = ...,
         state_bytes: _builtins.int = ...,
         force: _builtins.bool = ...,
+        samples: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_sha256", b"file_sha256", "force", b"force", "header", b"header", "state_bytes", b"state_bytes", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_sha256", b"file_sha256", "force", b"force", "header", b"header", "samples", b"samples", "state_bytes", b"state_bytes", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

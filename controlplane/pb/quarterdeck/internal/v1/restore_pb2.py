@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/restore.proto\x12\x17quarterdeck.internal.v1\"8\n\x0cRestoreQuery\x12\x13\n\x0btotal_bytes\x18\x01 \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x02 \x01(\x04\"$\n\x10RestoreReadiness\x12\x10\n\x08obstacle\x18\x01 \x01(\tBg\n\x1aquarterdeck.pb.internal.v1B\x0cRestoreProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n5controlplane/pb/quarterdeck/internal/v1/restore.proto\x12\x17quarterdeck.internal.v1\"I\n\x0cRestoreQuery\x12\x13\n\x0btotal_bytes\x18\x01 \x01(\x04\x12\x13\n\x0bstate_bytes\x18\x02 \x01(\x04\x12\x0f\n\x07samples\x18\x03 \x03(\x0c\"$\n\x10RestoreReadiness\x12\x10\n\x08obstacle\x18\x01 \x01(\tBg\n\x1aquarterdeck.pb.internal.v1B\x0cRestoreProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,7 +33,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\032quarterdeck.pb.internal.v1B\014RestoreProtoP\001Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1'
   _globals['_RESTOREQUERY']._serialized_start=82
-  _globals['_RESTOREQUERY']._serialized_end=138
-  _globals['_RESTOREREADINESS']._serialized_start=140
-  _globals['_RESTOREREADINESS']._serialized_end=176
+  _globals['_RESTOREQUERY']._serialized_end=155
+  _globals['_RESTOREREADINESS']._serialized_start=157
+  _globals['_RESTOREREADINESS']._serialized_end=193
 # @@protoc_insertion_point(module_scope)

@@ -5,8 +5,10 @@ How the replica that takes a restore asks the others whether they can. Numbers a
 not know the question is too old to restore.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -24,18 +26,24 @@ class RestoreQuery(_message.Message):
 
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
     STATE_BYTES_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
     total_bytes: _builtins.int
     """Bytes of the chunks that would come, and what the quota would count."""
     state_bytes: _builtins.int
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """See quarterdeck.v1.RestoreBegin.samples."""
+
     def __init__(
         self,
         *,
         total_bytes: _builtins.int = ...,
         state_bytes: _builtins.int = ...,
+        samples: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["state_bytes", b"state_bytes", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["samples", b"samples", "state_bytes", b"state_bytes", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,111 @@
+"""Keeps the installation of a local cluster through a restore that replaces its data directories."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from controlplane.base.clock import SystemClock
+from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.cli.common import err
+from controlplane.cli.restore_choices import print_settings
+from controlplane.client import ApiClient, ApiError, OperatorClient
+from controlplane.client.backup_objects import read_settings, write_settings
+from controlplane.local.cluster import LocalCluster
+from controlplane.local.installation import stopped_installation
+from controlplane.machine.backups import ClusterKeys
+from controlplane.machine.settings import flag_value
+from controlplane.raft.snapshots import read_snapshot_file
+from controlplane.recovery.carry_over import for_new_cluster
+from controlplane.recovery.download import download_installation
+from controlplane.recovery.etcd_snapshot import convert_etcd_snapshot
+from controlplane.recovery.installation import Installation
+from controlplane.recovery.place import BackupPlace
+from controlplane.recovery.readability import read_encryption
+from controlplane.recovery.restore import RestoreChoices
+from controlplane.store.snapshot import SnapshotState, load
+
+__all__ = ["LocalSettings"]
+
+
+class LocalSettings:
+    """The installation during one restore. Raises ConfigError if the cluster cannot follow the choices.
+
+    Attributes:
+        kept: the installation after the restore. None: the present one is lost, so the snapshot's returns.
+        differences: the lines that :meth:`compare` has printed.
+    """
+
+    def __init__(self, cluster: LocalCluster, choices: RestoreChoices) -> None:
+        if cluster.spec.store and choices.with_settings:
+            raise ConfigError(
+                "--with-settings does not work on etcd, because the replicas write the present settings back after "
+                "etcd's own restore. Change the settings afterwards with their commands"
+            )
+        keys = flag_value(cluster.spec.extra_replica_args, "--encryption-provider-config")
+        self._cluster = cluster
+        self._choices = replace(choices, encryption_config=cluster.root / keys if keys else None)
+        self.kept: Installation | None = None
+        self.differences: list[str] = []
+
+    async def compare(self, snapshot: Path) -> None:
+        """Check the encryption keys, decide about the installation, and print the differences that are new."""
+        state = await asyncio.to_thread(self._load, snapshot)
+        if state is None:
+            return
+        self._choices.check_readable(state.keyspace)
+        if (present := await self._present()) is None:
+            return
+        saved = Installation.of(state)
+        if self._cluster.spec.store:  # etcd's file does not name the cluster
+            saved = replace(saved, cluster_id=present.cluster_id)
+        kept, differences = self._choices.decide(present, saved)
+        news = [line for line in differences if line not in self.differences]
+        print_settings(news, with_settings=self._choices.with_settings)
+        self.kept, self.differences = (
+            for_new_cluster(kept, read_encryption(self._choices.encryption_config)),
+            differences,
+        )
+
+    def _load(self, snapshot: Path) -> SnapshotState | None:
+        if not self._cluster.spec.store:
+            return load(read_snapshot_file(snapshot)[1])
+        with tempfile.TemporaryDirectory(dir=self._cluster.root) as scratch:
+            try:
+                convert_etcd_snapshot(snapshot, converted := Path(scratch, "etcd.snapshot"))
+            except ConfigError as error:  # etcd can restore a file without objects
+                err.print(f"! the settings cannot be compared: {error}")
+                return None
+            return load(read_snapshot_file(converted)[1])
+
+    async def _present(self) -> Installation | None:
+        cluster = self._cluster
+        running = [one for one in cluster.spec.replicas if cluster.processes.pid(one.name)]
+        if not running:
+            return await asyncio.to_thread(stopped_installation, cluster, err.print)
+        for replica in running:
+            with suppress(ApiError):  # the restore compares again when it has stopped the replicas
+                async with OperatorClient(replica.client, credentials=cluster.credentials()) as client:
+                    return await download_installation(client)
+        return None
+
+    async def continue_backups(self, api: ApiClient) -> None:
+        """Let the restored cluster, which has a new id, write to the location that the replaced one was using."""
+        if self.kept is None:
+            return
+        former, spec = f"{self.kept.cluster_id:016x}", self._cluster.spec
+        try:
+            if (settings := await read_settings(api)) is None or not settings.is_active_in(former):
+                return
+            async with OperatorClient(spec.endpoints[0], credentials=self._cluster.credentials()) as client:
+                own_id = f"{(await client.status()).cluster_id:016x}"
+            if own_id != former:
+                settings = replace(settings, cluster_id=own_id, predecessor=former, since_ms=SystemClock().wall_ms())
+                keys = ClusterKeys({"cluster_cidr": spec.cluster_cidr, "service_cidr": spec.service_cidr}, {})
+                await asyncio.to_thread(BackupPlace(settings).save_cluster_keys, keys.encode())
+                await write_settings(api, settings)
+        except QuarterdeckError as error:
+            err.print(f"! the restored cluster makes no backups until you run `qd backup enable`: {error}")
