@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 import signal
+import stat
 import textwrap
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
@@ -816,8 +817,8 @@ def _remote_root(settings: CliSettings, agents: Sequence[str]) -> Path:
 
 
 async def interruptible(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that Ctrl-C or SIGTERM cancels, so that its clean-up, which undoes the faults, can finish. A
-    second signal also cancels the clean-up.
+    """Run a coroutine that Ctrl-C, SIGTERM or SIGHUP cancels, so that its clean-up, which undoes the faults, can
+    finish. A second Ctrl-C or SIGTERM also cancels the clean-up.
 
     Raises:
         KeyboardInterrupt: the coroutine was cancelled and has ended.
@@ -827,15 +828,26 @@ async def interruptible(work: Coroutine[Any, Any, T]) -> T:
 
     def interrupt() -> None:
         if not task.cancelling():
-            err.print("stopping after all faults are undone (Ctrl-C again: leave them)")
+            err.print("stopping after all faults are undone (Ctrl-C again: leave them to the watchdog)")
         task.cancel()
 
-    for signum in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signum, interrupt)
+    def hang_up() -> None:
+        with open(os.devnull, "wb") as nowhere:  # a write to the closed terminal would raise, and end the clean-up
+            for stream in (1, 2):
+                if not stat.S_ISREG(os.fstat(stream).st_mode):
+                    os.dup2(nowhere.fileno(), stream)
+        if not task.cancelling():  # both the shell and the kernel send the signal
+            task.cancel()
+
+    handlers = {signal.SIGINT: interrupt, signal.SIGTERM: interrupt}
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
+        handlers[signal.SIGHUP] = hang_up
+    for signum, handler in handlers.items():
+        loop.add_signal_handler(signum, handler)
     try:
         return await task
     except asyncio.CancelledError:
         raise KeyboardInterrupt from None
     finally:
-        for signum in (signal.SIGINT, signal.SIGTERM):
+        for signum in handlers:
             loop.remove_signal_handler(signum)

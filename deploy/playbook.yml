@@ -1,5 +1,6 @@
 # Sets up the machines of the group "quarterdeck": ansible-playbook -i INVENTORY --become playbook.yml
 # The first host founds the cluster, and makes the tokens. Quarterdeck must be installed on all hosts.
+# A cluster is founded only if all hosts of the group answer and none has a machine, also with --limit.
 # Variables of the inventory:
 #   qd_settings    the options of `qd server --config`, such as {node-arg: [--label=rack=a]}
 #   qd_role        replica (the default), or node for a machine without a replica
@@ -9,15 +10,59 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
+    - name: Choose names for new machines
+      ansible.builtin.set_fact:
+        qd_names: "{{ qd_names | default({}) | combine({item: hostvars[item].get('qd_settings', {}).get('name', valid)}) }}"
+      vars:
+        short: "{{ item if item is match('[0-9.]+$|.*:') else item.split('.')[0] }}"
+        valid: "{{ short | lower | regex_replace('[^a-z0-9]', '-') | trim('-') }}"
+      loop: "{{ groups['quarterdeck'] }}"
+      run_once: true
+
     - name: Look for the machine's data
       ansible.builtin.stat:
         path: "{{ (qd_settings | default({})).get('data-dir', '/var/lib/quarterdeck') }}/machine.json"
       register: data
 
-    - name: Found no second cluster
+    - name: Read the machine's name
+      ansible.builtin.slurp:
+        src: "{{ data.stat.path }}"
+      when: data.stat.exists
+      register: saved
+      no_log: true
+
+    - name: Give no name to two machines
       ansible.builtin.fail:
-        msg: The first host has no data, but another one has. Mount its disk, or make another replica the first host.
-      when: data.stat.exists and not hostvars[groups['quarterdeck'][0]].data.stat.exists | default(true)
+        msg: "{{ namesakes | join(' and ') }} would have the same name. Set another name in qd_settings."
+      vars:
+        namesakes: "{{ qd_names | dict2items | selectattr('value', '==', qd_names[inventory_hostname]) | map(attribute='key') | list }}"
+      when: not data.stat.exists and namesakes | length > 1
+
+    # Delegation also reaches the hosts that --limit leaves out. A host with only the service may have an unmounted disk.
+    - name: Found no second cluster
+      when: inventory_hostname == groups['quarterdeck'][0] and not data.stat.exists
+      block:
+        - name: Look for machines on the other hosts, which must all answer
+          ansible.builtin.stat:
+            path: >-
+              {{ '/etc/systemd/system/quarterdeck.service' if item[1] == 'service' else
+                 hostvars[item[0]].get('qd_settings', {}).get('data-dir', '/var/lib/quarterdeck') ~ '/machine.json' }}
+          delegate_to: "{{ item[0] }}"
+          loop: "{{ groups['quarterdeck'][1:] | product(['data', 'service']) | list }}"
+          register: others
+
+        - name: Stop if another host has a machine
+          ansible.builtin.fail:
+            msg: >-
+              The first host has no data, but another one has: {{ found | join(', ') }}.
+              Mount its disk, or make another replica the first host.
+          vars:
+            found: "{{ others.results | selectattr('stat.exists') | map(attribute='item.0') | unique | list }}"
+          when: found | length > 0
+
+        - name: Allow a new cluster
+          ansible.builtin.set_fact:
+            qd_may_found: true
 
 - name: Run Quarterdeck
   hosts: quarterdeck
@@ -26,7 +71,8 @@
   any_errors_fatal: true
   vars:
     qd: "{{ qd_program | default('/opt/quarterdeck/bin/qd') }}"
-    settings: "{{ {'name': inventory_hostname_short} | combine(qd_settings | default({})) }}"
+    saved_names: "{{ saved.content | default('') | b64decode | regex_findall('\"name\": *\"([^\"]+)\"') }}"
+    settings: "{{ {'name': (saved_names + [qd_names[inventory_hostname]]) | first} | combine(qd_settings | default({})) }}"
     founder: "{{ groups['quarterdeck'][0] }}"
   tasks:
     - name: Write the settings
@@ -36,8 +82,9 @@
         mode: "0600"
 
     # Only a new machine gets a token, because a new token would also admit a machine that you have revoked.
+    # Tasks that handle a token log nothing, so the next task shows their error.
     - name: Join the cluster
-      when: inventory_hostname != founder and not data.stat.exists
+      when: inventory_hostname != founder and not data.stat.exists and not ansible_check_mode
       block:
         - name: Make a token
           ansible.builtin.command: >-
@@ -46,6 +93,12 @@
           delegate_to: "{{ founder }}"
           register: line
           no_log: true
+          failed_when: false
+
+        - name: Check the token
+          ansible.builtin.fail:
+            msg: "{{ founder }} has made no token: {{ line.stderr | default('') or line.msg }}"
+          when: line.rc | default(1) != 0
 
         - name: Replace no machine whose disk may only be unmounted
           ansible.builtin.fail:
@@ -53,13 +106,30 @@
           when: line.stderr is search('no answer from( .*)? ' ~ settings.name ~ '[ ,:]')
 
         - name: Join
-          ansible.builtin.command: >-
-            {{ qd }} join {{ line.stdout.split()[2] }} --config /etc/quarterdeck.yaml --install
-            {{ '--node' if qd_role | default('replica') == 'node' else '' }}
-          environment:
-            QD_JOIN_TOKEN: "{{ line.stdout.split()[4] }}"
+          ansible.builtin.command:
+            cmd: >-
+              {{ qd }} join {{ line.stdout.split()[2] }} --token-file - --config /etc/quarterdeck.yaml --install
+              {{ '--node' if qd_role | default('replica') == 'node' else '' }}
+            stdin: "{{ line.stdout.split()[4] }}"
+          register: joined
+          no_log: true
+          failed_when: false
 
+        - name: Check the join
+          ansible.builtin.fail:
+            msg: "{{ joined.stderr | default('') or joined.msg }}"
+          when: joined.rc | default(1) != 0
+
+    # On a host without a machine, this command founds a cluster, and prints tokens.
     - name: Run the machine with these settings
       ansible.builtin.command: "{{ qd }} server --config /etc/quarterdeck.yaml --install"
+      when: not ansible_check_mode and (data.stat.exists or qd_may_found | default(false) or joined.rc == 0)
       register: result
-      changed_when: "'settings are unchanged' not in result.stderr or 'written:' in result.stderr"
+      no_log: true
+      failed_when: false
+      changed_when: "'settings are unchanged' not in result.stderr | default('') or 'written:' in result.stderr"
+
+    - name: Check the machine
+      ansible.builtin.fail:
+        msg: "{{ result.stderr | default('') or result.msg | default('This host has not joined the cluster.') }}"
+      when: not ansible_check_mode and result.rc | default(1) != 0

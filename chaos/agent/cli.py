@@ -43,7 +43,8 @@ async def agent(config: Path, listen: str, tls_ca: Path, tls_cert: Path, tls_key
         ChaosAgentConfig.load(config), Reloader(TlsFiles(tls_ca, tls_cert, tls_key), clock=clock), clock
     )
     stop = asyncio.Event()
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    hang_up = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN else []  # nohup
+    for signum in (signal.SIGTERM, signal.SIGINT, *hang_up):
         asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     await server.start(listen)
     log.warning("chaos agent up: an administrator may break this machine's processes listen=%s", listen)

@@ -74,6 +74,7 @@ class RemoteCluster(LocalCluster):
     remote = True
 
     def __init__(self, root: Path, agents: Sequence[str], credentials: Reloader) -> None:
+        self.agents = tuple(agents)
         self._credentials = credentials
         self._channels = [grpc.secure_channel(agent, credentials.channel_credentials()) for agent in agents]
         self._agents = dict(zip(agents, (ChaosAgentStub(channel) for channel in self._channels), strict=True))

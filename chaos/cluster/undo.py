@@ -94,11 +94,13 @@ FORMAT_VERSION: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """An active fault. ``by`` names the run that injected it."""
+    """An active fault. ``by`` names the run that injected it. ``until_ms`` is the wall-clock time at which its
+    duration is over, if it has one."""
 
     id: int
     by: str
     injection: Injection
+    until_ms: int | None = None
 
 
 class UndoList:
@@ -118,10 +120,10 @@ class UndoList:
         """Active faults in the order in which to undo them, the newest first."""
         return list(reversed(self._entries))
 
-    def add(self, by: str, injection: Injection) -> Entry:
+    def add(self, by: str, injection: Injection, until_ms: int | None = None) -> Entry:
         """Add a fault that is about to be injected. The entry is on disk when this returns."""
         self._last += 1
-        entry = Entry(self._last, by, injection)
+        entry = Entry(self._last, by, injection, until_ms)
         self._save([*self._entries, entry])
         return entry
 
@@ -154,7 +156,8 @@ class UndoList:
 
 def _written(entry: Entry) -> dict[str, Any]:
     """Return the entry in the file's format, where the injection is called ``strike``."""
-    return {"id": entry.id, "by": entry.by, "strike": asdict(entry.injection)}
+    until = {} if entry.until_ms is None else {"until_ms": entry.until_ms}
+    return {"id": entry.id, "by": entry.by, "strike": asdict(entry.injection), **until}
 
 
 def _entry(raw: dict[str, Any]) -> Entry:
@@ -162,7 +165,7 @@ def _entry(raw: dict[str, Any]) -> Entry:
     injection["undo"] = tuple(Undo(**undo) for undo in injection["undo"])
     for name in ("victims", "excused"):
         injection[name] = tuple(injection.get(name, ()))
-    return Entry(int(raw["id"]), str(raw["by"]), Injection(**injection))
+    return Entry(int(raw["id"]), str(raw["by"]), Injection(**injection), raw.get("until_ms"))
 
 
 @contextmanager

@@ -6,6 +6,7 @@ All of them share the undo list in the cluster's folder: ``heal`` (or ``qd chaos
 injected. There is no load and no verdict here; only ``qd chaos run`` has them.
 
 Start with ``calls``, which creates the wrappers. Experiments name the modules ``actions`` and ``probes``.
+``endings`` undoes the faults when a run ends, and ``safeguards`` makes a safeguard trip if it cannot measure.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from importlib import metadata
 from typing import Any
 
 from chaos.ctk import actions, probes
+from chaos.ctk.endings import attach
 
 __all__ = ["discover"]
+
+attach()  # Chaos Toolkit imports this package while it validates the experiment, before any safeguard runs
 
 
 def discover(discover_system: bool = True) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from chaos.ctk.calls import function
 from chaos.faults import REGISTRY
 from chaos.run.actions import ACTIONS
 from chaos.run.trial import Trial, fault_arguments
+from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import QuarterdeckError
 
 __all__ = ["FUNCTIONS"]
@@ -25,12 +26,13 @@ async def _inject(trial: Trial, name: str, arguments: Mapping[str, Any]) -> Any:
 
 
 async def _or_heal(trial: Trial, work: Awaitable[Any]) -> Any:
-    """Undo the injected faults if an action fails. A failure ends the run (:func:`function`), and Chaos Toolkit then
-    plays no rollbacks."""
+    """Undo the injected faults if an action fails or is interrupted. Both end the run (:func:`function`), and Chaos
+    Toolkit then plays no rollbacks."""
     try:
         return await work
-    except QuarterdeckError:
-        await trial.undo_all()
+    except (QuarterdeckError, asyncio.CancelledError):
+        with keep_cancellation():
+            await trial.undo_all()
         raise
 
 

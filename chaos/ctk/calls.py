@@ -16,7 +16,6 @@ import atexit
 import concurrent.futures
 import inspect
 import os
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import nullcontext
@@ -28,7 +27,7 @@ from typing import Any, Final
 from chaos.cluster.choice import NO_CHOICE, TargetChoice
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.target import DEFAULT_TARGET, Target
-from chaos.cluster.undo import only_one
+from chaos.ctk.endings import RUN, attach, is_interruption, is_toolkit
 from chaos.experiment.file import arguments_of
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import ActiveFault, Trial
@@ -39,10 +38,10 @@ from controlplane.local.cluster import LocalCluster
 
 __all__ = ["function", "on_trial"]
 
-#: Name of the run for these faults in the undo list.
-_BY: Final = "chaos-toolkit"
+_EXPERIMENT: Final = "chaos-toolkit"
 _SETTLE_S: Final = 1.0
 _ENDS_S: Final = 10.0
+_UNDO_S: Final = 120.0
 _STARTING: Final = threading.Lock()
 
 
@@ -74,18 +73,20 @@ class _Loop:
         self._thread.start()
         atexit.register(self._end)
 
-    def run(self, work: Coroutine[Any, Any, Any]) -> Any:
+    def run(self, work: Coroutine[Any, Any, Any], *, is_action: bool) -> Any:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
+            if is_action:
+                RUN.cancel_if_interrupted(future)
             return future.result()
         finally:
             # The work is unfinished only if the caller was interrupted. It is then cancelled, and this waits until it
             # has undone its faults.
-            if not future.done():
-                future.cancel()
-                concurrent.futures.wait([future], _ENDS_S)
+            future.cancel()
+            concurrent.futures.wait([future], _UNDO_S)
 
     def _end(self) -> None:
+        RUN.end()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(_ENDS_S)
         if not self._loop.is_running():
@@ -137,8 +138,8 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False)
 
     with _STARTING:
         loop = _loop()
-    with nullcontext() if is_probe else only_one(folder / "chaos"):
-        return loop.run(do())
+    with nullcontext() if is_probe else RUN.acting(local):
+        return loop.run(do(), is_action=not is_probe)
 
 
 async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
@@ -155,7 +156,7 @@ async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
     except (TimeoutError, StatusError):
         wanted = 0  # no replica answers, so the number is unknown, and probes that need it do not wait
     trial = Trial(
-        cluster=cluster, lookout=lookout, experiment=_BY, n=1, rand=cluster.rand, wanted=wanted, by=_BY,
+        cluster=cluster, lookout=lookout, experiment=_EXPERIMENT, n=1, rand=cluster.rand, wanted=wanted, by=RUN.name,
         allow_quorum_loss=os.environ.get("QD_CHAOS_ALLOW_QUORUM_LOSS") == "1",
     )  # fmt: skip
     for entry in reversed(cluster.undo.entries):
@@ -166,12 +167,6 @@ async def _trial(cluster: TestCluster, lookout: ReplicaObserver) -> Trial:
             trial.leader_fault_s = trial.now_s()
             trial.leader_before = next(v for v in entry.injection.victims if v in cluster.seen.replicas)
     return trial
-
-
-def _interruption(error: QuarterdeckError) -> BaseException:
-    """Return an exception that ends a run of Chaos Toolkit, which continues after any ordinary Exception of an
-    activity. For any other caller, return the error itself."""
-    return SystemExit(str(error)) if "chaoslib.run" in sys.modules else error
 
 
 def function(
@@ -191,12 +186,14 @@ def function(
     """
 
     def call(**arguments: Any) -> Any:
+        attach()
         try:
             return on_trial(lambda trial: work(trial, arguments_of(arguments)), is_probe=module.endswith("probes"))
-        except QuarterdeckError as error:
-            if not ends_run:
-                raise
-            raise _interruption(error) from error
+        except Exception as error:
+            if is_interruption(error) or (ends_run and is_toolkit() and isinstance(error, QuarterdeckError)):
+                # Chaos Toolkit continues after any Exception of an activity, even after its own for SIGTERM.
+                raise SystemExit(str(error) or "interrupted") from error
+            raise
 
     call.__name__ = call.__qualname__ = name
     call.__module__ = module

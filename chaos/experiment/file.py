@@ -106,6 +106,10 @@ class Activity:
     every_s: float | None = None
 
     @property
+    def is_safeguard(self) -> bool:
+        return self.where.startswith("controls[")
+
+    @property
     def runs_commands(self) -> bool:
         """Whether the activity runs a command or Python code of the user."""
         return self.func == CHECK_PASSES or bool(self.tolerance_call) or not isinstance(self.call, HttpCall | None)

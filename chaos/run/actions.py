@@ -266,8 +266,9 @@ async def _play(trial: Trial, drawn: ScheduledFault, seed: int) -> bool:
     choice = drawn.choice
     arguments = {"target": choice.target, "mode": choice.mode, "value": choice.value, **choice.params}
     rand = trial_rand(seed, f"{trial.experiment}/schedule/{drawn.number}", trial.n)
+    given = {name: value for name, value in arguments.items() if value} | {"for_s": drawn.for_s}
     try:
-        active = await trial.inject(choice.fault, {k: v for k, v in arguments.items() if v}, rand, is_random=True)
+        active = await trial.inject(choice.fault, given, rand, is_random=True)
     except (BlastRadiusError, TargetError) as error:
         trial.cluster.say(f"skipped: {choice.fault}: {error}")
         trial.observed["faults_left_out"] = int(trial.observed.get("faults_left_out", 0)) + 1

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -33,7 +34,7 @@ from chaos.workload import fetch
 from chaos.workload.application import NODE_PORT
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.errors import StatusError
-from controlplane.client import ApiClient, EtcdClient
+from controlplane.client import ApiClient, EtcdClient, NotFoundError
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.client.fenced import MANAGER_KEY
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
@@ -41,10 +42,12 @@ from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, Service
 from controlplane.pb.k8s.runtime_pb2 import Unknown
 
 __all__ = [
+    "COUNT_PODS",
     "PROBES",
     "PROBE_KEYS",
     "Probe",
     "node_ready",
+    "require_api",
     "service_address",
     "states_of",
     "store_leader",
@@ -56,6 +59,8 @@ _WITHIN: Final = {"within_s": "time limit in seconds"}
 #: Keys that probes write. While faults are active, the steady state is checked with a separate key, because two probes
 #: that run at the same time must not read each other's values.
 PROBE_KEYS: Final = (b"/chaos/probe", b"/chaos/probe-during")
+#: Probes that count the pods of a cache, which still answers while the API does not.
+COUNT_PODS: Final = frozenset({"pods_ready_now", "all_pods_ready", "pods_ready"})
 _HASH_TRIES: Final = 300
 _PATIENCE_S: Final = 5.0
 _POLL_S: Final = 0.1
@@ -80,6 +85,18 @@ async def node_ready(client: ApiClient, name: str) -> bool:
         return False  # the node is not registered yet, or no replica answers; the caller asks again
     conditions = {condition.type: condition.status for condition in node.status.conditions}
     return conditions.get("Ready") == "True" and conditions.get("Suspect") != "True"
+
+
+async def require_api(trial: Trial) -> None:
+    """Check that the pods can be counted now. Raises DeviationError and ApiError."""
+    try:
+        async with asyncio.timeout(_PATIENCE_S):
+            with suppress(NotFoundError):  # a label may choose the pods instead of a workload
+                wanted = await trial.cluster.patiently(trial.cluster.read_wanted)
+                trial.wanted = trial.wanted or sum(wanted.values())
+            await trial.cluster.pods.caught_up(1, 2 * _PATIENCE_S)
+    except TimeoutError:
+        raise DeviationError(f"the pods cannot be counted: the API did not answer within {_PATIENCE_S:g} s") from None
 
 
 async def service_address(client: ApiClient) -> tuple[str, int]:
@@ -410,7 +427,7 @@ PROBES: Final[Mapping[str, Probe]] = {
     "no_write_acknowledged": Probe("whether no write is acknowledged within 2 s", _no_write_acknowledged, {}),
     "states_agree": Probe("whether all replicas have the same state hash at the same revision", _states_agree, {}),
     "promql": Probe(
-        "value of a PromQL query; fails unless that is exactly one finite number", promql,
+        "value of a PromQL query; fails unless that is exactly one finite number without warnings", promql,
         {"url": "address of Prometheus", "query": "an instant query", "timeout_s": "time limit, 10 by default"},
     ),
     "new_leader": Probe("wait for another leader; measures leader_s", _new_leader, _WITHIN),

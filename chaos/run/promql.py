@@ -18,7 +18,8 @@ async def promql(trial: Trial, url: str, query: str, timeout_s: float = 10.0) ->
     """Return the current value of a query.
 
     Raises:
-        DeviationError: the result is not exactly one finite number. Missing data must never satisfy a tolerance.
+        DeviationError: the result is not exactly one finite number, or has warnings. Missing data must never satisfy a
+            tolerance.
     """
     server, endpoint = f"Prometheus at {shown_url(url)}", f"{url.rstrip('/')}/api/v1/query"
     answer = await send(trial, HttpCall(server, endpoint, "GET", {}, {"query": query}, (timeout_s, timeout_s), True, 0))
@@ -26,6 +27,8 @@ async def promql(trial: Trial, url: str, query: str, timeout_s: float = 10.0) ->
         body = json.loads(answer["body"]) if isinstance(answer["body"], str) else answer["body"]
         if body["status"] != "success":
             raise DeviationError(f"{server} refused the query: {body['error']!r:.300}")
+        if body.get("warnings"):  # Thanos reports unreachable stores only in this way
+            raise DeviationError(f"{server} warns, so the data may be incomplete: {body['warnings']!r:.300}")
         kind, result = body["data"]["resultType"], body["data"]["result"]
         if kind not in ("scalar", "vector"):
             raise DeviationError(f"the query gives a {kind!r:.20}, but it must give one number")

@@ -16,7 +16,7 @@ from chaos.experiment.providers import HttpCall, ProcessCall, PythonCall
 from chaos.experiment.tolerance import within
 from chaos.run.commands import OUTPUT_BYTES_MAX, CommandOutcome, cluster_environment, run_command
 from chaos.run.http_provider import send
-from chaos.run.probes import PROBES
+from chaos.run.probes import COUNT_PODS, PROBES, require_api
 from chaos.run.trial import Trial
 
 __all__ = ["abridged", "ask", "described", "is_tolerated"]
@@ -34,6 +34,8 @@ async def ask(trial: Trial, activity: Activity) -> Any:
     """
     call = activity.call
     if call is None:
+        if activity.is_safeguard and activity.func in COUNT_PODS:
+            await require_api(trial)
         return await PROBES[activity.func].ask(trial, **activity.arguments)
     if isinstance(call, PythonCall):
         return await _call_function(trial, call)

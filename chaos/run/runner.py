@@ -2,7 +2,7 @@
 
 A run starts in the steady state with an empty undo list, and has its own folder (``.quarterdeck/chaos/STAMP-NAME/``).
 However the run ends (a deviation, Ctrl-C), its faults are undone and its records are kept. If this process is killed,
-or interrupted twice, ``qd chaos heal`` undoes the faults.
+or interrupted twice, the ``watchdog`` undoes the faults, unless ``qd chaos heal`` does so first.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from chaos.run.probes import PROBE_KEYS, workload_address
 from chaos.run.retarget import retargeted
 from chaos.run.steady_state import SteadyState
 from chaos.run.trial import Trial, undo_entry
+from chaos.run.watchdog import watchdog
 from chaos.tracebacks import LogWatch, summary
 from chaos.workload import fetch
 from chaos.workload.load import Load, LoadError, Rates, StallDetector, shared_prefix
@@ -66,6 +67,8 @@ _LOG_LINES: Final = 50_000
 _LOG_BYTES: Final = 4_000_000
 #: The history records at most this many errors from the logs of one trial.
 _ERRORS_MAX: Final = 20
+#: The watchdog leaves the faults of a dead run for this time to `qd chaos heal`, which also waits for the recovery.
+_GRACE_S: Final = 15.0
 
 #: Plays the trials of a run with its last argument. It returns why the run ended early, or an empty string.
 Conductor = Callable[[TestCluster, SteadyState, Recorder, Callable[[Experiment], Awaitable[TrialLog]]], Awaitable[str]]
@@ -151,7 +154,8 @@ async def run(
     with only_one(local.root / "chaos"):
         runner = _Runner(local, experiments, name, seed, repeat, rates or Rates(), say, display, clock, target)
         runner.conductor = conductor
-        return await runner.run()
+        with watchdog(local, runner.by, _GRACE_S):
+            return await runner.run()
 
 
 async def heal_cluster(local: LocalCluster, say: Callable[[str], None], choice: TargetChoice = NO_CHOICE) -> int:
@@ -263,6 +267,8 @@ class _Runner:
         started = datetime.now(UTC)
         self._started_at = started.isoformat(timespec="milliseconds")
         self._folder = local.root / "chaos" / f"{started.strftime('%Y%m%dT%H%M%S.%fZ')}-{name}"
+        #: Marks the faults of this run in the undo list.
+        self.by = self._folder.name
         self._trials: list[tuple[Experiment, TrialLog]] = []
         self._current: tuple[str, int] = ("run", 1)
         self._logs = LogWatch(lambda: log_paths(local))
@@ -392,7 +398,7 @@ class _Runner:
             self._current = (experiment.name, n)
             trial = Trial(
                 cluster=cluster, lookout=lookout, experiment=experiment.name, n=n, wanted=cluster.seen.wanted,
-                rand=trial_rand(self._seed, experiment.name, n), by=self._folder.name,
+                rand=trial_rand(self._seed, experiment.name, n), by=self.by,
                 allow_quorum_loss=experiment.settings.allow_quorum_loss, recorder=recorder, load=load_,
             )  # fmt: skip
             try:

@@ -248,6 +248,11 @@ class SteadyStateWatch:
             played.status, played.error = "failed", str(error)
         except TimeoutError:
             played.status, played.error = "failed", f"no answer within {_ANSWER_S:g} s"
+        except Exception as error:  # it ends this watch, so no fault may go on
+            played.status, played.error = "failed", type(error).__name__
+            if self._on_miss:
+                self._on_miss(played)
+            raise
         played.end_ms, played.tolerated, played.output = clock.wall_ms(), tolerated, abridged(played.output)
         if self._on_miss:
             if not tolerated:

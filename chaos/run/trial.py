@@ -152,7 +152,9 @@ class Trial:
             raise BlastRadiusError(
                 f"{injection.says}: the cluster would lose its majority; set allow-quorum-loss: true to allow that"
             )
-        active = ActiveFault(self.cluster.undo.add(self.by, injection))
+        for_s = arguments.get("for_s")
+        until_ms = None if for_s is None else self.cluster.clock.wall_ms() + round(1000 * float(for_s))
+        active = ActiveFault(self.cluster.undo.add(self.by, injection, until_ms))
         self.active.append(active)
         self.excused.update(injection.excused)
         self.cluster.say(injection.says)

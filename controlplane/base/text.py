@@ -8,6 +8,8 @@ could silently store wrong characters.
 from __future__ import annotations
 
 import codecs
+import getpass
+import os
 import re
 import sys
 from pathlib import Path
@@ -15,7 +17,7 @@ from typing import BinaryIO, Final
 
 from controlplane.base.errors import ConfigError
 
-__all__ = ["TextError", "decode_text", "printable", "read_text"]
+__all__ = ["TextError", "decode_text", "printable", "read_secret", "read_text"]
 
 #: UTF-32's little-endian mark begins with the mark of UTF-16, so it must come first.
 _MARKS: Final = (
@@ -79,6 +81,23 @@ def read_text(source: str | Path | BinaryIO, *, bytes_max: int | None = None) ->
     if bytes_max is not None and len(data) > bytes_max:
         raise TextError(name, f"the text is longer than {bytes_max} bytes ({bytes_max / (1024 * 1024):g} MiB)")
     return decode_text(data, name)
+
+
+def read_secret(source: str | Path, option: str) -> str:
+    """Read the file, or ``-``, in which an option expects a secret. A terminal does not show the typed secret.
+
+    Raises:
+        ConfigError: the file cannot be read. The message has no file name, which may be the secret by mistake.
+    """
+    if str(source) == "-" and os.isatty(0):
+        try:
+            return getpass.getpass(f"secret for {option}: ")
+        except EOFError:  # Ctrl-D
+            return ""
+    try:
+        return read_text(source, bytes_max=1024 * 1024)
+    except TextError as error:
+        raise ConfigError(f"{option}: cannot read the file: {error.cause}") from None
 
 
 def printable(text: str, *, keep: str = "") -> str:

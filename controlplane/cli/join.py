@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from controlplane.base import identity
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
+from controlplane.base.text import read_secret
 from controlplane.cli.common import EXIT_INTERRUPTED, coroutine, err, fail
 from controlplane.cli.server import (
     end_if_duplicate,
@@ -57,6 +59,9 @@ __all__ = ["continue_as", "join", "survives"]
 @click.option(
     "--token", envvar="QD_JOIN_TOKEN", show_envvar=True, help="The token that `qd server` or `qd token create` prints."
 )
+@click.option(
+    "--token-file", metavar="FILE", help="A file with the token, or - for standard input. Other users can see --token."
+)
 @click.option("--node/--no-node", "only", default=None, help="Run only a node, or only the control plane, not both.")
 @click.option("--kubelet", is_flag=True, help="Run only the pod network, for a kubelet that joins afterwards.")
 @click.option(
@@ -87,6 +92,7 @@ async def join(
     installs: bool,
     replaces: bool = False,
     rejoin: bool = False,
+    token_file: str | None = None,
     **options: Any,
 ) -> None:
     """Join the cluster of the machine at ADDRESS, and run a control-plane replica and a node here.
@@ -108,7 +114,7 @@ async def join(
         words["node_args"] = _with_provider_id(provider_id, words.get("node_args"), folder)
     if installs:
         check_unit(folder)
-    shown = JoinToken.parse(token) if token is not None else None
+    shown = _token_of(token, token_file)
     if rejoin and (where is None or shown is None):
         raise ConfigError("--rejoin needs ADDRESS and --token: run `qd token create` on a machine of the cluster")
     log_what_matters()
@@ -158,6 +164,17 @@ async def join(
                 await run(running, machine, greet if etcd_of(folder) else _greet_newcomer)
     if installs:
         install(folder, err.print)
+
+
+def _token_of(token: str | None, token_file: str | None) -> JoinToken | None:
+    """Return the token that the options give. A file overrides the variable. Raises ConfigError."""
+    if token_file is None:
+        return JoinToken.parse(token) if token is not None else None
+    if click.get_current_context().get_parameter_source("token") is ParameterSource.COMMANDLINE:
+        raise ConfigError("give either --token or --token-file")
+    if not (text := read_secret(token_file, "--token-file")).strip():
+        raise ConfigError("--token-file: the file is empty. To make a token, run `qd token create` in the cluster")
+    return JoinToken.find(text)
 
 
 async def continue_as(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -15,7 +16,7 @@ from controlplane.base.options import split_address
 from controlplane.base.rand import SystemRand
 from controlplane.cli.common import CliSettings, coroutine, err, fail, settings_of
 from controlplane.cli.options import Seconds, destructive_options, may_proceed, output_option
-from controlplane.cli.server import join_command
+from controlplane.cli.server import hint_at_token_file, join_command
 from controlplane.cli.tables import table
 from controlplane.client import EtcdClient
 from controlplane.diagnosis.maintenance import MaintenanceKind
@@ -82,6 +83,7 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
         # Without a service, the new machine would end with its user's session.
         flag = " --install" if is_installed(settings.folder or default_folder()) else ""
         click.echo(f"{await _qd_join(settings, authorities, role, ttl_s)}{flag}")
+        hint_at_token_file()
         return
     endpoint = await _endpoint_for_kubelets(settings)
     async with _kubelet_tokens(settings) as tokens:
@@ -93,6 +95,8 @@ async def create(context: click.Context, role: str, pod_network: bool, ttl_s: fl
             "the machine also needs a network plugin, kube-proxy and CoreDNS. For ours instead, add --pod-network"
         )
     click.echo(kubeadm)
+    if sys.stderr.isatty():
+        err.print("other users can see a command line: to hide tokens, use qd join --token-file, kubeadm join --config")
 
 
 async def _qd_join(settings: CliSettings, authorities: bytes, role: str, ttl_s: float) -> str:
@@ -159,7 +163,10 @@ def _utc(at_s: int | None) -> dt.datetime | None:
 @click.pass_context
 @coroutine
 async def revoke(context: click.Context, which: str, dry_run: bool, yes: bool) -> None:
-    """Revoke a token. Machines that have joined with it stay in the cluster."""
+    """Revoke a token. Machines that have joined with it stay in the cluster.
+
+    The ID is the part before the first dot, and is not secret.
+    """
     token_id = which.partition(".")[0]
     async with settings_of(context).admin() as admin:
         is_valid = any(one.id == token_id for tokens in await valid_tokens(admin) for one in tokens)

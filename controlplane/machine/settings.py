@@ -40,7 +40,7 @@ from controlplane.base.pki import write_private
 from controlplane.config import DEFAULTS
 from controlplane.kube.encoding.config_file import read_settings
 from controlplane.local.pki import ADMIN, FOLDER, Pki
-from controlplane.machine.cluster_settings import ClusterSettings
+from controlplane.machine.cluster_settings import PROXY_MODES, ClusterSettings
 from controlplane.transport.tls import TlsFiles
 
 __all__ = [
@@ -363,17 +363,24 @@ def _default_device() -> str:
     )
 
 
-def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
+def read_file(path: Path, known: Mapping[str, type], say: Callable[[str], None] | None = None) -> dict[str, Any]:
     """Read a configuration file, which contains the command's options without their dashes. Return the values by the
     names of the command's parameters.
 
     Args:
         known: maps each option to the type of its value. A list contains only strings.
+        say: gets a warning if the file may be truncated.
 
     Raises:
-        ConfigError: the file cannot be read, or contains an unknown option.
+        ConfigError: the file cannot be read, or contains an unknown option or an invalid value.
     """
     top = read_settings(path, bytes_max=_FILE_BYTES_MAX).only(*known)
+    if "proxy-mode" in top.values and top.text("proxy-mode") not in PROXY_MODES:
+        raise top.invalid(f"Invalid value: must be {' or '.join(PROXY_MODES)}", "proxy-mode")
+    blank = ", ".join(key for key in top if key not in top.values)
+    if say is not None and (blank or not top.values):
+        what = f"has no value for {blank}" if blank else "is empty"
+        say(f"warning: {path} {what}, so saved settings or defaults apply. A new cluster's address ranges are final")
     readers: Mapping[type, Callable[[str], Any]] = {
         str: top.text, int: top.integer, bool: top.flag, tuple: lambda key: tuple(top.texts(key)),
     }  # fmt: skip

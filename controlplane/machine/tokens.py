@@ -94,6 +94,14 @@ class JoinToken:
             )
         return token
 
+    @classmethod
+    def find(cls, text: str) -> Self:
+        """Parse the only token in a text, such as the output of `qd token create`. Raises ConfigError."""
+        found = {one[0] for one in re.finditer(rf"\b{_TEXT.pattern}\b", text)}
+        if len(found) > 1:
+            raise ConfigError(f"there are {len(found)} tokens: keep only the one for this machine")
+        return cls.parse(found.pop() if found else "")
+
     def __str__(self) -> str:
         text = f"{self.id}.{self.secret}.{self.authority}"
         return text + _letters(hashlib.sha256(text.encode()).digest())[:4]

@@ -23,6 +23,7 @@ __all__ = [
     "NAME",
     "check_mounted",
     "check_unit",
+    "exempt_from_restarts",
     "install",
     "is_installed",
     "is_run_by_systemd",
@@ -66,6 +67,11 @@ _NO_PYTHON: Final = (
 )
 #: The time that stopping takes in addition to the agent's time: the replica's time, and a reserve.
 _STOP_S: Final = 30.0
+#: needrestart also attributes the processes of the pods' scope to the service.
+_EXEMPTION: Final = r"""# Written by Quarterdeck. A restart of its service ends all pods of this machine.
+# After an update of libraries, run `systemctl reload quarterdeck`, which keeps the pods.
+$nrconf{override_rc}{qr(^quarterdeck(\.service)?$)} = 0;
+"""
 
 
 def unit_text(program: Path, folder: Path, *, agent_stop_s: float = 30.0) -> str:
@@ -200,6 +206,7 @@ def install(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS, b
         _write(folder, machine, units / NAME)
         say(f"written: {units / NAME}")
     _save_proxies(units / _VARIABLES, say)
+    exempt_from_restarts(folder, say, units=units)
     commands = (["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", NAME])
     if not booted.is_dir():
         say(
@@ -234,6 +241,8 @@ def remove_unit(folder: Path, say: Callable[[str], None], *, units: Path = _UNIT
     try:
         (units / "multi-user.target.wants" / NAME).unlink(missing_ok=True)
         (units / _VARIABLES).unlink(missing_ok=True)
+        if _exemption_path(units).exists():
+            _exemption_path(units).unlink()
         path.unlink()
     except OSError as error:
         raise ConfigError(f"cannot remove {path}: {error.strerror}; run this as root") from error
@@ -255,10 +264,29 @@ def renew(folder: Path, machine: MachineSettings, say: Callable[[str], None], *,
         before = path.read_text()
     except (ConfigError, FileNotFoundError):
         return
+    exempt_from_restarts(folder, say, units=units)
     if before != _text(folder, machine):
         _write(folder, machine, path)
         _run(["systemctl", "daemon-reload"])
         say(f"rewritten: {path}")
+
+
+def exempt_from_restarts(folder: Path, say: Callable[[str], None], *, units: Path = _UNITS) -> None:
+    """Keep needrestart from restarting the machine's service after unattended updates, also if needrestart is installed
+    only later. An existing file is left unchanged. A failure is only a warning, because the machine can still run."""
+    path = _exemption_path(units)
+    if not is_installed(folder, units=units) or os.path.exists(path):
+        return
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_public(path, _EXEMPTION.encode())
+    except (OSError, ConfigError) as error:
+        say(f"warning: needrestart may restart {NAME} after an update, which ends the pods: {error}")
+
+
+def _exemption_path(units: Path) -> Path:
+    etc = units.parents[1] if units.match("systemd/system") else units
+    return etc / "needrestart/conf.d/quarterdeck.conf"
 
 
 def _text(folder: Path, machine: MachineSettings) -> str:

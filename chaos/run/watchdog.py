@@ -1,0 +1,52 @@
+"""Makes faults end although their runner was killed.
+
+The watchdog is a shell in its own session. It waits on a pipe from the runner, so it needs no processor time during a
+run. If the pipe closes without a line, the shell becomes the program ``expiry``.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from chaos.cluster.machine_cluster import MachineCluster
+from chaos.cluster.remote import RemoteCluster
+from chaos.cluster.undo import UndoList
+from controlplane.base.private_files import open_private
+from controlplane.local.cluster import LocalCluster
+
+__all__ = ["expiry_command", "watchdog"]
+
+#: A shell gives a background job no standard input, so the pipe gets another number.
+_SCRIPT: Final = 'exec 3<&0; { read -r line <&3 || exec "$@" 3<&-; } &'
+
+
+def expiry_command(local: LocalCluster, by: str, grace_s: float = 0.0) -> list[str]:
+    """Return the command that undoes the faults of the run ``by`` after ``grace_s``, and all faults whose duration
+    is over."""
+    words = [sys.executable, "-P", "-m", "chaos.run.expiry", str(local.root.absolute())]
+    words += [f"--by={by}", f"--grace={grace_s}"]
+    if isinstance(local, RemoteCluster) and (tls := local.credentials()) is not None:
+        files = (tls.files.ca, tls.files.cert, tls.files.key)
+        words += ["--agents", *local.agents, "--tls", *(str(path.absolute()) for path in files)]
+    return [*words, "--machines"] if isinstance(local, MachineCluster) else words
+
+
+@contextmanager
+def watchdog(local: LocalCluster, by: str, grace_s: float = 0.0) -> Iterator[None]:
+    """Run :func:`expiry_command` if this process dies in the block, or if the block leaves such faults."""
+    folder, (theirs, ours) = local.root / "chaos", os.pipe()
+    with open(ours, "wb", buffering=0) as line:
+        with open(theirs, "rb") as waited, open(folder / "watchdog.log", "ab", opener=open_private) as log:
+            command = ["/bin/sh", "-c", _SCRIPT, "qd-chaos-watchdog", *expiry_command(local, by, grace_s)]
+            subprocess.run(command, stdin=waited, stdout=log, stderr=log, start_new_session=True, check=True)
+        try:
+            yield
+        finally:
+            if not any(entry.by == by or entry.until_ms is not None for entry in UndoList(folder).entries):
+                with suppress(BrokenPipeError):  # the watchdog was killed, and is not needed
+                    line.write(b"\n")
