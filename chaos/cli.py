@@ -6,14 +6,11 @@ little evidence for a verdict (also if a fault is impossible here), 130 interrup
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
-import signal
-import stat
 import textwrap
 import time
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import cache
@@ -48,6 +45,7 @@ from chaos.report.text import COLUMNS, render_brief, render_checks, slack_advice
 from chaos.run.actions import catalogue
 from chaos.run.describe import describe_experiment, dry_run, faults_as_table, faults_here
 from chaos.run.display import Display, timed_printer
+from chaos.run.interruption import interruptible
 from chaos.run.machines import temporary_machines
 from chaos.run.retarget import retargeted, unused_budgets
 from chaos.run.runner import RunResult, heal_cluster
@@ -814,40 +812,3 @@ def _app_root(settings: CliSettings) -> Path:
 def _remote_root(settings: CliSettings, agents: Sequence[str]) -> Path:
     """Return the local folder for the files of runs on the cluster of these agents."""
     return (settings.folder or Path(FOLDER)) / _REMOTE / agents[0].replace(":", "-")
-
-
-async def interruptible(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that Ctrl-C, SIGTERM or SIGHUP cancels, so that its clean-up, which undoes the faults, can
-    finish. A second Ctrl-C or SIGTERM also cancels the clean-up.
-
-    Raises:
-        KeyboardInterrupt: the coroutine was cancelled and has ended.
-    """
-    loop = asyncio.get_running_loop()
-    task = loop.create_task(work)
-
-    def interrupt() -> None:
-        if not task.cancelling():
-            err.print("stopping after all faults are undone (Ctrl-C again: leave them to the watchdog)")
-        task.cancel()
-
-    def hang_up() -> None:
-        with open(os.devnull, "wb") as nowhere:  # a write to the closed terminal would raise, and end the clean-up
-            for stream in (1, 2):
-                if not stat.S_ISREG(os.fstat(stream).st_mode):
-                    os.dup2(nowhere.fileno(), stream)
-        if not task.cancelling():  # both the shell and the kernel send the signal
-            task.cancel()
-
-    handlers = {signal.SIGINT: interrupt, signal.SIGTERM: interrupt}
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup
-        handlers[signal.SIGHUP] = hang_up
-    for signum, handler in handlers.items():
-        loop.add_signal_handler(signum, handler)
-    try:
-        return await task
-    except asyncio.CancelledError:
-        raise KeyboardInterrupt from None
-    finally:
-        for signum in handlers:
-            loop.remove_signal_handler(signum)

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import click
 
-from chaos.cli import interruptible
 from chaos.cluster.machine_cluster import check_possible
 from chaos.judge.findings import Verdict, worst
 from chaos.owner.search import RestoreSearch
 from chaos.run.actions import catalogue
+from chaos.run.interruption import interruptible
 from chaos.verify import EXIT_CODES
 from controlplane.base.cancellation import TaskGroup
 from controlplane.base.rand import SystemRand

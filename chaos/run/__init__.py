@@ -16,7 +16,8 @@ the test machines of an experiment, and has their probes. ``retarget`` adapts an
 ``app_probes`` has the probes of a user's application. ``providers`` runs the user's own activities, with
 ``http_provider``, ``commands`` and ``python_child``. ``promql`` asks a Prometheus.
 
-``watchdog`` outlives a killed runner, and then runs ``expiry``, which undoes the runner's faults.
+``interruption`` ends a run at a signal. ``watchdog`` outlives a killed runner, and then runs ``expiry``, which undoes
+the runner's faults.
 
 A run writes a history, which ``chaos.judge`` reads, and a ``journal`` in the format of Chaos Toolkit.
 """

@@ -16,7 +16,9 @@ from typing import IO, TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypeVa
 import click
 from rich.console import Console
 
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, QuarterdeckError
+from controlplane.base.rand import SystemRand
 from controlplane.base.text import printable
 from controlplane.cli.reach import PATIENCE_S, obstacle
 from controlplane.client import ApiClient, ApiError, GrpcClient, UnavailableError
@@ -244,8 +246,11 @@ class CliSettings:
 
     async def report(self, action: str) -> None:
         """Tell the timeline that the user has changed a setting. A failure only prints a warning."""
-        async with self.admin() as admin:
-            await admin.report(action)
+        from controlplane.machine.admin import host_name, login_name, report_action  # a slow import: cryptography
+
+        text = f"{login_name()}@{host_name(self.credentials())} {action}"
+        async with self.connected() as client:
+            await report_action(client, text, err.print, SystemClock(), SystemRand())
 
     def command_line(self) -> str:
         """Return ``qd`` with the options that chose the cluster, so that a printed command reaches no other one."""

@@ -7,13 +7,12 @@ import getpass
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final, Self
 
 from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import Rand, SystemRand
-from controlplane.client import EtcdClient, GrpcClient
+from controlplane.client import ApiClient, EtcdClient, GrpcClient
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.members_client import MembersClient
 from controlplane.diagnosis.finding import encodable
@@ -25,7 +24,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Event
 from controlplane.transport.channel import ChannelOptions
 from controlplane.transport.tls import Reloader
 
-__all__ = ["ClusterAdmin", "login_name"]
+__all__ = ["ClusterAdmin", "host_name", "login_name", "report_action"]
 
 _NAMESPACE: Final = "kube-system"
 _REPORT_S: Final = 5.0
@@ -58,7 +57,7 @@ class ClusterAdmin:
         self.api = GrpcClient(self.endpoints, credentials=tls, first=endpoints[0])
         self.members = MembersClient(self.endpoints, credentials=tls, options=options)
         self.store.pool.options = self.api.pool.options = options
-        self.host = _host_of(tls.files.ca.parent.parent) if tls is not None else own_name()
+        self.host = host_name(tls)
 
     async def __aenter__(self) -> Self:
         return self
@@ -84,22 +83,30 @@ class ClusterAdmin:
         return MaintenanceLock(self.store, record, say=self.say, report=report, clock=self.clock, rand=self.rand)
 
     async def report(self, action: str, *, user: str = "") -> None:
-        """Create the Event by which the timeline learns of an action of this user. A failure only prints a warning."""
-        event = Event(reason="Maintenance", type="Normal", count=1)
-        event.message = encodable(f"{user or login_name()}@{self.host} {action}")
-        event.metadata.name, event.metadata.namespace = f"maintenance.{self.rand.token(8).hex()}", _NAMESPACE
-        about = event.involvedObject
-        about.kind, about.name, about.namespace = "Namespace", _NAMESPACE, _NAMESPACE
-        event.source.component = "qd"
-        event.firstTimestamp.seconds = event.lastTimestamp.seconds = self.clock.wall_ms() // 1000
-        try:
-            async with asyncio.timeout(_REPORT_S):
-                await self.api.create(event)
-        except (StatusError, TimeoutError) as error:
-            if not isinstance(error, StatusError) or error.code is not Code.PERMISSION_DENIED:
-                self.say(f"warning: `qd timeline` may lack this step: {str(error) or 'the API did not answer in time'}")
+        """Call :func:`report_action` for this user."""
+        text = f"{user or login_name()}@{self.host} {action}"
+        await report_action(self.api, text, self.say, self.clock, self.rand)
 
 
-def _host_of(folder: Path) -> str:
-    machine = MachineSettings.load(folder) if os.access(folder / "machine.json", os.R_OK) else None
+async def report_action(api: ApiClient, text: str, say: Callable[[str], None], clock: Clock, rand: Rand) -> None:
+    """Create the Event by which the timeline learns of an action. A failure only prints a warning."""
+    event = Event(reason="Maintenance", type="Normal", count=1, message=encodable(text))
+    event.metadata.name, event.metadata.namespace = f"maintenance.{rand.token(8).hex()}", _NAMESPACE
+    about = event.involvedObject
+    about.kind, about.name, about.namespace = "Namespace", _NAMESPACE, _NAMESPACE
+    event.source.component = "qd"
+    event.firstTimestamp.seconds = event.lastTimestamp.seconds = clock.wall_ms() // 1000
+    try:
+        async with asyncio.timeout(_REPORT_S):
+            await api.create(event)
+    except (StatusError, TimeoutError) as error:
+        if not isinstance(error, StatusError) or error.code is not Code.PERMISSION_DENIED:
+            say(f"warning: `qd timeline` may lack this step: {str(error) or 'the API did not answer in time'}")
+
+
+def host_name(tls: Reloader | None) -> str:
+    """Return the name of the machine that owns these certificates, or the name of this host."""
+    if tls is None or not os.access((folder := tls.files.ca.parent.parent) / "machine.json", os.R_OK):
+        return own_name()
+    machine = MachineSettings.load(folder)
     return own_name() if machine is None else machine.name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -10,7 +11,6 @@ from controlplane.api.stored import storage
 from controlplane.api.stored.encryption_at_rest import ClosedError, Encryption, resource_at
 from controlplane.client.backup_objects import settings_data, settings_in
 from controlplane.kube.backups import BackupSettings, BackupStatus
-from controlplane.kube.encoding.unstructured import fields_of, set_fields
 from controlplane.kube.errors import ApiError
 from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.store.key_classes import BACKUP_SETTINGS, BACKUP_STATUS, NODES, SYSTEM_NAMESPACE, fact_of
@@ -67,7 +67,7 @@ class InstallationObjects:
         if settings == self.backup_settings():
             return
         secret = self.get(SETTINGS_KEY)
-        set_fields(secret, {**fields_of(secret), "data": settings_data(settings)})
+        secret.data.update({name: base64.b64decode(text) for name, text in settings_data(settings).items()})
         self.put(SETTINGS_KEY, secret)
         if (status := self.get(_STATUS_KEY)) is not None:
             status.data["plan"] = settings.plan.encode()

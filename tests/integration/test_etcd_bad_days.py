@@ -44,12 +44,14 @@ def replica(etcd):
 @pytest.mark.parametrize(
     "meanwhile", ["runs", *(pytest.param(one, marks=pytest.mark.long) for one in ("is down", "is overtaken"))]
 )
-def test_clients_must_list_again_after_etcd_was_restored(etcd, replica, meanwhile):
+def test_clients_must_list_again_and_the_settings_stay_after_etcd_was_restored(etcd, replica, meanwhile):
     etcd.kill()
     shutil.copytree(etcd.data, etcd.folder / "older")
     replica.wait_said("waits for etcd")
     etcd.start()
     lost = [replica.create(f"lost-{number}") for number in range(20)]
+    etcd.etcdctl("put", "/quarterdeck/token-algorithm", "RS256")
+    replica.create("lost-too")  # so the replica has seen the setting
     if meanwhile == "is down":
         replica.stop()
     elif meanwhile == "is overtaken":
@@ -65,6 +67,7 @@ def test_clients_must_list_again_after_etcd_was_restored(etcd, replica, meanwhil
         replica.process.send_signal(signal.SIGCONT)
     assert replica.create("afterwards") > lost[-1]
     assert [replica.ask("GET", f"/{name}?resourceVersion=0")[0] for name in ("first", "lost-0")] == [200, 404]
+    assert "RS256" in etcd.etcdctl("get", "/quarterdeck/token-algorithm"), "the installation stays"
     for version in (lost[0], lost[-1]):
         _, answer = replica.ask("GET", f"?watch=1&resourceVersion={version}")
         assert answer.get("object", answer)["code"] == 410

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -44,7 +45,7 @@ class AddressKeyStore:
 def store(monkeypatch: pytest.MonkeyPatch) -> AddressKeyStore:
     made = AddressKeyStore()
     asyncio.run(store_address(made, f"{API}:7410"))
-    settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object)
+    settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object, report=AsyncMock())
     monkeypatch.setattr(command, "settings_of", lambda _: settings)
     for client in ("EtcdClient", "GrpcClient"):
         monkeypatch.setattr(command, client, lambda *_, **__: nullcontext(made))

@@ -28,7 +28,8 @@ def test_recover_dry_run_reports_an_interrupted_recovery(tmp_path: Path) -> None
 
 
 def test_only_kept_data_of_another_cluster_needs_force(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controlplane.cli.local_restore._snapshot_at", stop := Mock())
+    monkeypatch.setattr("controlplane.cli.local_restore._save_kept", stop := Mock())
+    monkeypatch.setattr("controlplane.cli.local_settings.LocalSettings.compare", AsyncMock())
     monkeypatch.setattr("controlplane.cli.local_restore._restore", restore := AsyncMock())
     (other := Path("before-restore-1")).mkdir()
     (own := cluster.root / other).mkdir()

@@ -17,7 +17,7 @@ from controlplane.base.revocations import Revocations
 from controlplane.local.pki import Pki
 from controlplane.machine.backups import ClusterKeys
 from controlplane.machine.rotation import Rotation, RotationStep, follow_rotation, position_of
-from controlplane.machine.saved_keys import KeyEvidence, choose_keys, newest_keys
+from controlplane.machine.saved_keys import KeyEvidence, choose_keys, keys_of_successor, newest_keys
 from controlplane.machine.settings import MachineSettings, has_authority_key, pki_of
 from controlplane.transport.tls import Reloader
 
@@ -59,6 +59,15 @@ async def test_all_machines_trust_each_other_at_every_moment(tmp_path, monkeypat
     assert [has_authority_key(tmp_path / one.name) for one in MACHINES] == [True, False, False]
     new_keys = ClusterKeys.of(MACHINES[0], tmp_path / "m1")
     assert choose_keys([new_keys, old_keys], KeyEvidence(old_keys.files["ca.crt"], {}), {}, "") == new_keys
+
+
+def test_a_new_authority_retires_the_old_one_for_later_restores():
+    old, new = (Authority.create(name, now_ms=10**12).pair.certificate.decode() for name in "ab")
+    stolen, fresh = (ClusterKeys({}, {"ca.crt": one, "ca.key": "key"}) for one in (old, new))
+    successor = ClusterKeys({}, stolen.without_authority().files | fresh.files)
+    assert newest_keys(stolen, [stolen, successor]).files["ca.crt"] == new
+    assert keys_of_successor(stolen, fresh).files["ca.crt"] == new, "release 0.8.0 wrote no list of retired CAs"
+    assert keys_of_successor(successor, stolen) == successor
 
 
 def test_the_restore_of_a_predecessor_keeps_the_rotations_and_revocations_of_its_successor():

@@ -12,7 +12,7 @@ import pytest
 
 from controlplane.api.operator import OperatorService
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.errors import Code, ConfigError, CorruptStateError, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.client.interface import ApiError, UnavailableError
@@ -33,6 +33,7 @@ from tests.fakes.raft import FakeRaft
 from tests.unit.chaos.fakes import JumpingClock
 
 KEYS = 60
+ADDRESS = b"/quarterdeck/api-address"
 EVERYTHING = RangeRequest(key=b"\0", range_end=b"\0")
 
 
@@ -109,6 +110,39 @@ async def test_the_state_of_the_file_is_on_all_replicas_but_for_the_key_of_the_l
         assert cluster.values(n) == {b"k%02d" % k: b"saved" for k in range(KEYS)}
         assert store.state_hash(restored.hash_revision) == restored.state_hash
         assert store.revision >= restored.revision > 1_000_000_000
+
+
+async def test_a_setting_that_changes_while_the_state_is_sent_stays(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cluster.kv.put(PutRequest(key=ADDRESS, value=b"saved"))
+    plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
+    await changed(cluster)
+    chunk, addresses = LiveRestore.chunk, [b"first", b"second"]
+
+    async def change_address(self: LiveRestore, id: bytes, number: int, records: bytes) -> object:
+        if number == 0 and addresses:
+            await cluster.kv.put(PutRequest(key=ADDRESS, value=addresses.pop(0)))
+        return await chunk(self, id, number, records)
+
+    monkeypatch.setattr(LiveRestore, "chunk", change_address)
+    await restore_live(plan, cluster.endpoints, credentials=None)
+    assert (cluster.values(2)[ADDRESS], cluster.values(2)[b"k00"]) == (b"second", b"saved")
+
+
+async def test_replicas_that_lack_the_new_steps_keep_the_installation_too(
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*_: object, **__: object) -> None:
+        raise StatusError(Code.INVALID_ARGUMENT, "a restore has the steps begin, chunk, commit and abort")
+
+    plan = plan_of(cluster.save(tmp_path / "a.qdsnap"))
+    await cluster.kv.put(PutRequest(key=ADDRESS, value=b"present"))
+    monkeypatch.setattr(LiveRestore, "check", refuse)
+    monkeypatch.setattr(LiveRestore, "_is_staged", lambda *_: True)  # so that `begin` does not call `check`
+    monkeypatch.setattr(Store, "snapshot_of", lambda store, _: store.snapshot())
+    await restore_live(plan, cluster.endpoints, credentials=None)
+    assert cluster.values(0)[ADDRESS] == b"present"
 
 
 async def test_it_goes_on_with_another_replica_when_one_goes_away(cluster: Cluster, tmp_path: Path) -> None:

@@ -15,11 +15,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from chaos.cli import interruptible
 from chaos.cluster.undo import DeviationError, Entry, FaultError, Injection, UndoList
 from chaos.ctk import actions, endings, safeguards
 from chaos.run import expiry, probes, watchdog
 from chaos.run.expiry import expire
+from chaos.run.interruption import interruptible
 from chaos.run.promql import promql
 from chaos.run.providers import ask
 from chaos.run.steady_state import SteadyStateWatch

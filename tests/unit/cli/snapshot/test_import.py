@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
+from controlplane.kube.pod_moves import REBALANCE
+from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, Namespace
 from tests.unit.cli.rig import Rig
 
 EXPORTED = """\
@@ -33,6 +34,22 @@ def test_a_dry_run_passes_over_a_namespace_that_a_real_one_would_have_made(rig: 
     ]  # fmt: skip
     again = rig.ok("snapshot", "import", str(path), "--dry-run").splitlines()
     assert [line.split()[1] for line in again] == ["unchanged", "unchanged"]
+
+
+def test_an_import_leaves_the_settings_of_the_installation_alone(rig: Rig, tmp_path: Path) -> None:
+    (tmp_path / "all.yaml").write_text(f"""\
+apiVersion: v1
+kind: Namespace
+metadata: {{name: kube-system, annotations: {{{REBALANCE}: "true", mine: old}}}}
+---
+apiVersion: v1
+kind: Secret
+metadata: {{name: quarterdeck-backup, namespace: kube-system}}
+""")
+    done = rig.run("snapshot", "import", str(tmp_path))
+    assert (done.exit_code, done.stdout) == (0, "namespace/kube-system configured\n")
+    assert "the installation keeps its present settings" in done.stderr
+    assert {REBALANCE, "mine"} & set(rig.get(Namespace, "kube-system", "").metadata.annotations) == {"mine"}
 
 
 def test_a_dry_run_in_a_namespace_that_nothing_makes_is_refused(rig: Rig, tmp_path: Path) -> None:
