@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -67,12 +68,12 @@ def test_a_restore_says_what_it_keeps_and_takes_settings_only_on_request(qd: Qd)
     assert kept in qd.ok("snapshot", "restore", "old", "--dry-run").stderr
     assert "later" in qd.ok("get", "configmaps").stdout
 
-    undo = qd.ok("snapshot", "restore", "old", "--yes").stderr.partition("To go back: qd ")[2].splitlines()[0]
+    undo = re.findall(r"qd (.*snapshot restore .*)", qd.ok("snapshot", "restore", "old", "--yes").stderr)[-1]
     assert "later" not in qd.ok("get", "configmaps").stdout
     assert backups(qd) == present
     wait_until(lambda: kept in (text := qd.ok("timeline").stdout) and "enabled backups" in text, 60)
 
-    qd.ok(*shlex.split(undo))
+    qd.ok(*shlex.split(undo), "--yes")
     assert "later" in qd.ok("get", "configmaps").stdout
 
     qd.ok("snapshot", "restore", "old", "--yes", "--with-settings")
@@ -99,8 +100,12 @@ def test_a_snapshot_that_the_keys_do_not_open_is_refused_before_any_change(tmp_p
         (tmp_path / "keys.json").write_text(json.dumps(head | {"resources": rules}))
 
     use_key(b"a")
-    option = f"--replica-arg=--encryption-provider-config={tmp_path / 'keys.json'}"
-    with cluster_up(tmp_path, *ONE_REPLICA, "--nodes", "0", option) as qd:
+    with cluster_up(tmp_path, *ONE_REPLICA, "--nodes", "0") as qd:
+        qd.ok("local", "down")
+        spec = json.loads((qd.root / "cluster.json").read_text())
+        spec["extra_replica_args"] = [f"--encryption-provider-config={tmp_path / 'keys.json'}"]
+        (qd.root / "cluster.json").write_text(json.dumps(spec))
+        qd.ok("local", "up")
         create(qd, "Secret", "mine")
         qd.ok("snapshot", "save", "old")
         qd.ok("delete", "secret", "mine")
