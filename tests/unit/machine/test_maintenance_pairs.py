@@ -112,6 +112,7 @@ async def restore(command):
     async def switch():
         await effect()
         command.world.cluster.keys.clear()
+        return SimpleNamespace(settings=())
 
     async with command.admin.lock(MaintenanceKind.RESTORE, "qd snapshot restore") as lock:
         await replace_state(command.admin, lock, switch)
