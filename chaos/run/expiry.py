@@ -26,7 +26,7 @@ from controlplane.transport.tls import Reloader, TlsFiles
 __all__ = ["expire"]
 
 _POLL_S: Final = 0.5
-#: Another command may hold the lock, and some faults can only be undone after others.
+#: Some faults can only be undone after others. Waiting for the lock is no attempt.
 _ATTEMPTS: Final = 10
 #: The lock is free for this time between two attempts, so that `qd chaos heal` can take over.
 _RETRY_MS: Final = 3000
@@ -44,15 +44,17 @@ async def expire(
     while left := [entry for entry in UndoList(folder).entries if entry in ours and failures[entry.id] < _ATTEMPTS]:
         due = [entry for entry in left if due_ms[entry.id] <= clock.wall_ms()]
         for entry in due:
+            has_lock = False
             try:
                 with only_one(folder):
+                    has_lock = True
                     if entry in UndoList(folder).entries:
                         await undo(entry)
                         _say(f"undone: {entry.injection.says}")
             except QuarterdeckError as error:
-                failures[entry.id] += 1
+                failures[entry.id] += has_lock
                 due_ms[entry.id] = clock.wall_ms() + _RETRY_MS
-                if failures[entry.id] in (1, _ATTEMPTS):
+                if has_lock and failures[entry.id] in (1, _ATTEMPTS):
                     _say(f"not yet undone: {entry.injection.says}: {error}. See: qd chaos heal")
         if not due:
             await clock.sleep(_POLL_S)

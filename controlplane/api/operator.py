@@ -112,9 +112,7 @@ class OperatorService(operator_pb2_grpc.OperatorServicer):
         match request.WhichOneof("step"):
             case "begin":
                 begin = request.begin
-                opened = await restoring.begin(
-                    _begin_of(restore_id, begin), state_bytes=begin.state_bytes, samples=begin.samples
-                )
+                opened = await restoring.begin(_begin_of(restore_id, begin), state_bytes=begin.state_bytes)
                 progress, absent = opened.progress, list(opened.absent)
             case "check":
                 begin, progress = request.check, command_pb2.RestoreProgress()

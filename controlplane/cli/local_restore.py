@@ -53,7 +53,8 @@ async def restore_local(
     from controlplane.cli.local_settings import LocalSettings
     from controlplane.recovery.restore import RestoreChoices
 
-    settings = LocalSettings(cluster, choices or RestoreChoices())
+    choices = choices or RestoreChoices()
+    settings = LocalSettings(cluster, choices)
     await asyncio.to_thread(_check, cluster, path, force=force, is_thorough=dry_run)
     kept = next_folder(cluster)
     try:
@@ -72,7 +73,8 @@ async def restore_local(
             await _restore(cluster, file, settings, force=force, timeout_s=timeout_s)
     finally:
         if kept.exists():
-            undo = shlex.join(["qd", "--folder", str(cluster.root), "snapshot", "restore", str(kept), "--yes"])
+            words = ["snapshot", "restore", str(kept), *choices.undo_options(), "--yes"]
+            undo = shlex.join(["qd", "--folder", str(cluster.root), *words])
             err.print(f"the replaced data is kept. To go back: {undo}")
 
 
@@ -124,8 +126,12 @@ async def _restore(
         restored = await asyncio.to_thread(
             restore_replicas, cluster, path, force=force, installation=settings.kept, notes=notes
         )
-    with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
-        await wait_replicas(cluster, waiter)
+    try:
+        with Waiter(cluster, timeout_s, [r.name for r in cluster.spec.replicas]) as waiter:
+            await wait_replicas(cluster, waiter)
+    except BaseException:
+        err.print("! if the cluster made backups, run `qd backup enable` again once it serves")
+        raise
     async with GrpcClient(cluster.spec.endpoints, credentials=cluster.credentials()) as api:
         for line in await restored_bindings(api):
             err.print(f"the restore {line}")

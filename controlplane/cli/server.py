@@ -324,7 +324,8 @@ async def server(
         check_unit(folder)
     log_what_matters()
     await end_if_duplicate(folder)
-    origin = hashlib.sha256(json.dumps([source, to_time, old_cluster, new_authority]).encode()).hexdigest()
+    asked = [source, to_time, old_cluster, new_authority, *([True] if with_settings else [])]
+    origin = hashlib.sha256(json.dumps(asked).encode()).hexdigest()
     if (machine := MachineSettings.load(folder)) is None:
         check_mounted(folder)
     elif source is not None:

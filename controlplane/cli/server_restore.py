@@ -17,7 +17,6 @@ from controlplane.base.rand import SystemRand
 from controlplane.base.restic import INSTALL_HINT, Restic
 from controlplane.cli.backup.common import given_secret, warn_about_token
 from controlplane.cli.common import err
-from controlplane.cli.restore_choices import print_settings
 from controlplane.cli.snapshot.source import Source, snapshot_file
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.kube.backups import BackupSettings, moment_text
@@ -120,7 +119,8 @@ async def restore_cluster(
     if len(split_certificates(pki_of(folder).ca.read_bytes())) > 1:
         err.print("the backup was made during a rotation, so an old CA is still valid: run `qd certs rotate`")
     err.print(f"objects: revision {header.revision}, as of {moment_text(header.created_at_ms)}")
-    print_settings(differences, with_settings=with_settings)
+    for line in differences:
+        err.print(f"the restore {line}")
     if planned is not None and planned.backups and machine.node and not Restic.is_installed():
         lines.append(f"! the volumes wait, because {INSTALL_HINT}")
     for line in lines:

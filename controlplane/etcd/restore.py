@@ -6,8 +6,8 @@ This module proposes the steps. The store executes them, and the client reads th
 * Nothing changes before the commit. The commit changes everything, on every replica at the same entry.
 * Any replica accepts any step, and a step may be repeated. Pieces are numbered. The commit has a request id that is
   derived from the restore's id, so it happens only once.
-* Before the restore begins, every member that can be reached is asked whether its version, disk, quota and
-  encryption keys allow it.
+* Before the restore begins, every member that can be reached is asked whether its version, disk and quota allow
+  it. The separate step ``check`` also asks whether its encryption keys open some of the snapshot's objects.
 * If nothing is added to a restore for :data:`IDLE_S`, the leader gives it up, so that no memory is held for a client
   that is gone.
 """
@@ -122,7 +122,7 @@ class LiveRestore:
             raise StatusError(Code.FAILED_PRECONDITION, f"nothing was changed; {'; '.join(found)}")
         return by_obstacle[None]
 
-    async def begin(self, begin: RestoreBegin, *, state_bytes: int, samples: Sequence[bytes] = ()) -> RestoreStarted:
+    async def begin(self, begin: RestoreBegin, *, state_bytes: int) -> RestoreStarted:
         """Call :meth:`check`, then begin the restore. A call with the id of a restore that is under way continues it.
 
         Raises:
@@ -132,7 +132,7 @@ class LiveRestore:
             # The restore may have begun through another replica. Then it is in the log, and this replica may be behind.
             await self._raft.read_barrier(timeout_ms=_STEP_TIMEOUT_MS)
         # A restore that continues was checked when it began, and its pieces already use their space.
-        absent = [] if self._is_staged(begin.id) else await self.check(begin, state_bytes=state_bytes, samples=samples)
+        absent = [] if self._is_staged(begin.id) else await self.check(begin, state_bytes=state_bytes)
         progress = await self._kv.restore(Command(restore_begin=begin), timeout_ms=_STEP_TIMEOUT_MS)
         log.warning(
             "event=restore-begun id=%s revision=%d bytes=%d", begin.id.hex(), begin.snapshot.revision, begin.total_bytes

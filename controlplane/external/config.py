@@ -22,6 +22,8 @@ PASSWORD_VARIABLE: Final = "QD_STORE_PASSWORD"  # noqa: S105 - a name, not a sec
 LEASE_TTL_S: Final = 3
 #: The file in a replica's data directory with the newest revision that it has seen.
 REVISION_FILE: Final = "etcd-revision"
+#: A snapshot file in the same directory, with only the keys of the installation.
+INSTALLATION_FILE: Final = "installation.qdsnap"
 
 
 @dataclass(frozen=True, slots=True)

@@ -106,6 +106,8 @@ class BackupPlan(JsonRecord):
         every_s, trial_every_s: the time between two backups of a volume, and between two trials.
         keep_last, keep_hourly, keep_daily: the backups to keep, as in ``recovery.config.KeepRules``.
         since_ms: the time of ``qd backup enable``.
+        spared_ms: the rules delete no backup from before this time. A restore sets it when it returns to an earlier
+            location, because the rules that last applied there are unknown.
     """
 
     place: str = ""
@@ -117,6 +119,7 @@ class BackupPlan(JsonRecord):
     keep_hourly: int = 24
     keep_daily: int = 7
     since_ms: int = 0
+    spared_ms: int = 0
 
     @property
     def schedule(self) -> str:

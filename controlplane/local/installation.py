@@ -7,11 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from controlplane.base.errors import QuarterdeckError
+from controlplane.external.config import INSTALLATION_FILE
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.replaced import save_kept_state
 from controlplane.recovery.installation import Installation
 from controlplane.recovery.lost_quorum import refuse_interrupted
-from controlplane.server.etcd_installation import INSTALLATION_FILE
 
 __all__ = ["stopped_installation"]
 

@@ -7,8 +7,10 @@ retention of backups does not get shorter.
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Collection
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from controlplane.api.nodes.podcidr import PODCIDR_PREFIX
 from controlplane.api.stored.encryption_at_rest import Encryption
@@ -21,11 +23,13 @@ from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_K
 from controlplane.store import key_classes as facts
 from controlplane.store.auth import Auth
 
-__all__ = ["KEPT_ANNOTATIONS", "carry_over", "for_new_cluster", "is_foreign"]
+__all__ = ["KEPT_ANNOTATIONS", "carry_over", "for_new_cluster", "is_condition", "is_foreign", "with_present_settings"]
 
 #: The annotations of the namespace kube-system that belong to the installation.
 KEPT_ANNOTATIONS: Final = frozenset({REBALANCE, ADDRESSES_ANNOTATION})
 _BACKUP_FACTS: Final = (facts.BACKUP_SETTINGS, facts.BACKUP_STATUS, facts.BACKUP_KINDS)
+#: A location may still get backups for this long after `qd backup enable` has named another one.
+_LEAVING_MS: Final = 15_000
 
 
 def is_foreign(present: Installation, saved: Installation, encryption: Encryption | None) -> bool:
@@ -92,22 +96,23 @@ def _take_nodes(result: InstallationObjects, theirs: InstallationObjects) -> Non
         if node is not None and saved is not None and node.metadata.uid == saved.metadata.uid:
             node.metadata.labels.clear()
             node.metadata.labels.update(saved.metadata.labels)
-            # Kubernetes' own taints say how the machine is now, for example unreachable or out of service.
-            taints = [one for one in node.spec.taints if _is_condition(one.key)]
-            taints += [one for one in saved.spec.taints if not _is_condition(one.key)]
+            taints = [one for one in node.spec.taints if is_condition(one.key)]
+            taints += [one for one in saved.spec.taints if not is_condition(one.key)]
             node.spec.ClearField("taints")
             node.spec.taints.extend(taints)
             node.spec.unschedulable = saved.spec.unschedulable
             result.put(key, node)
 
 
-def _is_condition(taint: str) -> bool:
+def is_condition(taint: str) -> bool:
+    """Whether Kubernetes itself sets the taint with this key, to say how a machine is now."""
     return taint.startswith(("node.kubernetes.io/", "node.cloudprovider.kubernetes.io/"))
 
 
 def _take_backups(result: InstallationObjects, theirs: InstallationObjects, saved: Installation) -> None:
     if SETTINGS_KEY not in result.keys:
-        result.keys |= saved.only(*_BACKUP_FACTS)
+        if not any(facts.fact_of(key) is facts.BACKUP_KINDS for key in result.keys):  # otherwise the Secret was deleted
+            result.keys |= saved.only(*_BACKUP_FACTS)
         return
     now, then = result.backup_settings(), theirs.backup_settings()
     if now is None or (then is None and SETTINGS_KEY in theirs.keys):
@@ -124,8 +129,9 @@ def _take_backups(result: InstallationObjects, theirs: InstallationObjects, save
     )  # fmt: skip
     if (then.key, then.cluster_id) == (now.key, now.cluster_id) and then.place != now.place:
         taken = replace(
-            taken, place=then.place, place_id=then.place_id, node_key_id=then.node_key_id, environment=then.environment
-        )
+            taken, place=then.place, place_id=then.place_id, node_key_id=then.node_key_id, environment=then.environment,
+            spared_ms=now.since_ms + _LEAVING_MS,
+        )  # fmt: skip
     result.set_backup_settings(taken)
 
 
@@ -136,11 +142,18 @@ def _restore_namespace(result: InstallationObjects, theirs: InstallationObjects,
         result.keys[NAMESPACE_KEY] = theirs.keys[NAMESPACE_KEY]
     if now is None or then is None:
         return
-    for name in kept_annotations:
-        if (value := now.metadata.annotations.get(name)) != then.metadata.annotations.get(name):
-            then.metadata.annotations.pop(name, None)
-            then.metadata.annotations.update({} if value is None else {name: value})
-            result.put(NAMESPACE_KEY, then)
+    if (merged := with_present_settings(then, now, kept_annotations)) != then:
+        result.put(NAMESPACE_KEY, merged)
+
+
+def with_present_settings(saved: Any, present: Any, names: Collection[str] = KEPT_ANNOTATIONS) -> Any:
+    """Return a copy of the saved namespace kube-system that has the present values of these annotations."""
+    merged = copy.deepcopy(saved)
+    for name in names:
+        merged.metadata.annotations.pop(name, None)
+        if name in present.metadata.annotations:
+            merged.metadata.annotations[name] = present.metadata.annotations[name]
+    return merged
 
 
 def _auth(present: Auth, saved: Auth, *, with_settings: bool) -> Auth:

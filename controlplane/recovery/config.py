@@ -33,12 +33,14 @@ class KeepRules:
         last: keep this many of the newest snapshots.
         hourly, daily: keep the newest snapshot of each of the last N hours or days (UTC) that have a snapshot.
         older_than_s: keep every snapshot that is not older than this. None: no snapshot is kept for its age.
+        spared_ms: keep every snapshot from before this time.
     """
 
     last: int = 0
     hourly: int = 0
     daily: int = 0
     older_than_s: int | None = None
+    spared_ms: int = 0
 
     @classmethod
     def parse(cls, text: str) -> Self:

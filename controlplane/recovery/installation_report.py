@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from controlplane.api.stored.encryption_at_rest import Encryption
 from controlplane.base.text import printable
 from controlplane.kube.pod_moves import REBALANCE
+from controlplane.recovery.carry_over import is_condition
 from controlplane.recovery.installation import KEPT, Installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, InstallationObjects
 from controlplane.store import key_classes as facts
@@ -73,6 +74,10 @@ def shown_facts(installation: Installation, encryption: Encryption | None) -> di
     shown["nodes"] = _names(nodes)
     shown["cordons"] = _names(name for name, node in nodes.items() if node is not None and node.spec.unschedulable)
     shown["node labels"] = _Shown(hidden={name: dict(one.metadata.labels) for name, one in nodes.items() if one})
+    taints = ((name, taint) for name, one in nodes.items() if one for taint in one.spec.taints)
+    shown["node taints"] = _names(
+        f"{one.key}={one.value}:{one.effect} on {name}" for name, one in taints if not is_condition(one.key)
+    )
     shown["authentication of the etcd API"] = _Shown("on" if auth.enabled else "off")
     shown["users and roles of the etcd API"] = _Shown(hidden=(auth.users, auth.roles))
     for fact in (one for one in KEPT if not one.is_busy and one not in _DESCRIBED):

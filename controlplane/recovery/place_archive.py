@@ -111,7 +111,9 @@ class PlaceArchive:
                 replica.log, replica.recording.note, *tools("log"),
                 name=replica.name, interval_s=INTERVAL_MS / 1000, clock=clock, is_measured=False,
             )  # fmt: skip
-            keep = KeepRules(max(1, settings.keep_last), settings.keep_hourly, settings.keep_daily)
+            keep = KeepRules(
+                max(1, settings.keep_last), settings.keep_hourly, settings.keep_daily, spared_ms=settings.spared_ms
+            )
             schedule = SnapshotSchedule(
                 *tools("schedule"), every_s=parse_age_s(SNAPSHOT_EVERY), keep=keep, clock=clock, rand=self._rand
             )

@@ -132,6 +132,11 @@ class RestoreChoices:
         kept = carry_over(present, saved, encryption, with_settings=self.with_settings, has_machines=has_machines)
         return kept, describe_differences(present, saved, kept, encryption, "present" if has_machines else "newest")
 
+    def undo_options(self) -> list[str]:
+        """Return the options with which another restore takes back the settings too."""
+        keys = [f"--encryption-provider-config={self.encryption_config}"] if self.encryption_config else []
+        return ["--with-settings", *keys] if self.with_settings else []
+
     def check_readable(self, keyspace: Keyspace) -> None:
         """Raise ConfigError unless ``encryption_config`` opens the objects."""
         from controlplane.recovery.readability import read_encryption, samples_of, why_unreadable

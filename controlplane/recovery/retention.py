@@ -47,6 +47,7 @@ def decide(
     newest_first = sorted(snapshots, reverse=True)
     kept = set(newest_first[: max(1, keep.last)])
     kept |= _newest_of_each(newest_first, keep.hourly, _HOUR_MS) | _newest_of_each(newest_first, keep.daily, _DAY_MS)
+    kept |= {name for name in newest_first if name.created_at_ms < keep.spared_ms}
     if keep.older_than_s is not None:
         kept |= {name for name in newest_first if now_ms - name.created_at_ms <= 1000 * keep.older_than_s}
     oldest = min((name.index for name in kept), default=0)

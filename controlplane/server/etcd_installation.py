@@ -19,6 +19,7 @@ from controlplane.base.clock import Clock, next_tick
 from controlplane.base.errors import ConfigError, CorruptStateError
 from controlplane.config import ReplicaConfig
 from controlplane.diagnosis.timeline import STORE_PREFIX, key_of
+from controlplane.external.config import INSTALLATION_FILE
 from controlplane.external.connection import RawCall
 from controlplane.external.mirror import Mirror
 from controlplane.pb.etcd import rpc_pb2 as e
@@ -34,12 +35,10 @@ from controlplane.recovery.snapshot_file import FIRST_SNAPSHOT_INDEX, state_of_k
 from controlplane.store.key_classes import SYSTEM_NAMESPACE, StoredFact, fact_of
 from controlplane.store.keyspace import prefix_end
 
-__all__ = ["INSTALLATION_FILE", "InstallationCopy"]
+__all__ = ["InstallationCopy"]
 
 log = logging.getLogger("quarterdeck.store")
 
-#: A snapshot file with only the keys of the installation.
-INSTALLATION_FILE: Final = "installation.qdsnap"
 _SETTINGS: Final = (*(fact for fact in KEPT if not fact.is_busy), SYSTEM_NAMESPACE)
 _LOOK_S: Final = 1.0
 #: Changes of the other facts are saved after this time, and when the replica stops.

@@ -106,7 +106,7 @@ def _changes(every: int | None, trial_every: int | None, keep: str | None) -> di
     changes = {field: value for field, value in (("every_s", every), ("trial_every_s", trial_every)) if value}
     if keep is not None:
         rules = KeepRules.parse(keep)
-        changes |= {"keep_last": rules.last, "keep_hourly": rules.hourly, "keep_daily": rules.daily}
+        changes |= {"keep_last": rules.last, "keep_hourly": rules.hourly, "keep_daily": rules.daily, "spared_ms": 0}
     return changes
 
 

@@ -31,15 +31,22 @@ def newest_installation(source: Source) -> Installation | None:
     """
     if not (source.to_time or source.to_revision or source.cluster) or Path(source.url).is_file():
         return None
+    why = ""
     for cluster in dict.fromkeys((None, source.cluster)):
         try:
             with tempfile.TemporaryDirectory(prefix="qd-snapshot-") as scratch:
                 found = materialize(
                     source.url, key_file=source.key_file, scratch=Path(scratch), cluster=cluster, is_strict=True
                 )
-                return Installation.read(found.path)
+                newest = Installation.read(found.path)
         except QuarterdeckError as error:
             why = str(error)
+            continue
+        if why:
+            err.print(
+                f"! the settings are the newest of cluster {cluster}; a later cluster may have changed them: {why}"
+            )
+        return newest
     err.print(f"! the newest settings cannot be read, so those of the restored state return; check them: {why}")
     return None
 

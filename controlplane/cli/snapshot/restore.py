@@ -259,7 +259,9 @@ async def _restore_live(
         began = time.monotonic()
         async with (
             admin.lock(MaintenanceKind.RESTORE, command_line(click.get_current_context())) as lock,
-            nullcontext() if no_undo else state_saved(settings, source.key_file, force=force, options=_words(choices)),
+            nullcontext()
+            if no_undo
+            else state_saved(settings, source.key_file, force=force, options=choices.undo_options()),
         ):
             switch = partial(_with_progress, settings, plan, endpoints, choices, force=force)
             restored = await replace_state(admin, lock, switch)
@@ -267,12 +269,6 @@ async def _restore_live(
                 if line not in differences:  # the installation has changed since the question
                     err.print(f"the restore {line}")
             _report(restored, taken, time.monotonic() - began)
-
-
-def _words(choices: RestoreChoices) -> list[str]:
-    """Return the options with which another restore takes back the settings too."""
-    keys = [f"--encryption-provider-config={choices.encryption_config}"] if choices.encryption_config else []
-    return ["--with-settings", *keys] if choices.with_settings else []
 
 
 async def _wait_for_volumes(settings: CliSettings, patience_s: int = 30) -> None:

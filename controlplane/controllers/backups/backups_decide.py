@@ -37,6 +37,7 @@ def expired(
         by_volume[backup.volume].append(backup)
     kept = set(needed)
     for volume, newest_first in by_volume.items():
+        kept |= {one.name for one in newest_first if one.time_ms < plan.spared_ms}
         kept |= {one.name for one in newest_first if one.replaced_ms and now_ms - one.replaced_ms < UNDO_MS}
         if volume in existing or now_ms - max(newest_first[0].time_ms, newest_first[0].orphaned_ms) < _DELETED_KEPT_MS:
             regular = [one for one in newest_first if not one.replaced_ms]

@@ -12,12 +12,14 @@ from controlplane.base.errors import Code, ConfigError
 from controlplane.client import ApiClient, ApiError, ConflictError, InvalidError, NotFoundError, UnavailableError
 from controlplane.client.backup_objects import VOLUMES, list_objects
 from controlplane.client.storage_objects import read
+from controlplane.kube.backups import NAMESPACE as SYSTEM_NAMESPACE
 from controlplane.kube.backups import is_excluded, is_local, node_of
 from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import DEFINITIONS, KindInfo, info_of
 from controlplane.pb.k8s.core_v1_pb2 import Node, PersistentVolume
 from controlplane.pb.k8s.meta_v1_pb2 import OwnerReference
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
+from controlplane.recovery.carry_over import with_present_settings
 from controlplane.recovery.objects import manifests, selection
 from controlplane.recovery.objects.selection import CLAIM, VOLUME
 from controlplane.recovery.resources import Contents, ObjectId, changed_fields, find_kind
@@ -259,6 +261,8 @@ class _Planner:
         live = self._live[which] = self._live.get(which) or await find_live(self._client, which, step.info)
         if which.kind == "Namespace" and live is not None and is_deleted(live):
             raise ConfigError(f"{which} is being deleted, so nothing was changed; try again when it is gone")
+        if (which.kind, which.name) == ("Namespace", SYSTEM_NAMESPACE) and live is not None:
+            step.saved = with_present_settings(step.saved, live)
         if which.kind == "Pod" and (node := step.saved.spec.nodeName):
             is_kept = manifests.is_pinned(step.saved) and await _has_node(self._client, node)
             step.saved = manifests.with_spec(step.saved, nodeName=node if is_kept else None)

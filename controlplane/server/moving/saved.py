@@ -14,7 +14,7 @@ from controlplane.base.atomic_files import write_private
 from controlplane.base.errors import ConfigError
 from controlplane.base.system import sync_directory
 from controlplane.config import ReplicaConfig
-from controlplane.external.config import REVISION_FILE, StoreConfig
+from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE, StoreConfig
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess, PendingMove, SavedStore
 from controlplane.raft.log import WAL_DIR
 from controlplane.raft.membership import FOUNDING_FILE, FOUNDING_ON_ETCD
@@ -96,5 +96,6 @@ def _switch_files(data_dir: Path, move: PendingMove) -> None:
         if (seeded / name).exists():
             (seeded / name).rename(data_dir / name)
             sync_directory(seeded)
-    (data_dir / REVISION_FILE).unlink(missing_ok=True)
+    for name in (REVISION_FILE, INSTALLATION_FILE):
+        (data_dir / name).unlink(missing_ok=True)
     sync_directory(data_dir)

@@ -38,6 +38,8 @@ from controlplane.machine.upgrade_lock import UpgradeLock
 from controlplane.pb.etcd.rpc_pb2 import Member
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import MoveRequest
 from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
+from controlplane.recovery.installation import KEPT
+from controlplane.store.key_classes import fact_of
 from controlplane.transport.tls import Reloader
 from tests.unit.machine.maintenance_support import FakeAdmin, FakeClient, FakeCluster
 
@@ -111,7 +113,9 @@ async def _move_keys(admin, *_):
 async def restore(command):
     async def switch():
         await effect()
-        command.world.cluster.keys.clear()
+        keys = command.world.cluster.keys
+        for key in [key for key in keys if fact_of(key) not in KEPT]:
+            del keys[key]
         return SimpleNamespace(settings=())
 
     async with command.admin.lock(MaintenanceKind.RESTORE, "qd snapshot restore") as lock:

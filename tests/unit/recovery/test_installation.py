@@ -12,9 +12,11 @@ from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import SeededRand
 from controlplane.client.backup_objects import write_settings
+from controlplane.controllers.backups.backups_decide import expired
 from controlplane.etcd.kv import LocalKV
-from controlplane.kube.backups import BackupSettings
+from controlplane.kube.backups import BackupSettings, VolumeBackup
 from controlplane.kube.pod_moves import REBALANCE
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
 from controlplane.recovery.carry_over import carry_over, for_new_cluster
@@ -22,7 +24,7 @@ from controlplane.recovery.installation import Installation, with_installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_KEY, InstallationObjects
 from controlplane.recovery.installation_report import describe_differences
 from controlplane.recovery.readability import samples_of, why_unreadable
-from controlplane.store.key_classes import STORED_FACTS, KeyClass, fact_of
+from controlplane.store.key_classes import BACKUP_KINDS, STORED_FACTS, KeyClass, fact_of
 from controlplane.store.keyspace import EVERY_KEY
 from controlplane.store.snapshot import load, restored_state
 from controlplane.store.store import Store
@@ -107,7 +109,34 @@ def test_with_settings_takes_the_schedule_but_no_shorter_retention_and_no_replac
 def test_with_settings_returns_to_the_location_if_the_secret_is_the_same():
     rig = Rig()
     saved, present = with_backups(rig, A), with_backups(rig, replace(B, key=A.key))
-    assert backups_in(carry_over(present, saved, with_settings=True)) == replace(A, keep_last=20)
+    assert backups_in(carry_over(present, saved, with_settings=True)) == replace(A, keep_last=20, spared_ms=15_000)
+
+
+def test_a_return_to_an_earlier_location_deletes_none_of_its_backups():
+    """The retention there may have been longer than in the snapshot and than now."""
+    rig = Rig()
+    short = replace(A, keep_last=1, keep_hourly=0, keep_daily=0)
+    saved, present = with_backups(rig, short), with_backups(rig, replace(short, place="/b", since_ms=100_000))
+    plan = backups_in(carry_over(present, saved, with_settings=True)).plan
+    backups = [VolumeBackup(volume="v", snapshot=f"s{s}", time_ms=1000 * s) for s in (10, 20, 30, 200, 300)]
+    assert [one.snapshot for one in expired(backups, plan, {"v"}, (), 400_000)] == ["s200"]
+
+
+def test_with_settings_does_not_bring_back_a_deleted_backup_secret():
+    saved = with_backups(Rig(), A)
+    kind = BACKUP_KINDS.keys[0]
+    present = replace(saved, keys={kind: KeyValue(key=kind)})
+    assert backups_in(carry_over(present, saved, with_settings=True)) is None
+
+
+def test_a_taint_that_would_return_is_announced():
+    rig = Rig()
+    rig.do(rig.client().create(Node(metadata={"name": "n"}, spec={"taints": [{"key": "a", "effect": "NoExecute"}]})))
+    saved = installation_of(rig)
+    rig.do(rig.client().patch(Node, "n", {"spec": {"taints": None}}))
+    present = installation_of(rig)
+    lines = describe_differences(present, saved, carry_over(present, saved, with_settings=True), None)
+    assert lines == ["takes the snapshot's node taints: a=:NoExecute on n (present: none)"]
 
 
 def test_with_settings_disables_backups_without_forgetting_their_location():

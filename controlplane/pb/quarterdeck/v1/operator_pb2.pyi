@@ -487,7 +487,7 @@ class RestoreBegin(_message.Message):
     """Also accept a snapshot of another cluster, or one that turns authentication on or off."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """Stored objects of the snapshot, each a serialized mvccpb.KeyValue. Every replica must be able to decrypt them."""
+        """For `check`: stored objects, each a serialized mvccpb.KeyValue. Every replica must be able to decrypt them."""
 
     def __init__(
         self,

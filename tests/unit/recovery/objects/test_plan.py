@@ -1,5 +1,6 @@
 """What the plan of a copy contains."""
 
+from controlplane.kube.pod_moves import REBALANCE
 from controlplane.recovery.objects.plan import plan_namespace
 from controlplane.recovery.resources import Contents, ObjectId, object_of
 
@@ -12,3 +13,12 @@ def test_a_copy_of_the_default_namespace_leaves_out_the_service_of_the_api(app):
         saved.objects[ObjectId(kind, "default", "kubernetes")] = object_of(manifest)[1]
     plan = app.call(lambda client: plan_namespace(client, saved, "default", now_ms=0, target="copy"))
     assert [step.which for step in plan.steps] == [ObjectId("ConfigMap", "copy", "kubernetes")]
+
+
+def test_a_restore_of_kube_system_keeps_the_settings_in_its_annotations(app):
+    """The owner's search found that such a restore changed the automatic rebalancing."""
+    which, saved = ObjectId("Namespace", "", "kube-system"), Contents()
+    meta = {"name": "kube-system", "annotations": {REBALANCE: "true", "mine": "old"}}
+    saved.objects[which] = object_of({"apiVersion": "v1", "kind": "Namespace", "metadata": meta})[1]
+    (step,) = app.call(lambda client: plan_namespace(client, saved, "kube-system", now_ms=0)).steps
+    assert dict(step.saved.metadata.annotations) == {"mine": "old"}
