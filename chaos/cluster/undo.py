@@ -187,4 +187,7 @@ def only_one(folder: Path) -> Iterator[None]:
         file.truncate(0)
         file.write(f"{os.getpid()}\n")
         file.flush()
-        yield
+        try:
+            yield
+        finally:  # a process that another thread has just forked has the file too, until it starts its program
+            fcntl.flock(file, fcntl.LOCK_UN)
