@@ -36,7 +36,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.interface import ApiError
 from controlplane.kube.ingresses import PROXY_ANNOTATION
-from controlplane.kube.objects import AGENT_HTTP_PORT, SLOW_DISK
+from controlplane.kube.objects import AGENT_HTTP_PORT, SLOW_DISK, pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1.node_pb2 import (
     Assignments,
@@ -475,7 +475,8 @@ class Agent:
             log.warning("event=goodbye_not_confirmed: the cluster may treat this stop as a failure of the node")
 
     def _pods_with_ips(self) -> list[tuple[Pod, str]]:
-        return [(worker.pod, worker.ip) for worker in self.pods.workers.values()]
+        workers = self.pods.workers.values()  # a terminated pod has given its address back
+        return [(one.pod, one.ip) for one in workers if not (one.observed.stopped and pod_is_finished(one.pod))]
 
     async def _housekeep(self) -> None:
         last_s = self._clock.monotonic()

@@ -146,6 +146,9 @@ class SimulatedRuntime:
     async def run_pod_sandbox(self, config: SandboxConfig) -> str:
         return config.ip
 
+    async def stop_pod_sandbox(self, uid: str) -> None:
+        """Do nothing, because these pods have neither networks nor mounts."""
+
     async def remove_pod_sandbox(self, uid: str) -> None:
         for info in [info for info in self._infos.values() if info.pod_uid == uid]:
             await self.remove_container(info.id)

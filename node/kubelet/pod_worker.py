@@ -29,7 +29,7 @@ from typing import Any
 
 from controlplane.base.cancellation import TaskGroup, keep_cancellation
 from controlplane.base.clock import run_until_first
-from controlplane.kube.objects import pod_is_ready
+from controlplane.kube.objects import pod_is_finished, pod_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodStatus
 from controlplane.pb.k8s.meta_v1_pb2 import Time
 from node import metrics
@@ -130,6 +130,8 @@ class PodWorker:
         if status.phase == "Failed" and status.reason:
             # An earlier agent of this node has ended the pod for good.
             self.stop(0, failed_reason=status.reason, failed_message=status.message)
+        elif pod_is_finished(self.pod) and not is_static(self.pod):
+            self.stop(self._own_grace_s)  # another pod may have its address by now, so it must not get a sandbox
         elif "pod" in stops:
             grace_s, reason, message, disrupted = stops["pod"]
             self.stop(grace_s, failed_reason=reason, failed_message=message, disrupted=disrupted, is_urgent=True)

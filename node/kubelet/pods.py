@@ -31,6 +31,7 @@ from node.rules.shutdown import shutdown_order
 from node.rules.static_pods import StaticPods, is_static
 from node.runtime.base import ContainerRuntimeError, ContainerState
 from node.storage.device_volumes import release_devices
+from node.storage.leftovers import release_storage
 from node.storage.memory_volumes import release_memory
 from node.storage.nfs_volumes import release_nfs
 from node.storage.volumes import oversized
@@ -98,6 +99,8 @@ class NodePods:
         self._saved: dict[str, PodStatus] = {}
         self._saved_stops: dict[str, dict[str, Any]] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
+        #: The terminated pods that are being released, or have been.
+        self._releasing: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
         self._shutting_down = False
         #: The types of the node's conditions that are true, such as ``MemoryPressure``. Because of them, new pods may
@@ -250,10 +253,12 @@ class NodePods:
         self._shutting_down = True
         for worker in self.workers.values():
             await worker.abandon()
+        for task in list(self._releasing.values()):
+            task.cancel()  # the next agent continues
 
     async def housekeep(self) -> None:
         """Check all containers. End containers that belong to no pod, and count the others. Evict pods whose volumes
-        are too large, and release the memory and the devices of ended pods."""
+        are too large, and release what ended pods still hold."""
         states = dict.fromkeys(ContainerState, 0)
         for info in self._deps.runtime.list_containers():
             states[info.state] += 1
@@ -271,8 +276,26 @@ class NodePods:
                         await release_devices(self._layout, worker.uid)
                 except OSError as error:
                     log.warning("event=memory-not-released pod=%s why=%r", worker.uid, error)
+            if self._is_terminated(worker) and worker.uid not in self._releasing:
+                self._releasing[worker.uid] = asyncio.get_running_loop().create_task(self._release(worker))
             if any(volume.volumeSource.emptyDir.HasField("sizeLimit") for volume in worker.pod.spec.volumes):
                 await self._evict_if_oversized(worker)
+
+    def _is_terminated(self, worker: PodWorker) -> bool:
+        """Whether no container of a pod can run again. The API never takes back a final phase, and a worker never
+        starts a container after its stop. Only the file of a static pod decides whether that pod runs."""
+        stored = self.desired.pods.get(worker.uid)
+        return stored is not None and pod_is_finished(stored) and worker.observed.stopped and not worker.running
+
+    async def _release(self, worker: PodWorker) -> None:
+        """Free the network, the address and the volumes of a terminated pod. After a failure, housekeeping retries."""
+        try:
+            await self._deps.runtime.stop_pod_sandbox(worker.uid)
+            self._ips.release(worker.uid)
+            await release_storage(self._layout, worker.pod)
+        except (ContainerRuntimeError, OSError) as error:
+            log.warning("event=pod_not_released pod=%s why=%r", worker.uid, error)
+            self._releasing.pop(worker.uid, None)
 
     def evict(
         self, worker: PodWorker, message: str, *, disrupted: bool = False, grace_s: float = 0.0, signal: str = ""
@@ -481,6 +504,8 @@ class NodePods:
 
     async def _remove_all(self, uid: str) -> None:
         runtime = self._deps.runtime
+        if (releasing := self._releasing.pop(uid, None)) is not None:
+            await releasing
         try:
             for info in runtime.list_containers():
                 if info.pod_uid == uid and info.state is not ContainerState.EXITED:

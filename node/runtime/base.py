@@ -319,6 +319,10 @@ class Runtime(Protocol):
         """Create the sandbox of a pod, unless it exists already. Return the pod's address."""
         ...
 
+    async def stop_pod_sandbox(self, uid: str) -> None:
+        """Free the network and the mounts of a pod whose containers have ended for good. Their logs and statuses stay.
+        Safe to repeat."""
+
     async def remove_pod_sandbox(self, uid: str) -> None:
         """Remove the sandbox of a pod with all its files. The pod's containers must have ended."""
         ...

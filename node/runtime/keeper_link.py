@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import itertools
 import logging
 import os
 import signal
@@ -21,18 +22,20 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
+
 from node.runtime import kernel, procs
 from node.runtime.keeper import EXIT_BYTES
 from node.runtime.mounts import memory_file, packed, python_environment
 
-__all__ = ["ContainerExit", "KeeperLink"]
+__all__ = ["ContainerExit", "ExitStillLateError", "KeeperLink"]
 
 log = logging.getLogger("quarterdeck.runtime")
 
 #: Read now, because another release may be installed over the file while this agent runs.
 _SOURCE: Final = Path(__file__).with_name("keeper.py").read_bytes()
-#: How often, and at which interval, the lock of an exit file is tried. Only a frozen keeper takes that long.
-_LOCK_TRIES_MAX, _LOCK_RETRY_S = 3_000, 0.01
+#: The interval at which the lock of an exit file is tried. After some tries, the keeper counts as frozen.
+_LOCK_RETRY_S, _QUICK_TRIES, _FROZEN_RETRY_S = 0.01, 100, 0.5
 #: The agent blocks for at most this long while the keeper starts a program.
 _ANSWER_S: Final = 30.0
 
@@ -46,6 +49,10 @@ class ContainerExit(NamedTuple):
     at_ms: int = 0
 
 
+class ExitStillLateError(Exception):
+    """The agent ends before a frozen keeper has written an exit file. The next agent reads that file."""
+
+
 class KeeperLink:
     """The keeper of this agent. It starts with the first container, and again if it was killed or hangs."""
 
@@ -53,6 +60,8 @@ class KeeperLink:
         self._socket: socket.socket | None = None
         self._half_closed: socket.socket | None = None
         self._pid = 0
+        #: Set when the agent ends. Then :meth:`read_exit` does not wait for a frozen keeper.
+        self.is_closing = False
         #: A copy in memory of each exit file, so that this agent learns the outcome even if the disk fails.
         self._copies: dict[Path, int] = {}
 
@@ -96,13 +105,28 @@ class KeeperLink:
         """Let the keeper reap a helper once it has exited. Raises OSError."""
         self._send(b"keep", packed([str(pid), ""]), ())
 
-    async def read_exit(self, path: Path) -> ContainerExit | None:
-        """Return the outcome of a run whose first process has ended. None if no keeper has seen that."""
+    @staticmethod
+    def is_late(path: Path) -> bool:
+        """Whether a keeper still has to write this exit file."""
+        try:
+            with path.open("rb") as file:
+                return not _try_lock(file.fileno())
+        except OSError:
+            return False
+
+    async def read_exit(self, path: Path, pid: int = 0) -> ContainerExit | None:
+        """Return the outcome of a run whose first process, ``pid``, has ended. None if no keeper has seen that.
+
+        This waits as long as the keeper lives, because a guess could make a finished Job run again.
+
+        Raises:
+            ExitStillLateError: see :attr:`is_closing`.
+        """
         files = [self._copies.pop(path)] if path in self._copies else []
         try:
             with contextlib.suppress(OSError):  # an earlier release has started the run, or the disk has failed
                 files.append(os.open(path, os.O_RDONLY))
-                await _wait_for_lock(files[-1])
+                await self._wait_for_lock(files[-1], pid)
             for file in files:
                 with contextlib.suppress(OSError, ValueError):  # the file is blank or damaged
                     code, signum, kills = map(int, os.pread(file, EXIT_BYTES, 0).split())
@@ -111,6 +135,18 @@ class KeeperLink:
         finally:
             for file in files:
                 os.close(file)
+
+    async def _wait_for_lock(self, file: int, pid: int) -> None:
+        for tries in itertools.count():
+            if _try_lock(file):
+                return
+            if tries == _QUICK_TRIES:
+                log.warning("event=keeper_late pid=%d: the container has ended, but qd-keeper has not said how", pid)
+            if tries >= _QUICK_TRIES:
+                _continue_keeper_of(pid)
+                if self.is_closing:
+                    raise ExitStillLateError
+            await asyncio.sleep(_LOCK_RETRY_S if tries < _QUICK_TRIES else _FROZEN_RETRY_S)
 
     def close(self, reap: Callable[[int], None]) -> None:
         """Let the keeper exit after its last container. If it has none left, ``reap`` gets its PID."""
@@ -151,10 +187,16 @@ class KeeperLink:
         return self._socket
 
 
-async def _wait_for_lock(file: int) -> None:
-    for _ in range(_LOCK_TRIES_MAX):
-        try:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            return
-        except BlockingIOError:
-            await asyncio.sleep(_LOCK_RETRY_S)
+def _try_lock(file: int) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _continue_keeper_of(pid: int) -> None:
+    """Let a stopped keeper go on. It may be that of an earlier agent, so it is found as the process's parent."""
+    with contextlib.suppress(psutil.Error):
+        if pid and (parent := psutil.Process(pid).parent()) is not None and "qd-keeper" in parent.cmdline():
+            parent.resume()

@@ -54,7 +54,7 @@ from node.runtime.entering import inside
 from node.runtime.execute import ProcessCommand, resize, run_command, sweep
 from node.runtime.helper.linux import can_seal_trees
 from node.runtime.image_users import plan_container
-from node.runtime.keeper_link import ContainerExit, KeeperLink
+from node.runtime.keeper_link import ContainerExit, ExitStillLateError, KeeperLink
 from node.runtime.last_words import falls_back_to_logs, make_last_words, why_ended
 from node.runtime.mounts import ImageRoot, MountNamespaces
 from node.runtime.pod_logs import PodLogs
@@ -174,6 +174,8 @@ class ProcessRuntime:
             run.ended.set()
             with contextlib.suppress(OSError):  # the disk is read-only, so the next agent removes the files
                 await self.remove_container(record.id)
+        elif self._keeper.is_late(self._exit_file(record)):  # the start of the agent must not wait for a frozen keeper
+            self._later(self._finish(run))
         else:
             await self._record_end(run, await self._keeper.read_exit(self._exit_file(record)))
 
@@ -210,6 +212,7 @@ class ProcessRuntime:
             await self._images.close()
         await asyncio.gather(*(run.starting for run in self._runs.values() if run.starting), return_exceptions=True)
         self._starts.close()
+        self._keeper.is_closing = True
         for run in self._runs.values():
             if run.pidfd >= 0:
                 loop.remove_reader(run.pidfd)
@@ -269,15 +272,22 @@ class ProcessRuntime:
             sysctls = {one.name: one.value for one in config.pod.spec.securityContext.sysctls}
             await self._networks.make(config.uid, config.ip, namespaces.kind, sysctls)
 
-    async def remove_pod_sandbox(self, uid: str) -> None:
-        alive = [run.record.name for run in self._runs.values() if run.record.pod_uid == uid and not run.ended.is_set()]
-        if alive:
-            raise ContainerRuntimeError("FailedKillPod", f"containers still run: {', '.join(alive)}")
-        for key in [key for key, run in self._runs.items() if run.record.pod_uid == uid]:
-            del self._runs[key]
+    async def stop_pod_sandbox(self, uid: str) -> None:
+        self._check_ended(uid)
         await self._starts.remove(uid)
         await self._networks.remove(uid)
         self._routed.remove(uid)
+
+    def _check_ended(self, uid: str) -> None:
+        alive = [run.record.name for run in self._runs.values() if run.record.pod_uid == uid and not run.ended.is_set()]
+        if alive:
+            raise ContainerRuntimeError("FailedKillPod", f"containers still run: {', '.join(alive)}")
+
+    async def remove_pod_sandbox(self, uid: str) -> None:
+        self._check_ended(uid)
+        for key in [key for key, run in self._runs.items() if run.record.pod_uid == uid]:
+            del self._runs[key]
+        await self.stop_pod_sandbox(uid)
         await self._change_log_copies(lambda: self._pod_logs.remove(uid))
         try:
             unmount_below(self._layout.volumes(uid))  # volumes in memory
@@ -653,11 +663,15 @@ class ProcessRuntime:
         """Clean up after the first process of a run, and record its end. Close ``pidfd``."""
         record = run.record
         await sweep(frozenset((record.id,)))
-        end = await self._keeper.read_exit(self._exit_file(record))
-        if pidfd >= 0:
-            if end is None and (outcome := await asyncio.to_thread(procs.outcome_of_adopted, pidfd)):
+        try:
+            end = await self._keeper.read_exit(self._exit_file(record), record.pid)
+            if end is None and pidfd >= 0 and (outcome := await asyncio.to_thread(procs.outcome_of_adopted, pidfd)):
                 end = ContainerExit(*outcome)
-            os.close(pidfd)
+        except ExitStillLateError:
+            return
+        finally:
+            if pidfd >= 0:
+                os.close(pidfd)
         for helper in {run.record.helper_pid, run.record.writer_pid} - {0}:
             await self._helper_ended(helper, ours=run.ours)
         await self._record_end(run, end)

@@ -467,7 +467,8 @@ def _credential(pod: Pod, data: bytes, mode: int, *, is_strict: bool) -> _File:
     only that user and that group can read the file. Root may switch to another user and lose that group, so a pod that
     may start as root is restricted only with ``is_strict``."""
     of_pod = pod.spec.securityContext
-    contexts = (one.securityContext for one in _containers(pod))
+    # Whoever adds an ephemeral container must not change who can read the files of the running containers.
+    contexts = (one.securityContext for one in (*pod.spec.initContainers, *pod.spec.containers))
     default = of_pod.runAsUser if of_pod.HasField("runAsUser") else None
     users = {own.runAsUser if own.HasField("runAsUser") else default for own in contexts}
     owner = users.pop() if len(users) == 1 and os.geteuid() == 0 else None

@@ -95,7 +95,8 @@ class AssignmentLog:
         if _version(old) > replaced:
             return old.status != new.status
         # This is the agent's report, or a write that the report overwrites except for gates and a final phase.
-        if new.status.phase != phase and pod_is_finished(new):
+        # The agent deletes a pod's volumes only when it knows that the final phase is stored.
+        if pod_is_finished(new) and (new.status.phase != phase or not pod_is_finished(old)):
             return True
         return bool(new.spec.readinessGates) and _open_gates(old) != _open_gates(new)
 

@@ -350,11 +350,22 @@ class CriRuntime:
         answer = await self._client.call(self._client.runtime.ListPodSandbox, request)
         return [one for one in answer.items if one.labels.get(_POD_UID)]
 
-    async def remove_pod_sandbox(self, uid: str) -> None:
+    async def stop_pod_sandbox(self, uid: str) -> None:
+        await self._check_ended(uid)
+        for sandbox in await self._list_sandboxes(uid):
+            stop = cri.StopPodSandboxRequest(pod_sandbox_id=sandbox.id)
+            await self._client.call(self._client.runtime.StopPodSandbox, stop, reason="FailedKillPod")
+        let_go(self._layout.parts(uid))
+        await self._image_mounts.remove(uid)
+
+    async def _check_ended(self, uid: str) -> None:
         await self._changed(uid)
         alive = [run.info.name for run in self._runs.values() if run.info.pod_uid == uid and not run.ended.is_set()]
         if alive:
             raise ContainerRuntimeError("FailedKillPod", f"containers still run: {', '.join(alive)}")
+
+    async def remove_pod_sandbox(self, uid: str) -> None:
+        await self._check_ended(uid)
         runtime, sandboxes = self._client.runtime, []
         try:
             for sandbox in await self._list_sandboxes(uid):

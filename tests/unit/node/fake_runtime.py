@@ -58,6 +58,9 @@ class FakeRuntime:
         await config.find_handler()
         return self.ip or config.ip
 
+    async def stop_pod_sandbox(self, uid: str) -> None:
+        """Do nothing, because these pods have neither networks nor mounts."""
+
     async def remove_pod_sandbox(self, uid: str) -> None:
         self._infos = {key: info for key, info in self._infos.items() if info.pod_uid != uid}
 
