@@ -36,11 +36,13 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import REQUEST_S_MAX, UNREAD_S_MAX
 from controlplane.base.long_steps import works_on
+from controlplane.base.open_streams import LeavingError, OpenStreams, StaleError, StreamKind
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
 from controlplane.kube.users import Attributes
 from controlplane.pb.k8s import meta_v1_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.transport.error_texts import fitting_text, text_room, wire_bytes
 from controlplane.transport.handlers import put_back
 from controlplane.transport.tls import caller_of
 
@@ -54,9 +56,12 @@ ERROR_DOMAIN: Final = "quarterdeck"
 LOG_INDEX_KEY: Final = "qd-log-index"
 #: gRPC libraries add this header when they repeat a call.
 _RETRY_KEY: Final = "grpc-previous-rpc-attempts"
-#: Limits for texts and lists of causes in trailers. By default, gRPC allows 8 KiB for all trailers of a call.
+#: Limits for the text and the causes of an error, which its trailers contain several times.
 _MESSAGE_CHARS_MAX: Final = 1_000
+_MESSAGE_WIRE_BYTES_MAX: Final = 2_400
 _CAUSES_CHARS_MAX: Final = 1_500
+#: The size of the trailer with the outcome, which is added later.
+_OUTCOME_BYTES: Final = 64
 
 _SUBRESOURCES: Final = ("", "status", "scale", "approval", "finalize", "binding", "eviction", "token", *POD_PARTS)
 _PODS: Final = kind_of_resource("pods")
@@ -127,6 +132,7 @@ class ResourceService:
         log_index: returns the index of the last log entry that this replica has applied; None: the store has no Raft
             log. The client of a write receives this index before the write is proposed. If the client retries the write
             at another replica, it sends the index as ``WriteOptions.born_index``.
+        streams: the replica's streams, to which this service adds its own.
     """
 
     def __init__(
@@ -135,8 +141,10 @@ class ResourceService:
         clock: Clock | None = None,
         rand: Rand | None = None,
         log_index: Callable[[], int] | None = None,
+        streams: OpenStreams | None = None,
     ) -> None:
         self._api = api
+        self.streams = streams or OpenStreams()
         self.flow = api.flow
         self._clock = clock or SystemClock()
         self._rand = rand or SystemRand()
@@ -235,6 +243,18 @@ class ResourceService:
         await self._streams[name][1](message, request, stream)
 
     async def _watch(self, message: api_pb2.WatchRequest, request: Request, stream: AnswerStream) -> None:
+        """Serve a watch. If the replica leaves, the watch ends without an error."""
+        try:
+            await self._send_events(message, request, stream)
+        except LeavingError:
+            pass
+        except StaleError as error:
+            # client-go repeats a watch that got TooManyRequests. After most other errors, it lists again.
+            raise OverloadedError(
+                Code.RESOURCE_EXHAUSTED, error.message, reason="TooManyRequests", retry_after_s=1
+            ) from error
+
+    async def _send_events(self, message: api_pb2.WatchRequest, request: Request, stream: AnswerStream) -> None:
         access, kind = self._api.access, self._kind_of(message)
         labels = metrics.labels_of("WATCH", "", kind, one=False)
         sent = metrics.WATCH_EVENTS.labels(*labels[1:4])
@@ -257,25 +277,30 @@ class ResourceService:
                     request.ticket.free_seats()
 
             async with self._api.watch_batches(message, listed) as batches:
+                self.streams.check_fresh()
                 # The headers tell the client that the watch is open, because the first event may come much later.
                 await stream.send_initial_metadata(())
-                async for events in batches:
-                    if by_roles:  # end the watch when the caller loses the permission
-                        allowing = await access.check_again(request, asked, allowing)
-                    sent.value += len(events)
-                    batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
-                    if not objects_left:
-                        await stream.write(batch)
-                        continue
-                    await _write_in_time(stream, batch)
-                    objects_left -= len(batch)
-                    if not objects_left:
-                        request.leave_flow_control()
+                async with self.streams.guard(StreamKind.WATCH) as guarded:
+                    async for events in batches:
+                        if by_roles:  # end the watch when the caller loses the permission
+                            allowing = await access.check_again(request, asked, allowing)
+                        sent.value += len(events)
+                        batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
+                        guarded.hold()  # a client cannot resume within a revision, nor within the existing objects
+                        if not objects_left:
+                            await stream.write(batch)
+                        else:
+                            await _write_in_time(stream, batch)
+                            objects_left -= len(batch)
+                            if objects_left:
+                                continue
+                            request.leave_flow_control()
+                        guarded.release()
 
     async def _logs(self, message: api_pb2.LogsRequest, request: Request, stream: AnswerStream) -> None:
         with _connected("log"):
             await self._api.access.check(request, self._asked(request, "GET log", message))
-            await _pass_on(self._api.running.logs(message), stream)
+            await self._pass_on(self._api.running.logs(message), stream)
 
     async def _exec(self, inputs: AsyncIterator[Any], request: Request, stream: AnswerStream) -> None:
         first = await anext(aiter(inputs), api_pb2.ExecInput())
@@ -303,7 +328,13 @@ class ResourceService:
             # An error before this point refuses the connection upgrade of an HTTP client. Later errors come from the
             # node, and are sent in the open stream.
             await stream.send_initial_metadata(())
-            await _pass_on(place.stream(method, put_back(first, inputs)), stream)
+            await self._pass_on(place.stream(method, put_back(first, inputs)), stream)
+
+    async def _pass_on(self, messages: AsyncGenerator[Any, None], stream: AnswerStream) -> None:
+        # Close the messages now, and not at garbage collection, so that the agent stops the command of this call.
+        async with aclosing(messages), self.streams.guard(StreamKind.TRANSFER):
+            async for message in messages:
+                await stream.write(message)
 
     async def _ask_webhooks(self, subresource: str, start: Any, request: Request) -> None:
         """Ask the admission webhooks whether a client may connect to a pod. Raise an error if a webhook denies it."""
@@ -403,9 +434,10 @@ def add_services(
     *,
     clock: Clock | None = None,
     log_index: Callable[[], int] | None = None,
+    streams: OpenStreams | None = None,
 ) -> ResourceService:
-    """Serve the resource API on ``server``. See :class:`ResourceService` for ``log_index``."""
-    service = ResourceService(api, clock, log_index=log_index)
+    """Serve the resource API on ``server``. See :class:`ResourceService` for the arguments."""
+    service = ResourceService(api, clock, log_index=log_index, streams=streams)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE_NAMES[0], service.handlers()),))
     return service
 
@@ -463,13 +495,6 @@ async def _write_in_time(stream: AnswerStream, events: object) -> None:
         raise ConnectionResetError(f"the client has not read its watch for {UNREAD_S_MAX:g} s") from error
 
 
-async def _pass_on(messages: AsyncGenerator[Any, None], stream: AnswerStream) -> None:
-    # Close the messages now, and not at garbage collection, so that the agent stops the command of this call.
-    async with aclosing(messages):
-        async for message in messages:
-            await stream.write(message)
-
-
 def _as_bytes(answer: Message | Stored | ObjectEvent | bytes) -> bytes:
     return answer if isinstance(answer, bytes) else answer.SerializeToString()
 
@@ -484,13 +509,19 @@ class _RichError(StatusError):
         # Clients of every release try again after Unavailable.
         is_overloaded = isinstance(error, OverloadedError)
         code = Code.UNAVAILABLE if is_overloaded else error.code
-        super().__init__(code, _cut(error.message), unknown_outcome=error.unknown_outcome)
-        details = _details(error, self.message)
-        details.code = int(code)
-        self.trailing_metadata = (
-            ("grpc-status-details-bin", details.SerializeToString()),
-            *([pushback(error)] if is_overloaded else ()),
-        )
+        text = fitting_text(_cut(error.message), _MESSAGE_WIRE_BYTES_MAX)
+        super().__init__(code, text, unknown_outcome=error.unknown_outcome)
+        causes = _fitting(error.causes)
+        while True:
+            details = _details(error, text, causes)
+            details.code = int(code)
+            self.trailing_metadata = (
+                ("grpc-status-details-bin", details.SerializeToString()),
+                *([pushback(error)] if is_overloaded else ()),
+            )
+            if not causes or text_room(self.trailing_metadata) >= wire_bytes(text) + _OUTCOME_BYTES:
+                return
+            causes.pop()
 
 
 @contextmanager
@@ -503,9 +534,8 @@ def _rich_errors() -> Iterator[None]:
         raise StatusError(Code.UNAVAILABLE, str(error)) from error
 
 
-def _details(error: ApiError, message: str) -> Any:
+def _details(error: ApiError, message: str, causes: list[FieldCause]) -> Any:
     status = status_pb2.Status(code=int(error.code), message=message)
-    causes = _fitting(error.causes)
     status.details.add().Pack(
         meta_v1_pb2.Status(
             status="Failure",
@@ -529,7 +559,7 @@ def _fitting(causes: tuple[FieldCause, ...]) -> list[FieldCause]:
     kept: list[FieldCause] = []
     room = _CAUSES_CHARS_MAX
     for cause in causes:
-        shown = FieldCause(cause.field[:200], cause.message[:400], cause.reason)
+        shown = FieldCause(fitting_text(cause.field, 200), fitting_text(cause.message, 400), cause.reason)
         room -= len(shown.field) + len(shown.message) + len(shown.reason)
         if room < 0:
             break

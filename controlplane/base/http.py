@@ -39,7 +39,7 @@ from controlplane.base.paced_port import PacedPort
 from controlplane.base.paced_transport import PACED, PacedTransport
 from controlplane.base.process import KUBERNETES, Check, CheckOutcomes, version
 
-__all__ = ["Framing", "ObservabilityServer", "json_response", "name_caller", "set_up_runner"]
+__all__ = ["Framing", "ObservabilityServer", "json_response", "name_caller", "send_away", "set_up_runner"]
 
 log = logging.getLogger("quarterdeck.http")
 #: aiohttp logs a traceback for each malformed request, although that is no bug and the client gets the reason.
@@ -61,6 +61,8 @@ _UNREAD_BYTES = 64 * 1024
 #: The limit of connections, and the share of the process's limit of open files that they may take.
 _CONNECTIONS_MAX, _FILES_SHARE = 20_000, 0.25
 _CERTIFICATES_PERIOD_S = 5.0
+#: A connection whose certificate is no longer accepted has this long for its last data.
+_LAST_DATA_S = 1.0
 
 _READERS = frozenset(("organizationName", group) for group in (ADMINS, MEMBERS, METRICS_READERS))
 _NAMESPACE = re.compile(rb'namespace="[^"]')
@@ -113,6 +115,7 @@ class ObservabilityServer:
         tls: context for clients that use TLS. None: such connections are closed.
         private_metrics: series with a namespace need the certificate of Prometheus, a replica or an administrator.
         outcomes: metrics that count the results of the checks.
+        sends_away: tells whether clients should connect again after each answer, so that they reach another server.
     """
 
     def __init__(
@@ -132,7 +135,9 @@ class ObservabilityServer:
         tls: ssl.SSLContext | None = None,
         outcomes: Sequence[CheckOutcomes] = (KUBERNETES,),
         private_metrics: bool = False,
+        sends_away: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._sends_away = sends_away
         self._private_metrics = private_metrics
         self._outcomes = outcomes
         self._host, self._port = split_address(listen)
@@ -216,6 +221,7 @@ class ObservabilityServer:
             if is_open and transport.tls is not None and (why := refuses(transport.tls)):
                 log.info("event=connection_ended peer=%s reason=%r", transport.address, why)
                 transport.close()
+                asyncio.get_running_loop().call_later(_LAST_DATA_S, transport.abort)
 
     async def _check_certificates_regularly(self) -> None:
         while True:
@@ -224,6 +230,7 @@ class ObservabilityServer:
 
     def _own_paths(self) -> web.Application:
         app = web.Application(client_max_size=self._body_bytes_max, middlewares=[self._before_handler])
+        app.on_response_prepare.append(self._before_headers)
         if self._private_metrics:
             app.middlewares.append(_hide_workloads)
         app.router.add_get("/metrics", self._metrics)
@@ -240,14 +247,30 @@ class ObservabilityServer:
         """Let a pipelined request wait for its turn, and refuse requests from web pages of other sites. A browser lets
         any page send requests to this port, and names the page's site in the Origin header."""
         transport: object = request.transport
-        if isinstance(transport, PacedTransport) and (turn := transport.next_request()) is not None:
-            await turn
+        if not isinstance(transport, PacedTransport):
+            self._check_origin(request)
+            return await handler(request)
+        transport.is_serving = True
+        try:
+            if (turn := transport.next_request()) is not None:
+                await turn
+            self._check_origin(request)
+            return await handler(request)
+        finally:
+            transport.is_serving = False
+
+    def _check_origin(self, request: web.Request) -> None:
         origin = request.headers.get("Origin")
         if origin is None or _is_our_own(origin, request) or _is_websocket_library(request):
-            return await handler(request)
-        if request.secure and _is_on_loopback(origin) and self._serves_pages(request):
-            return await handler(request)
-        raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
+            return
+        if not (request.secure and _is_on_loopback(origin) and self._serves_pages(request)):
+            raise web.HTTPForbidden(text=f"web pages of {origin[:256]!r} must not use this port\n")
+
+    async def _before_headers(self, request: web.Request, response: web.StreamResponse) -> None:
+        if response.status != 101 and self._sends_away():
+            response.force_close()
+            response.headers["Connection"] = "close"
+            send_away(request)
 
     async def _metrics(self, request: web.Request) -> web.Response:
         timeout = request.headers.get("X-Prometheus-Scrape-Timeout-Seconds", "")
@@ -344,6 +367,18 @@ def name_caller(request: web.BaseRequest, user: str) -> None:
         paced.name_caller(user)
 
 
+def send_away(request: web.BaseRequest) -> None:
+    """Ask a client of HTTP/2 to use another connection for its next requests."""
+    if hasattr(request.transport, "send_away"):
+        cast(Framing, request.transport).send_away()
+
+
+async def _note_upgrade(request: web.Request, response: web.StreamResponse) -> None:
+    transport: object = request.transport
+    if response.status == 101 and isinstance(transport, PacedTransport):
+        transport.is_upgraded = True
+
+
 def json_response(value: Any, *, status: int = 200) -> web.Response:
     """Return a response with a JSON value. The content type has no charset, because Go clients compare the whole
     header."""
@@ -394,6 +429,7 @@ def _is_our_own(origin: str, request: web.Request) -> bool:
 
 async def set_up_runner(app: web.Application) -> web.AppRunner:
     """Prepare an application without binding a port. The runner's server also accepts :class:`Framing` transports."""
+    app.on_response_prepare.append(_note_upgrade)
     # Cancel a handler when its client has disconnected. Otherwise an idle watch would never notice.
     runner = web.AppRunner(
         app,
@@ -431,6 +467,10 @@ class Framing(Protocol):
 
     def write_eof(self) -> None:
         """Finish the response."""
+        ...
+
+    def send_away(self) -> None:
+        """Ask the client to use another connection for its next requests."""
         ...
 
 

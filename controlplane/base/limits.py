@@ -29,6 +29,7 @@ __all__ = [
     "REQUEST_S_MAX",
     "RESTORE_REVISIONS",
     "SLOW_REQUEST_S",
+    "STALLED_S_MAX",
     "TXN_OPS_MAX",
     "UNREAD_S_MAX",
     "WATCHERS_MAX",
@@ -54,8 +55,10 @@ QUOTA_BYTES_DEFAULT: Final = 2 * 1024 * MIB
 RESTORE_REVISIONS: Final = 1_000_000_000
 #: Time limit for a write request and all its webhook calls, as in Kubernetes.
 REQUEST_S_MAX: Final = 34.0
-#: Time for which a client may leave a list, or the first objects of a watch, unread. Then its request ends.
+#: Time for which a client may read nothing of a list, or of the first objects of a watch. Then its request ends.
 UNREAD_S_MAX: Final = 60.0
+#: Time for which a client may read nothing after the end of any other answer. Then its connection is aborted.
+STALLED_S_MAX: Final = 600.0
 #: Requests that take longer are logged.
 SLOW_REQUEST_S: Final = 0.5
 #: Size of one Raft log entry (a batch of proposals). At least one request always fits.

@@ -14,6 +14,7 @@ import socket
 import ssl
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, cast
 
@@ -120,6 +121,12 @@ class PacedPort:
         for listening in sockets:
             acceptor = _Acceptor(self._name, self._scheduler, listening, lambda new, at: self._admit(new, at, context))
             self._acceptors.append(acceptor)
+
+    def stop_listening(self) -> None:
+        """Refuse new connections. Those that the kernel has already accepted are served."""
+        acceptors, self._acceptors = self._acceptors, []
+        for acceptor in acceptors:
+            acceptor.close(accepts_rest=True)
 
     def stop_accepting(self) -> None:
         """Close the listening sockets and the connections that have no protocol yet. Other connections continue."""
@@ -312,7 +319,7 @@ class PacedPort:
 
     def enforce_deadlines(self, now_s: float) -> None:
         """End the connections that take too long to open or to close. This also happens automatically."""
-        late = [one for one in self.connections() if one.deadline_s is not None and one.deadline_s < now_s]
+        late = [one for one in self.connections() if one.is_late(now_s)]
         for transport in late:
             if transport.caller.lane is Lane.HANDSHAKES:
                 if transport.is_waiting:  # the port is late, not the client
@@ -376,12 +383,19 @@ class _Acceptor:
         self._is_closed = False
         scheduler.add(listening.fileno(), self)
 
-    def close(self) -> None:
+    def close(self, *, accepts_rest: bool = False) -> None:
+        """Closing resets the connections in the kernel's queue, unless ``accepts_rest`` takes them first."""
         self._is_closed = True
         if self._retry is not None:
             self._retry.cancel()
         self._scheduler.remove(self._listening.fileno())
+        rest = []
+        with suppress(OSError):  # the queue is empty, or no file is left
+            while accepts_rest:
+                rest.append(self._listening.accept())
         self._listening.close()
+        for accepted in rest:
+            self._admit(*accepted)
 
     def on_events(self, events: int) -> None:
         if not self._caller.waiting and self._retry is None:

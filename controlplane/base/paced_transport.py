@@ -16,7 +16,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol, cast
 
+from controlplane.base.limits import STALLED_S_MAX
 from controlplane.base.pacing import BROKEN, ENDED, READABLE, SOCKET_CLOCK, WRITABLE, PortCaller, TurnScheduler
+from controlplane.base.slow_readers import unsent_bytes
 
 __all__ = ["HTTP_REQUEST_S", "PACED", "Buffers", "PacedTransport", "Port"]
 
@@ -31,8 +33,8 @@ _READ_BYTES: Final = 64 * 1024
 _SEND_BYTES: Final = 256 * 1024
 _RECORD_BYTES: Final = 16 * 1024
 _HIGH_BYTES: Final = 64 * 1024
-#: How long a closing connection waits for its peer to take more data, and then for the peer to close too.
-_FLUSH_S, _LINGER_S = 30.0, 1.0
+#: How long a closing connection waits for its peer to close too, after the peer has taken all data.
+_LINGER_S: Final = 1.0
 
 
 class Buffers(Protocol):
@@ -62,6 +64,9 @@ class PacedTransport:
         deadline_s: when the port ends a connection that is still opening, or already closing.
         started_s: the estimated time of the tasks that the current turn has started. ``data_received`` may correct it.
         buffers: the protocol, if its own buffers count for this connection.
+        is_serving: whether a handler works on a request of HTTP/1.
+        is_upgraded: the peer may send at any time, for example a ping, while the end of the data still waits in a
+            proxy. So the connection stays half-closed until the peer closes it too.
     """
 
     def __init__(
@@ -81,7 +86,9 @@ class PacedTransport:
         self.deadline_s: float | None = None
         self.started_s = 0.0
         self.buffers: Buffers | None = None
-        self.is_waiting = False
+        self.is_waiting = self.is_upgraded = self.is_serving = False
+        #: The bytes that waited for the peer at the last look, while the connection was closing.
+        self._last_unsent = -1
         self._port = port
         self._scheduler = scheduler
         self._protocol: asyncio.Protocol | None = None
@@ -204,7 +211,6 @@ class PacedTransport:
             return
         self._is_closing = True
         self._unread = b""
-        self.deadline_s = SOCKET_CLOCK.monotonic() + _FLUSH_S
         if not self._buffered:
             self._shut_down()
 
@@ -218,6 +224,13 @@ class PacedTransport:
         if not self._is_closed:
             self._release()
             self._tell_lost(None)
+
+    def is_late(self, now_s: float) -> bool:
+        """Whether the connection takes too long to open, or its peer makes no progress while it closes."""
+        if self._is_closing and (unsent := unsent_bytes(self)) != self._last_unsent:
+            self._last_unsent = unsent
+            self.deadline_s = SOCKET_CLOCK.monotonic() + (STALLED_S_MAX if unsent or self.is_upgraded else _LINGER_S)
+        return self.deadline_s is not None and self.deadline_s < now_s
 
     def held_bytes(self) -> int:
         """Return the bytes that this connection and its protocol buffer."""
@@ -454,23 +467,20 @@ class PacedTransport:
         if self._is_paused and self._buffered <= self._low and self._protocol is not None:
             self._is_paused = False
             self._protocol.resume_writing()
-        if self._is_closing and not self._is_closed:
-            self.deadline_s = SOCKET_CLOCK.monotonic() + (_LINGER_S if self._is_lingering else _FLUSH_S)
-            if not self._buffered:
-                self._shut_down()
+        if self._is_closing and not self._is_closed and not self._buffered:
+            self._shut_down()
 
     # -- closing
 
     def _shut_down(self) -> None:
-        """Close the connection after its last data. With TLS, wait a moment for the peer to close first, because data
+        """Close the connection after its last data. If the peer may still send, let it close first, because data
         that arrives at a closed socket resets the connection, and the end of the answer would be lost."""
-        if self.tls is None or self._protocol is None:
+        if (self.tls is None and not self.is_upgraded) or self._protocol is None:
             self._end(None)
             return
         try:
-            if not self._is_lingering:
+            if self.tls is not None and not self._is_lingering:
                 self._is_lingering = True
-                self.deadline_s = SOCKET_CLOCK.monotonic() + _LINGER_S
                 with suppress(ssl.SSLError):  # OpenSSL would now wait for the peer's close_notify
                     self.tls.unwrap()
                 self._send_tls_messages()

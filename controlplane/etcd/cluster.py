@@ -6,8 +6,9 @@ go through the log one at a time, and each returns the new members.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from controlplane.base.errors import Code, StatusError
@@ -27,6 +28,10 @@ from controlplane.raft.types import (
 #: The etcd release whose API this is. Clients enable features by this version: from 3.5.13 on, a kube-apiserver
 #: requests watch progress on demand.
 ETCD_VERSION: Final = "3.5.17"
+#: The channel on which a replica learns that it is about to be removed, or with :data:`STAY` that it is not.
+LEAVE_CHANNEL: Final = "leave"
+STAY: Final = b"stay"
+_LEAVING_MS: Final = 1_500
 
 
 def peer_address(urls: Sequence[str], *, tls: bool) -> str:
@@ -110,7 +115,9 @@ class ClusterService(rpc_pb2_grpc.ClusterServicer):
     ) -> rpc_pb2.MemberRemoveResponse:
         """Remove a member. The member is told of its removal and stops. If it is this replica, it stops after it has
         answered."""
-        members = await self._change(RemoveMember(request.ID), context)
+        await self._authorizer.require_root(context)
+        async with announced_removal(self._raft, request.ID, context):
+            members = await self._change(RemoveMember(request.ID), context)
         return rpc_pb2.MemberRemoveResponse(header=self._kv.header(), members=self._wire(members))
 
     async def MemberUpdate(  # noqa: N802
@@ -148,3 +155,25 @@ def wire_members(members: Iterable[Member], *, tls: bool) -> list[rpc_pb2.Member
         )
         for member in members
     ]
+
+
+@asynccontextmanager
+async def announced_removal(group: Any, member_id: int, context: Context) -> AsyncIterator[None]:
+    """Let a member send its clients away before the block removes it, because it cannot finish their requests
+    afterwards. ``group`` is a ``ReplicaGroup``. A member that is down, or too old for this, is removed all the same."""
+    members = group.status().members
+    name = next((one.name for one in members if one.id == member_id and len(members) > 1), "")
+
+    async def tell(payload: bytes) -> None:
+        timeout_ms = min(_LEAVING_MS, (timeout_ms_of(context) or DEFAULT_TIMEOUT_MS) // 3)
+        with suppress(StatusError):
+            if name:
+                await group.call(name, LEAVE_CHANNEL, payload, timeout_ms=timeout_ms)
+
+    await tell(b"")
+    try:
+        yield
+    except StatusError as error:
+        if not error.unknown_outcome:
+            await tell(STAY)
+        raise

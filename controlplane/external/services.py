@@ -16,7 +16,7 @@ import grpc
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import Code, StatusError
 from controlplane.etcd.calls import Context, request_id_of, timeout_ms_of
-from controlplane.etcd.cluster import ETCD_VERSION, wire_members
+from controlplane.etcd.cluster import ETCD_VERSION, announced_removal, wire_members
 from controlplane.external.group import ExternalGroup
 from controlplane.external.keys import is_own_txn
 from controlplane.external.mirrored_kv import MirroredKV
@@ -131,7 +131,9 @@ class EtcdServices(_Refusing):
         return self._stamped(e.MemberListResponse(members=wire_members(self._group.status().members, tls=self._tls)))
 
     async def MemberRemove(self, request: e.MemberRemoveRequest, context: Context) -> e.MemberRemoveResponse:
-        await self._group.remove(self._name_of(request.ID))
+        name = self._name_of(request.ID)
+        async with announced_removal(self._group, request.ID, context):
+            await self._group.remove(name)
         left = [one for one in self._group.status().members if one.id != request.ID]
         return self._stamped(e.MemberRemoveResponse(members=wire_members(left, tls=self._tls)))
 

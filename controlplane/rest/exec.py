@@ -55,8 +55,11 @@ _ENDS: Final = 255
 _CLIENTS_MAX: Final = 1_000
 _MESSAGE_BYTES_MAX: Final = 16 << 20
 _PIECE_BYTES: Final = 64 * 1024
-#: Time limit for a client to close its half of the WebSocket.
+#: How long the client has to close first. A slower client still gets all data; see ``PacedTransport.is_upgraded``.
 _CLOSE_S: Final = 2.0
+#: kubectl gives up a WebSocket after a minute without a pong. The answers to its own pings wait behind all buffered
+#: output, so a slow reader gets a pong after this many bytes.
+_PONG_BYTES: Final = 64 * 1024
 #: Interval between pings to a client whose input waits. Nothing is read from such a client, so only a failed ping
 #: reveals that it has disconnected.
 _PING_S: Final = 5.0
@@ -64,6 +67,9 @@ _PING_S: Final = 5.0
 _STREAMS_S: Final = 30.0
 #: Pings of a server have even numbers.
 _OUR_PING: Final = PingFrame(2)
+_NO_EXIT_CODE: Final = status.failure(
+    ApiError(Code.UNAVAILABLE, "the node ended the stream without an exit code, so the output may be incomplete")
+)
 
 #: Calls ``Exec`` with these inputs, prepares the response once the service has accepted the call, and passes outputs to
 #: the writer. Returns the Kubernetes Status of a failure, or an empty value if the call succeeded.
@@ -120,6 +126,7 @@ class _Socket(web.WebSocketResponse):
 
     def __init__(self) -> None:
         super().__init__(protocols=_SOCKET_PROTOCOLS, compress=False, max_msg_size=_MESSAGE_BYTES_MAX, timeout=_CLOSE_S)
+        self._bytes_since_pong = 0
 
     async def prepare(self, request: web.BaseRequest) -> Any:
         if self.prepared:  # aiohttp calls this again at the end
@@ -147,6 +154,15 @@ class _Socket(web.WebSocketResponse):
     async def put(self, channel: int, data: bytes) -> None:
         """Send data on a channel."""
         await self.send_bytes(bytes((channel,)) + data)
+        self._bytes_since_pong += len(data)
+        if self._bytes_since_pong >= _PONG_BYTES:
+            self._bytes_since_pong = 0
+            await self.pong()
+
+    async def probe(self) -> None:
+        """Find out whether the client has disconnected, and answer its pings, which wait behind its input."""
+        await self.ping()
+        await self.pong()
 
     async def finish(self, result: bytes) -> None:
         """Send the result and close the WebSocket."""
@@ -178,6 +194,8 @@ class _Streams(Upgraded):
                         await self._open(frame)
         if self._missing:
             raise asyncio.CancelledError  # the client has disconnected, or will never open its streams
+        # If the connection breaks, kubectl takes an empty result for a success. White space alone is invalid JSON.
+        await self.put(_RESULT, b" ")
         return writer
 
     async def _open(self, opened: SynStream) -> None:
@@ -227,7 +245,7 @@ class _Streams(Upgraded):
         if data:
             await self.write(self._frame_writer.data(self._streams[channel], data))
 
-    async def ping(self) -> None:
+    async def probe(self) -> None:
         """Send a ping, which reveals whether the client has disconnected."""
         await self.write(self._frame_writer.ping(_OUR_PING))
 
@@ -275,7 +293,7 @@ class _Client:
                 if channels.prepared and not self._reading:
                     # The task that reads from the client notices this too, and cancels the call.
                     with suppress(ConnectionError):
-                        await channels.ping()
+                        await channels.probe()
         finally:
             if calling.cancel():
                 await asyncio.wait({calling})
@@ -287,7 +305,7 @@ class _Client:
         if not channels.prepared:
             return status.respond(failure)
         with suppress(ConnectionError):
-            await channels.finish(json.dumps(failure or _ended(0)).encode())
+            await channels.finish(json.dumps(failure or _NO_EXIT_CODE).encode())
         return channels
 
     async def _inputs(self) -> AsyncIterator[api_pb2.ExecInput]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 from aiohttp import web
@@ -20,6 +20,7 @@ from controlplane.base.errors import Code
 from controlplane.base.http import name_caller
 from controlplane.base.identity import ADMINS
 from controlplane.base.limits import UNREAD_S_MAX
+from controlplane.base.slow_readers import unsent_bytes, while_progressing
 from controlplane.kube.errors import ApiError
 from controlplane.kube.users import AUTHENTICATED, UserInfo
 from controlplane.rest import parameters
@@ -110,7 +111,7 @@ class HttpFlow:
         request[REQUEST].begin_step("queue")  # the client's pace is no slowness of the replica
         try:
             with suppress(ConnectionError):  # the client has disconnected
-                async with asyncio.timeout(UNREAD_S_MAX):
+                async with while_progressing(partial(_progress, request), UNREAD_S_MAX):
                     await response.prepare(request)
                     await response.write_eof()
         except TimeoutError:
@@ -142,3 +143,8 @@ class HttpFlow:
         if self._access is not None:
             await self._access.check_user(request[REQUEST])
         return web.Response(text=dump(DUMPS[request.path.removeprefix(DUMP_PREFIX)](self._control, self._clock)))
+
+
+def _progress(request: web.Request) -> tuple[int, int]:
+    """Return a value that changes whenever the client reads a part of the answer."""
+    return request.writer.output_size, 0 if request.transport is None else unsent_bytes(request.transport)

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from aiohttp import WSMsgType, web
+from aiohttp import WSCloseCode, WSMsgType, web
 
 from controlplane.kube.errors import bad_request
 
 __all__ = ["MessageStream", "is_websocket"]
 
-#: Time limit for a client to close its half of the WebSocket.
+#: How long the client has to close first. A slower client still gets all data; see ``PacedTransport.is_upgraded``.
 _CLOSE_S: Final = 2.0
 
 
@@ -61,6 +61,12 @@ class MessageStream(web.WebSocketResponse):
             await self.send_str(data.decode())
         else:
             await self.send_bytes(data)
+
+    async def fail(self, why: str) -> None:
+        """Close the WebSocket with an error. Its text may have 123 bytes."""
+        if self._listening is not None:
+            self._listening.cancel()
+        await self.close(code=WSCloseCode.INTERNAL_ERROR, message=why.encode()[:123].decode(errors="ignore").encode())
 
     async def write_eof(self, data: bytes = b"") -> None:
         """Close the WebSocket at the end of the stream."""

@@ -31,8 +31,9 @@ from controlplane.api.stored.watching import parse_resource_version
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError, StoppedError
-from controlplane.base.http import json_response
+from controlplane.base.http import json_response, send_away
 from controlplane.base.limits import MIB
+from controlplane.base.open_streams import StaleError
 from controlplane.kube.errors import (
     ApiError,
     ConflictError,
@@ -123,12 +124,6 @@ class ObjectApi:
         self._texts = ObjectTexts(clock)
         self._execs = ExecClients()
         self._forwards = PortForwards()
-        self._watch_limits: set[asyncio.Timeout] = set()
-
-    def end_watches(self) -> None:
-        """End all open watches as if their time limits had expired."""
-        for limit in self._watch_limits:
-            _expire(limit)
 
     async def serve(self, request: web.Request, target: RequestTarget) -> web.StreamResponse:
         """Answer a request for an object or a collection. A failure is answered with its Status."""
@@ -302,7 +297,7 @@ class ObjectApi:
     ) -> web.StreamResponse:
         """Stream the answers of the service to ``asked``. The response headers are sent when the service starts to
         answer. ``write`` serializes each message. ``failed`` serializes an error that occurs after the headers were
-        sent. The stream ends after ``timeout_s``, unless that is 0."""
+        sent; without it, such an error aborts the response. The stream ends after ``timeout_s``, unless that is 0."""
 
         async def send(message: Any) -> None:
             for data in await write(message):
@@ -314,8 +309,6 @@ class ObjectApi:
         limit = asyncio.timeout(timeout_s or None)
         try:
             async with limit:
-                if method == "Watch":
-                    self._watch_limits.add(limit)
                 if isinstance(response, MessageStream):
                     response.on_close = lambda: _expire(limit)
                 with self._flow.stream(request, response):
@@ -325,10 +318,14 @@ class ObjectApi:
         except TimeoutError:
             pass  # the time limit that the client requested has expired
         except ApiError as error:
-            self._watch_limits.discard(limit)  # the write below may wait
             if not response.prepared:
                 raise
-            if failed is not None:
+            if failed is None:
+                await _break_off(request, response, error)
+                return response
+            if isinstance(error.__cause__, StaleError):  # after an event with an error, clients would list again
+                send_away(request)
+            else:
                 await response.write(failed(status.failure(error)))
         except ConnectionError:
             _log.debug("event=stream_gone path=%s", request.path)
@@ -336,7 +333,6 @@ class ObjectApi:
                 request.transport.abort()
             return response
         finally:
-            self._watch_limits.discard(limit)
             if isinstance(response, MessageStream):
                 response.on_close = None  # the time limit has ended and can no longer be changed
         with suppress(ConnectionError):  # the client has disconnected just as the stream ended
@@ -561,6 +557,15 @@ def _method_of(http_method: str, verb: str, target: RequestTarget) -> _Serve:
     if found is None:
         raise status.no_such_method()
     return found
+
+
+async def _break_off(request: web.Request, response: web.StreamResponse, error: ApiError) -> None:
+    """End a stream whose format has no errors, so that the client cannot take it for complete."""
+    _log.info("event=stream_broken_off path=%s reason=%r", request.path, error.message)
+    if isinstance(response, MessageStream):
+        await response.fail(error.message)
+    elif request.transport is not None:
+        request.transport.close()
 
 
 def _expire(limit: asyncio.Timeout) -> None:

@@ -108,6 +108,7 @@ class KubernetesApi:
         self._clock = clock
         self._rand = rand or SystemRand()
         self._flow = HttpFlow(service.flow, access, clock)
+        self._streams = service.streams
         self._objects = ObjectApi(service, self._flow, clock)
         #: The arrival time of each open request.
         self._open: dict[int, float] = {}
@@ -172,7 +173,7 @@ class KubernetesApi:
             now_s - age_s < arrived_s <= begin_s for arrived_s in self._open.values()
         ):
             await self._clock.sleep(_DRAIN_POLL_S)
-        self._objects.end_watches()
+        await self._streams.leave()
 
     @works_on(lambda said: f"{said['request'].method} {said['request'].path}")
     async def _answer(self, request: web.Request) -> web.StreamResponse:

@@ -12,13 +12,14 @@ A replica is one process with one event loop. It starts in the order of this mod
    replica has a manager. The leader (``leadership``) appoints one of them (``appointment``), which runs all other
    controllers and the scheduler.
 
-A replica stops in the reverse order: it reports that it is not ready, stops the controllers, hands over leadership, and
+A replica stops in the reverse order: it sends its clients away (``draining``), stops the controllers and the store, and
 closes the client port and the files.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import os
 import shutil
@@ -80,7 +81,9 @@ from controlplane.server.backend import Backend, EmbeddedBackend, certificate_be
 from controlplane.server.backup_status import BackupFollower
 from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
+from controlplane.server.draining import Drain
 from controlplane.server.flow_schemas import follow_flow_schemas
+from controlplane.server.freshness import PATIENCE_S, follow_freshness
 from controlplane.server.leadership import LeaderWork, Manage
 from controlplane.server.member import find_founding
 from controlplane.server.moving.participant import MoveParticipant
@@ -94,6 +97,7 @@ from controlplane.server.remote_managers import RemoteManagers
 from controlplane.server.revoked_names import RevocationFollower
 from controlplane.server.stand_in import StandIn
 from controlplane.server.standby_metrics import standby_metrics
+from controlplane.server.stream_guard import StreamGuard
 from controlplane.server.supervision import health_port, supervise
 from controlplane.server.timeline.calls import MaintenanceInterceptor
 from controlplane.server.timeline.recorder import TimelineRecorder
@@ -126,9 +130,9 @@ _SERVICES = (
 )
 _READ_CHECK_TIMEOUT_MS = 2_000
 _SERVER_GRACE_S = 0.3
-#: After the shutdown delay, an open request of the Kubernetes API delays the stop until it is this old.
+#: With a grace period, a watch of the Kubernetes API stays open until it is older than that period and this time.
 _DRAINED_AGE_S = 10.0
-#: The limit for the delay and that wait together. The handover needs the rest, before the process is ended by force.
+#: The limit for the shutdown delay and the wait for open requests. The stop itself needs the rest.
 _SERVING_ON_S_MAX = STOP_S - 5.0
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
@@ -269,6 +273,7 @@ class App:
         if config.encryption_provider_config is not None:
             self.kv = EncryptedStore(self.kv, Encryption.read(config.encryption_provider_config))
         self.group = self.backend.group
+        self._streams = self.backend.streams
         self._moves = MoveParticipant(config, self.backend, clock, rand)
         self._stores = StoresService(self.backend, self._moves, clock, rand)
 
@@ -362,12 +367,16 @@ class App:
         self._server = grpc_server.new_server(
             grpc_server.ServerOptions(front=config.grpc_front),
             clock=self._machine_clock,
-            interceptors=[*revoking, *recording, flow, *guard, maintenance],
+            interceptors=[*revoking, *recording, flow, *guard, maintenance, StreamGuard(self._streams)],
             http1=self._http_connection,
         )
         self._services = (*self.backend.services, *_SERVICES)
         self._health = grpc_server.HealthService(self._server, self._services)
         self._port_opened = asyncio.Event()
+        self._drain = Drain(
+            self._server, self.backend, self.sessions, self._streams, self._update_health, self._machine_clock
+        )
+        self._has_caught_up = False
 
     # -- start and stop ----------------------------------------------------------------------------------------------
 
@@ -380,7 +389,9 @@ class App:
         """
         self._broken = asyncio.get_running_loop().create_future()
         self.backend.add_services(self._server)
-        self._service = api_service.add_services(self._server, self.api, log_index=self.backend.log_index)
+        self._service = api_service.add_services(
+            self._server, self.api, log_index=self.backend.log_index, streams=self._streams
+        )
         node_pb2_grpc.add_NodesServicer_to_server(self.sessions, self._server)
         manager_pb2_grpc.add_ManagersServicer_to_server(self._remote_managers, self._server)
         timeline_pb2_grpc.add_TimelinesServicer_to_server(self._timeline, self._server)
@@ -400,7 +411,7 @@ class App:
             self._collect(collector)
         self._collect(self._object_counts)
         show_zero_errors()
-        await self._health.set_serving(True)
+        await self._update_health()
         if self._is_returning():
             self._spawn(self._open_port_later(), "client-port")
         else:
@@ -414,6 +425,11 @@ class App:
             self._garbage.start()
             self._spawn(watch_loop(self._clock), "loop-lag")
             self._spawn(self._garbage.run(self._leader.leads), "garbage")
+        patience_s = max(PATIENCE_S, 2 * self._config.election_ms_max / 1000)
+        self._spawn(
+            follow_freshness(self.backend.catch_up, self._on_freshness, self._machine_clock, patience_s), "freshness"
+        )
+        self._spawn(self._drain.run(), "drain")
         self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
         self._spawn(self.recorder.run(), "events")
@@ -541,7 +557,9 @@ class App:
             sessions=self.sessions.table,
             replica_grace_s=self.backend.isolation_ms / 1000 + _MOVING_S,
             replicas=later.ApiReplicas(
-                self.group, lambda: self._stopping or not self._port_opened.is_set(), non_voting=self._config.non_voting
+                self.group,
+                lambda: self._is_unfit() or not self._port_opened.is_set(),
+                non_voting=self._config.non_voting,
             ),
             service_cidr=self._config.service_cidr,
             tls=self.tls is not None,
@@ -678,6 +696,7 @@ class App:
             outcomes=(KUBERNETES, etcd_metrics.HEALTH),
             tls=tls,
             private_metrics=self._config.private_metrics,
+            sends_away=self._sends_away,
         )
         listening, self._http_socket = self._http_socket, None
         await http.start(listening)
@@ -735,26 +754,20 @@ class App:
             if failure.done():
                 error = failure.result()
                 raise error if isinstance(error, QuarterdeckError) else QuarterdeckError(repr(error)) from error
-        is_delayed = self._config.shutdown_delay_ms or self._config.shutdown_grace_ms
-        if is_delayed and sum(not one.learner for one in self.group.status().members) > 1:
-            self._stopping = True  # the leader now removes this replica from the endpoints of the Service
-            deadline_s = self._clock.monotonic() + _SERVING_ON_S_MAX
-            await self._clock.sleep(self._config.shutdown_delay_ms / 1000)
-            await self._drain(deadline_s)
+        await self._send_clients_away()
 
-    async def _drain(self, deadline_s: float) -> None:
-        """Send connected clients elsewhere, and finish their requests while the store still works. Kubernetes' clients
-        do not repeat a write that breaks."""
-        self.sessions.close()
-        if isinstance(self._server, H2Server):
-            for connection in list(self._server.connections):
-                connection.drain()
-        await self._clock.sleep(_SERVER_GRACE_S)  # for requests that were sent before the GOAWAY arrived
-        if self._kubernetes is not None:
-            grace_s = self._config.shutdown_grace_ms / 1000
-            await self._kubernetes.drain(
-                _DRAINED_AGE_S + grace_s, limit_s=deadline_s + grace_s - self._clock.monotonic()
-            )
+    async def _send_clients_away(self) -> None:
+        """Without other replicas, the shutdown delay and the grace period would only prolong the outage."""
+        await self._drain.announce_stop()
+        delay_s, grace_s = self._config.shutdown_delay_ms / 1000, self._config.shutdown_grace_ms / 1000
+        if not self._drain.is_active:
+            delay_s = grace_s = 0.0
+        await self._clock.sleep(delay_s)
+        limit_s = max(_SERVING_ON_S_MAX - delay_s, 1.0) + grace_s
+        keep_watches = None
+        if grace_s and self._kubernetes is not None:
+            keep_watches = partial(self._kubernetes.drain, _DRAINED_AGE_S + grace_s, limit_s=limit_s - 1.0)
+        await self._drain.before_stop(limit_s, keep_watches)
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""
@@ -828,13 +841,35 @@ class App:
         await self.informers.wait_synced()
         await self._port_opened.wait()
         self._caches_synced.set()
+        await self._update_health()
+
+    async def _on_freshness(self, stale: str) -> None:
+        self._has_caught_up = not stale
+        await self._update_health()
+        if stale and isinstance(self._server, H2Server):
+            self._server.send_http_clients_away()
+        await self._streams.set_stale(stale)
+
+    async def _update_health(self) -> None:
+        """Let gRPC's health service follow ``/readyz``, but not fail during an election. Otherwise every replica would
+        fail it at once, and clients would fail calls that only had to wait."""
+        checks = (check for check in self.backend.ready_checks.values() if not inspect.iscoroutinefunction(check))
+        is_ready = self._has_caught_up and self._caches_synced.is_set() and not self._drain.is_active
+        await self._health.set_serving(not self._stopping, is_ready=is_ready and not any(check() for check in checks))
+
+    def _is_unfit(self) -> bool:
+        """Whether clients should use other replicas."""
+        return self._stopping or self._drain.is_active or bool(self._streams.stale)
+
+    def _sends_away(self) -> bool:
+        return bool(self._streams.stale) or (isinstance(self._server, H2Server) and self._server.is_sending_away)
 
     def _check_store(self) -> str | None:
         failed = self.backend.failed
         return f"stopped: {failed.result()}" if failed.done() else None
 
     def _check_leader(self) -> str | None:
-        if self._stopping:
+        if self._stopping or self._drain.is_active:
             return "the replica is stopping"
         status = self.group.status()
         return None if status.leader else f"no leader in term {status.term}"
@@ -844,7 +879,7 @@ class App:
             await self.group.read_barrier(timeout_ms=_READ_CHECK_TIMEOUT_MS)
         except StatusError as error:
             return error.message
-        return None
+        return self._streams.stale or None
 
     def _check_caches(self) -> str | None:
         return None if self._caches_synced.is_set() else "the informers have not completed their first list"

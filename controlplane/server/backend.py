@@ -23,6 +23,7 @@ from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import StatusError
 from controlplane.base.limits import MIB
+from controlplane.base.open_streams import OpenStreams
 from controlplane.base.options import RETENTION_DEFAULT_S, parse_retention
 from controlplane.base.process import Check
 from controlplane.base.rand import Rand
@@ -50,6 +51,7 @@ from controlplane.recovery.recording import Recording, RecordingStore
 from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.member import is_here, keep_published
 from controlplane.server.slow_leader import SlowLeader
+from controlplane.server.stream_guard import StreamGuard
 from controlplane.store.kv import Freeze, KVStore
 from controlplane.store.store import Alarms, Store
 from controlplane.transport.authorization import AuthorizationInterceptor
@@ -64,6 +66,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("quarterdeck.backend")
 
+_HAND_OVER_MS: Final = 1_000
+
 
 class Backend(Protocol):
     """The store and the other replicas, with the parts of a replica's life cycle that depend on them."""
@@ -73,6 +77,9 @@ class Backend(Protocol):
 
     @property
     def group(self) -> ReplicaGroup: ...
+
+    @property
+    def streams(self) -> OpenStreams: ...
 
     @property
     def log(self) -> RaftLogReader: ...
@@ -157,6 +164,14 @@ class Backend(Protocol):
         ...
 
     async def start(self) -> None: ...
+
+    async def catch_up(self, timeout_ms: int) -> None:
+        """Return when the watches have every write that was acknowledged before the call. Raises StatusError."""
+        ...
+
+    async def hand_over(self) -> None:
+        """Let another replica lead, if this one does. Raises StatusError."""
+        ...
 
     async def stop(self) -> None:
         """Hand over leadership, and stop taking part."""
@@ -281,7 +296,8 @@ class EmbeddedBackend:
         self._failed: asyncio.Future[BaseException] | None = None
         self.services = etcd_service.SERVICE_NAMES
         self.guard = [AuthorizationInterceptor()] if tls is not None else []
-        self._gateway_table = HandlerTable([StatusInterceptor(clock), *self.guard])
+        self.streams = OpenStreams()
+        self._gateway_table = HandlerTable([StatusInterceptor(clock), *self.guard, StreamGuard(self.streams)])
         self.versions = {"etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION}
         # The checks have the same names as in etcd.
         self.live_checks: Mapping[str, Check] = {"serializable_read": self._check_local_read}
@@ -406,6 +422,13 @@ class EmbeddedBackend:
     def _fail(self, error: BaseException) -> None:
         if self._failed is not None and not self._failed.done():
             self._failed.set_result(error)
+
+    async def catch_up(self, timeout_ms: int) -> None:
+        await self.raft.read_barrier(timeout_ms=timeout_ms)
+
+    async def hand_over(self) -> None:
+        if self._leads():
+            await self.raft.transfer_leadership(None, timeout_ms=_HAND_OVER_MS)
 
     async def stop(self) -> None:
         for task in self._work:

@@ -11,7 +11,8 @@ from prometheus_client.registry import Collector
 
 from controlplane.api.operator import replica_status
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import Code, ConfigError, StatusError
+from controlplane.base.open_streams import OpenStreams
 from controlplane.base.process import Check
 from controlplane.base.rand import Rand
 from controlplane.config import ReplicaConfig
@@ -84,6 +85,7 @@ class ExternalBackend:
         self._compactor = PeriodicCompactor(remote, clock)
         self.kv = MirroredKV(remote, mirror, clock)
         self.freeze = self.kv.freeze
+        self.streams = OpenStreams()
         me = peers_pb2.RosterEntry(
             name=config.name, client_endpoint=config.me.client, metrics_endpoint=config.me.metrics,
             peer_address=config.me.peer, non_voting=config.non_voting, instance=self._continuity.instance,
@@ -152,6 +154,15 @@ class ExternalBackend:
             return  # reads need the decision of an interrupted move, which the replica fetches after this start
         while not (self.group.replicas.revision or self._mirror.failure or self.failed.done()):
             await self._clock.sleep(_LOOK_S / 10)
+
+    async def catch_up(self, timeout_ms: int) -> None:
+        if not await self._mirror.reach(await self.kv.barrier(timeout_ms)):
+            raise StatusError(Code.UNAVAILABLE, f"the copy of etcd's keys is behind: {self._mirror.failure or 'slow'}")
+
+    async def hand_over(self) -> None:
+        others = self.group.replicas.running.keys() - {self._config.name}
+        if others and self.group.election.held is not None:
+            await self.group.election.hand_over(min(others))
 
     async def stop(self) -> None:
         await _cancel(self._taking_part)

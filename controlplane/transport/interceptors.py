@@ -1,7 +1,8 @@
 """Interceptors for all RPC handlers. They record metrics and convert exceptions to gRPC statuses.
 
 Only this module converts a :class:`StatusError` to a gRPC status. Code and text are kept exactly, because etcd clients
-match on both. Any other exception becomes INTERNAL. Its traceback is logged, and its text is not sent to the client.
+match on both; only a text that clients would refuse is shortened. Any other exception becomes INTERNAL. Its traceback
+is logged, and its text is not sent to the client.
 
 The trailing metadata of every failure contains :data:`OUTCOME_KEY`. Its value says whether the call certainly had no
 effect (``definite``) or may have had one (``unknown``). The status UNAVAILABLE alone does not tell a client this,
@@ -26,6 +27,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.limits import SLOW_REQUEST_S
 from controlplane.base.plain_metrics import LabeledCounter, PlainHistogram, Series
+from controlplane.transport.error_texts import fitting_text, text_room
 from controlplane.transport.handlers import WrappingInterceptor, kind_of, respond
 from controlplane.transport.tls import caller_of
 
@@ -153,7 +155,8 @@ async def _abort(error: BaseException, context: _Context, path: str) -> None:
     """End the RPC with the status for this error. If gRPC itself can end the RPC, because it was cancelled or aborted,
     do nothing."""
     if isinstance(error, StatusError):
-        await context.abort(_STATUS[int(error.code)], error.message, _trailers(error))
+        trailers = _trailers(error)
+        await context.abort(_STATUS[int(error.code)], fitting_text(error.message, text_room(trailers)), trailers)
     if isinstance(error, StoppedError):
         await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: server stopped")
     if isinstance(error, Exception) and not isinstance(error, grpc.aio.AbortError):

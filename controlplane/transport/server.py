@@ -146,26 +146,26 @@ def listen(server: grpc.aio.Server, address: str, tls: Reloader | None = None, *
 
 class HealthService:
     """The standard health service (grpc.health.v1). All services are NOT_SERVING until :meth:`set_serving` is
-    called."""
+    called. The empty name means that the server is alive, and the name of a service that it is ready."""
 
     def __init__(self, server: grpc.aio.Server, services: Iterable[str]) -> None:
         """Register the health service on ``server``. It reports the state of ``services`` (full names) and of the whole
         server (empty name)."""
-        self._names = ("", *services)
-        self._state: int = health_pb2.HealthCheckResponse.NOT_SERVING
+        self._states: dict[str, int | None] = dict.fromkeys(("", *services))
         self._servicer: Any = health.aio.HealthServicer()
         self._servicer.List = self._list  # type: ignore[attr-defined] # the library's class lacks this method
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
-    async def set_serving(self, serving: bool) -> None:
-        """Set the state of all services. Clients that watch it are notified."""
+    async def set_serving(self, serving: bool, *, is_ready: bool = True) -> None:
+        """Set the state of the server and its services. Clients that watch a state are notified if it changes."""
         states = health_pb2.HealthCheckResponse
-        self._state = states.SERVING if serving else states.NOT_SERVING
-        for name in self._names:
-            await self._servicer.set(name, self._state)
+        for name, before in self._states.items():
+            self._states[name] = state = states.SERVING if serving and (is_ready or not name) else states.NOT_SERVING
+            if state != before:
+                await self._servicer.set(name, state)
 
     async def _list(self, _request: object, _context: object) -> Any:
-        statuses = {name: {"status": self._state} for name in self._names}
+        statuses = {name: {"status": state or "NOT_SERVING"} for name, state in self._states.items()}
         return health_pb2.HealthListResponse(statuses=statuses)  # type: ignore[attr-defined] # the stubs lack it
 
 

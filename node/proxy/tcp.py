@@ -12,17 +12,21 @@ import logging
 import socket
 import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol, cast
 
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
+from controlplane.kube.api_service import NAME, NAMESPACE
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
+from node.proxy.handshakes import first_to_answer, peek_hello
 
 __all__ = ["Interceptor", "RelaySide", "TcpFrontend", "bound_socket"]
 
 log = logging.getLogger("quarterdeck.proxy")
 
+_API = f"{NAMESPACE}/{NAME}"
 CONNECT_TIMEOUT_S = 1.0
 BACKLOG = 1024
 IP_FREEBIND = 15
@@ -173,7 +177,7 @@ class TcpFrontend:
 
     async def _relay(self, connection: socket.socket, client_ip: str) -> None:
         is_admitted = self.interceptor is None or await self.interceptor.admit(self.service, connection)
-        backend = await self._connect(client_ip) if is_admitted else None
+        backend = await self._connect(connection, client_ip) if is_admitted else None
         if backend is None:
             metrics.FAILED.labels("no-endpoint" if is_admitted else "fault").inc()
             self._accepted.discard(connection)
@@ -189,7 +193,9 @@ class TcpFrontend:
         client.forward_early()
         backend.forward_early()
 
-    async def _connect(self, client_ip: str) -> RelaySide | None:
+    async def _connect(self, client: socket.socket, client_ip: str) -> RelaySide | None:
+        if self.service == _API and len(self.balancer.endpoints) > 1 and (hello := await peek_hello(client)):
+            return await self._connect_to_replica(client, client_ip, hello)
         for endpoint in self.balancer.candidates(client_ip, self._clock.monotonic()):
             backend = await self._try(endpoint)
             if backend is not None:
@@ -198,6 +204,20 @@ class TcpFrontend:
             self.balancer.failed(endpoint, self._clock.monotonic())
             metrics.CONNECT_RETRIES.inc()
         return None
+
+    async def _connect_to_replica(self, client: socket.socket, client_ip: str, hello: bytes) -> RelaySide | None:
+        candidates = list(self.balancer.candidates(client_ip, self._clock.monotonic()))
+        if (found := await first_to_answer(candidates, hello)) is None:
+            return None
+        endpoint, connection = found
+        for slower in candidates[: candidates.index(endpoint)]:
+            self.balancer.failed(slower, self._clock.monotonic())
+            metrics.CONNECT_RETRIES.inc()
+        self.balancer.connected(client_ip, endpoint, self._clock.monotonic())
+        with suppress(OSError):  # the relay notices a reset, too
+            client.recv(len(hello))  # the replica has these bytes already
+        loop = asyncio.get_running_loop()
+        return (await loop.create_connection(lambda: RelaySide(self._sides, endpoint[0]), sock=connection))[1]
 
     async def _try(self, endpoint: Endpoint) -> RelaySide | None:
         loop = asyncio.get_running_loop()

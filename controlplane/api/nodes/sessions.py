@@ -145,6 +145,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._departures: dict[str, tuple[float, sessions_pb2.Departure]] = {}
         self._released: dict[str, tuple[float, NodeSession]] = {}
         self._closing = False
+        self._reopened = asyncio.Event()
         #: The last contact with every node, as the leader knows it. It is valid only while this replica leads.
         self.table = SessionTable()
         pods.on_change(self._pod_changed)
@@ -318,8 +319,11 @@ class Sessions(node_pb2_grpc.NodesServicer):
     # -- reports ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Report to the leader, and keep the Node objects of all sessions registered, until cancelled or closed."""
-        await run_until_first(self._report_on(), self._watch_nodes())
+        """Report to the leader, and keep the Node objects of all sessions registered, until cancelled. This pauses from
+        :meth:`close` until :meth:`reopen`."""
+        while True:
+            await run_until_first(self._report_on(), self._watch_nodes())
+            await self._reopened.wait()
 
     async def _watch_nodes(self) -> None:
         while True:
@@ -375,7 +379,13 @@ class Sessions(node_pb2_grpc.NodesServicer):
         """Send all agents to other replicas and refuse new sessions, because this replica stops. No more reports are
         sent, so the leader grants these agents the same time as those of a dead replica."""
         self._closing = True
+        self._reopened.clear()
         self._close_all("this replica is shutting down: try another replica")
+
+    def reopen(self) -> None:
+        """Accept sessions again, because this replica does not stop after all."""
+        self._closing = False
+        self._reopened.set()
 
     def _close_all(self, why: str) -> None:
         for session in list(self._sessions.values()):

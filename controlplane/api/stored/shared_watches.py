@@ -58,17 +58,17 @@ class _Reader:
     sleeper: asyncio.Future[None] | None = None
 
     def take(self, since: int) -> list[list[ObjectChange]]:
-        """Remove all unread changes, and return those after revision ``since`` in batches."""
-        batches, size_bytes = [], BATCH_BYTES
+        """Remove all unread changes, and return those after revision ``since`` in batches of whole revisions."""
+        batches, size_bytes, last = [], BATCH_BYTES, 0
         for change in self.unread:
             if change.revision <= since:
                 continue
-            if size_bytes >= BATCH_BYTES:
+            if size_bytes >= BATCH_BYTES and change.revision != last:
                 batches.append([change])
                 size_bytes = 0
             else:
                 batches[-1].append(change)
-            size_bytes += change.size_bytes
+            size_bytes, last = size_bytes + change.size_bytes, change.revision
         self.unread, self.unread_bytes = [], 0
         return batches
 

@@ -120,9 +120,10 @@ class Watches:
                         batch, size_bytes = [], 0
                         for event in places.changes(response.events):
                             if size_bytes >= BATCH_BYTES or (size_bytes and turns.are_over):
-                                if batch:
+                                if batch and batch[-1].revision != event.kv.mod_revision:  # a watch may end here
                                     yield batch
-                                batch, size_bytes = [], 0
+                                    batch = []
+                                size_bytes = BATCH_BYTES if batch else 0
                                 await turns.give()
                             if kind.conversion is not None:
                                 event, size_bytes = await _converted(kind, event, matches, self._converter), BATCH_BYTES

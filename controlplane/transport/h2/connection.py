@@ -104,7 +104,12 @@ _CALL_US: Final = 20
 _HTTP_US: Final = int(HTTP_REQUEST_S * 1e6)
 _TURN_US: Final = 1_500
 _HEADER_TABLE_BYTES_DEFAULT: Final = 4_096
-_CLOSE_TIMEOUT_S: Final = 1.0
+#: A connection that is closed by force has this long for its last frames.
+CLOSE_TIMEOUT_S: Final = 1.0
+#: A new client sends its first request within this time. A GOAWAY before that request may fail it.
+_FIRST_REQUEST_S: Final = 0.3
+#: An idle client that does not confirm a GOAWAY within this time is not running.
+_CONFIRM_S: Final = 1.0
 _DRAIN_PING: Final = b"qd-drain"
 _ALIVE_PING: Final = b"qd-alive"
 #: Go's gRPC client sends this ping after each response to estimate the bandwidth, unless its last one is unanswered.
@@ -192,7 +197,7 @@ class Connection(StreamConnection):
         self._turn_us = 0
         #: The announced limit of streams, and whether the client has sent a request that is not gRPC.
         self._streams_max = options.concurrent_streams_max
-        self._has_sent_http = False
+        self.has_sent_http = False
         self._rest = b""
         self._headers = HeaderReader(server.memory)
         self._last_stream_id = 0
@@ -214,6 +219,7 @@ class Connection(StreamConnection):
         #: Whether the answer to a bandwidth ping waits for the next write.
         self._owes_ack = False
         self._draining = self._drain_acked = self._closing = False
+        self._drained_at_s = 0.0
         self.streams: dict[int, Stream] = {}
         self.opened_at_s = self.heard_at_s = server.clock.monotonic()
         #: Whether the two parts of the handshake have arrived: the preface and the first SETTINGS frame.
@@ -394,15 +400,23 @@ class Connection(StreamConnection):
         once the peer has confirmed."""
         if self._closing or self._draining:
             return
-        self._draining = True
+        self._draining, self._drained_at_s = True, self._server.clock.monotonic()
         self.write(frames.goaway(STREAM_ID_MAX, ErrorCode.NO_ERROR, why))
         self.write(frames.ping(_DRAIN_PING, ack=False))
+
+    def leave(self, now_s: float) -> None:
+        """Take the next step of closing the connection without failing a call. The server calls this repeatedly."""
+        if self._last_stream_id or now_s - self.opened_at_s > _FIRST_REQUEST_S:
+            self.drain()
+        if self._draining and not self.streams and now_s - self._drained_at_s > _CONFIRM_S:
+            self._close(ErrorCode.NO_ERROR, "")
 
     def stop(self, why: str = STOPPING) -> None:
         """End all calls now and close the connection."""
         for stream in list(self.streams.values()):
             stream.fail(_CODE_UNAVAILABLE, why)
         self._close(ErrorCode.NO_ERROR, why)
+        self._loop.call_later(CLOSE_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
         """Close the connection without a GOAWAY frame."""
@@ -612,7 +626,7 @@ class Connection(StreamConnection):
             return
         stream = self.streams[stream_id] = Stream(self, stream_id, request, method, self.heard_at_s)
         stream.is_call = True
-        if self._streams_max < server.options.concurrent_streams_max and not self._has_sent_http:
+        if self._streams_max < server.options.concurrent_streams_max and not self.has_sent_http:
             self._announce_streams(server.options.concurrent_streams_max)
         if request.timeout_s is not None:
             stream.timer = self._loop.call_later(request.timeout_s, stream.expire)
@@ -631,7 +645,7 @@ class Connection(StreamConnection):
     def _begin_http(self, stream_id: int, request: RequestHeaders, ended: bool, protocol: asyncio.BaseProtocol) -> None:
         """Start an HTTP request that is not gRPC, and attach the protocol that serves it."""
         self._turn_us += _HTTP_US
-        self._has_sent_http = True
+        self.has_sent_http = True
         if self._streams_max > _HTTP_STREAMS_MAX:
             self._announce_streams(_HTTP_STREAMS_MAX)
         if self.http_streams >= _HTTP_STREAMS_MAX:
@@ -755,6 +769,7 @@ class Connection(StreamConnection):
         _log.info("event=connection_ended peer=%s code=%s reason=%r", self.peer, error.code.name, error.text)
         self._server.count_protocol_error(error.code.name)
         self._close(error.code, error.text)
+        self._loop.call_later(CLOSE_TIMEOUT_S, self.abort)
         for stream in list(self.streams.values()):
             stream.abandon()
 
@@ -763,14 +778,13 @@ class Connection(StreamConnection):
             self._close(ErrorCode.NO_ERROR, "")
 
     def _close(self, code: ErrorCode, text: str) -> None:
-        """Send GOAWAY and close the connection afterwards. This does not wait for a peer that does not read."""
+        """Send GOAWAY and close the connection afterwards."""
         if self._closing or self._transport is None:
             return
         self.write(frames.goaway(self._last_stream_id, code, text))
         self._closing = True
         self.flush()
         self._transport.close()
-        self._loop.call_later(_CLOSE_TIMEOUT_S, self._transport.abort)
 
 
 def _peer_name(address: Any) -> str:

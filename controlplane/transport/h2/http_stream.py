@@ -137,6 +137,10 @@ class HttpStream(Stream):
         connection.write(connection.header_frames(self.id, block, end_stream=False))
         connection.spoke = True
 
+    def send_away(self) -> None:
+        """Ask the client to use another connection for its next requests."""
+        self.connection.drain("use another server")
+
     def write(self, data: Any) -> None:
         """Send a part of the body. The protocol is told to pause if too much data waits for flow control."""
         size = len(data)

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast, runtime_checkable
 
-from controlplane.transport.h2.connection import STOPPING, Connection, ConnectionServer
+from controlplane.transport.h2.connection import CLOSE_TIMEOUT_S, STOPPING, Connection, ConnectionServer
 from controlplane.transport.h2.frames import PREFACE
 
 __all__ = ["HTTP1_PROTOCOL", "UnidentifiedConnection"]
@@ -24,6 +24,9 @@ HTTP1_PROTOCOL: Final = "http/1.1"
 _TELLING: Final = len(b"PRI ")
 #: The first byte of a TLS handshake.
 _TLS_HANDSHAKE: Final = 0x16
+#: HTTP/1 cannot announce the end of an idle connection. A client that was silent for this long is unlikely to send a
+#: request just while the connection closes.
+_QUIET_S: Final = 0.3
 
 
 @runtime_checkable
@@ -51,7 +54,7 @@ class UnidentifiedConnection(asyncio.Protocol):
         self._encrypted = False
         self._first = b""
         self._closing: asyncio.Task[None] | None = None
-        self._opened_at_s = server.clock.monotonic()
+        self._opened_at_s = self._used_at_s = server.clock.monotonic()
 
     # -- asyncio.Protocol
 
@@ -67,6 +70,7 @@ class UnidentifiedConnection(asyncio.Protocol):
             self._speak_http2(b"")
 
     def data_received(self, data: bytes) -> None:
+        self._used_at_s = self._server.clock.monotonic()
         if self._http1 is None:
             data = self._first = self._first + data
             if not self._encrypted and PREFACE.startswith(data[:_TELLING]):
@@ -134,9 +138,18 @@ class UnidentifiedConnection(asyncio.Protocol):
         else:
             self.stop()
 
+    def leave(self, now_s: float) -> None:
+        """Close the connection if it is idle. Otherwise its next answer tells the client that it closes."""
+        assert self._transport is not None
+        if getattr(self._transport, "is_serving", False):
+            self._used_at_s = now_s
+        elif now_s - self._used_at_s > _QUIET_S:
+            self._transport.close()
+
     def stop(self, why: str = STOPPING) -> None:
         if self._transport is not None:
             self._transport.close()
+            asyncio.get_running_loop().call_later(CLOSE_TIMEOUT_S, self.abort)
 
     def abort(self) -> None:
         if self._transport is not None:

@@ -18,6 +18,8 @@ from controlplane.base.clock import Clock
 from controlplane.base.listener import Refusals, bind, start_listening
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
+from controlplane.base.paced_transport import PacedTransport
+from controlplane.base.slow_readers import unsent_bytes
 from controlplane.transport.h2.connection import Connection, H2Options
 from controlplane.transport.h2.headers import FieldMemory, RequestHeaders
 from controlplane.transport.h2.opening import HTTP1_PROTOCOL, UnidentifiedConnection
@@ -33,6 +35,9 @@ _log = logging.getLogger("quarterdeck.grpc")
 
 _HANDSHAKE_TIMEOUT_S: Final = 10.0
 _CHECK_PERIOD_S: Final = 1.0
+#: While the server sends its clients away: the interval between two looks, and the wait for TLS handshakes.
+_LEAVE_STEP_S: Final = 0.02
+_LAST_HANDSHAKES_S: Final = 1.0
 #: The share of the process's limit of open files that connections may take. The rest is for the HTTP port, the log and
 #: the links to peers.
 _FILES_SHARE: Final = 0.65
@@ -109,6 +114,9 @@ class H2Server(grpc.aio.Server):
         #: A placeholder for the method of requests that are not gRPC calls.
         self.plain = Method(self._table, request_streaming=True, cacheable=False)
         self._bound: list[tuple[list[socket.socket], ssl.SSLContext | None]] = []
+        self._addresses: list[tuple[str, int, ssl.SSLContext | None]] = []
+        #: Whether :meth:`send_away` has closed the ports.
+        self.is_sending_away = False
         self._port: PacedPort | None = None
         self._checking: asyncio.Task[None] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -163,6 +171,41 @@ class H2Server(grpc.aio.Server):
             getattr(context, "on_change", []).append(self.check_certificates)
         self._bound = []
         self._checking = self._loop.create_task(self._check_connections())
+
+    async def send_away(self) -> None:
+        """Refuse new connections, and close the others without failing a request. Return when all are closed."""
+        if self._port is None:
+            return
+        self.is_sending_away = True
+        self._port.stop_listening()
+        began_s = self.clock.monotonic()
+        while True:
+            now_s = self.clock.monotonic()
+            for connection in self._everybody:
+                connection.leave(now_s)
+            waits_for_handshakes = now_s - began_s < _LAST_HANDSHAKES_S
+            if not any(
+                waits_for_handshakes if one.get_protocol() is None else _is_in_use(one)
+                for one in self._port.connections()
+            ):
+                return
+            await self.clock.sleep(_LEAVE_STEP_S)
+
+    def send_http_clients_away(self) -> None:
+        """Let the clients of HTTP connect again, so that a shared address can lead them to another server. The clients
+        of gRPC choose servers themselves."""
+        now_s = self.clock.monotonic()
+        for opening in list(self.openings):
+            opening.leave(now_s)
+        for connection in [one for one in self.connections if one.has_sent_http]:
+            connection.drain("use another server")
+
+    def listen_again(self) -> None:
+        """Open the ports that :meth:`send_away` has closed. Raises OSError if another process has taken one."""
+        if self.is_sending_away and self._port is not None:
+            for host, port, context in self._addresses:
+                self._port.start(bind(host, port), context)
+            self.is_sending_away = False
 
     async def stop(self, grace: float | None) -> None:
         """Stop accepting connections. Running calls may finish within ``grace`` seconds and are then cancelled."""
@@ -262,7 +305,9 @@ class H2Server(grpc.aio.Server):
         except OSError as error:
             raise RuntimeError(f"cannot bind {address!r}: {error}") from error
         self._bound.append((sockets, context))
-        return int(sockets[0].getsockname()[1])
+        port = int(sockets[0].getsockname()[1])
+        self._addresses.append((split_address(address)[0], port, context))
+        return port
 
     async def _gone(self, timeout_s: float) -> None:
         try:
@@ -299,6 +344,10 @@ class H2Server(grpc.aio.Server):
                 _log.info("event=connection_ended peer=%s reason=%r", connection.extra_info("peername", ""), why)
                 connection.drain(why)
                 self._loop.call_later(_LEAVING_S, connection.stop, why)
+
+
+def _is_in_use(transport: PacedTransport) -> bool:
+    return not transport.is_closing() or transport.is_upgraded or unsent_bytes(transport) > 1  # FIN counts as a byte
 
 
 class _Details:

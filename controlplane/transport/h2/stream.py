@@ -151,6 +151,10 @@ class StreamConnection:
         """Cancel the handler of a call that has ended, and keep track of the task until it finishes."""
         raise NotImplementedError
 
+    def drain(self, why: str = "") -> None:
+        """Ask the peer to use another connection for its next requests."""
+        raise NotImplementedError
+
     def extra_info(self, name: str, default: Any) -> Any:
         """Extra information from the transport, such as the address of the peer."""
         raise NotImplementedError
