@@ -31,6 +31,8 @@ __all__ = [
     "FORMAT_VERSION",
     "KEYED",
     "WRITES",
+    "CacheSeen",
+    "CacheStep",
     "Change",
     "Compare",
     "Event",
@@ -72,6 +74,7 @@ Compare = tuple[str, Literal["value", "create", "mod", "version"], "str | int"]
 Step = tuple[str, ...]
 #: Result of a get: (value, create revision, mod revision, version), or None if the key does not exist.
 Seen = tuple[str, int, int, int]
+CacheStep = Literal["list", "open", "event", "bookmark", "end", "broken"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +116,8 @@ class Op:
     attached to the key. ``ttl_s`` is its remaining time to live according to the reply; 0 means that the lease no
     longer exists. ``asked`` is the revision that a compaction requested.
 
-    The kind ``api`` is a request of a bystander. Its part is ``renewal``, ``admin`` or ``dns``.
+    The kind ``api`` is a request of a bystander. Its part is ``renewal``, ``admin`` or ``dns``. With the part
+    ``plain``, it is a call of the plain client ``key``, and a write has a ``value`` and its ``revision``.
 
     On test machines, the ``key`` of an ``http`` request names its path, and ``via`` the machine on which its client
     depends. The kind ``connection`` is the whole life of a kept connection to a pod on the machine ``reached``.
@@ -198,7 +202,7 @@ class Mark:
 
     - ``begin``: title, seed, budgets, workload, proves.
     - ``fault``: id, fault, victims, says, excused. With ``prepares``, it only sets the scene. With ``away``, its
-      victims are machines that it takes away.
+      victims are machines that it takes away. With ``quorum_lost``, no majority is left.
     - ``healed``: id, proof. If ``proof.bit`` is false, the fault had no effect.
     - ``recovered``, ``observed``, ``restored``, ``load-recovered``, ``run-ended``.
     - ``rate``, ``size``: see ``chaos.judge.autoscaling``.
@@ -337,6 +341,17 @@ class Stamp:
 
 
 @dataclass(frozen=True, slots=True)
+class CacheSeen:
+    """A step of a plain client's list-and-watch cache, and its resource version afterwards. A watch is ``open`` until
+    its ``end``, or until it is ``broken`` by an error."""
+
+    at_ns: int
+    cache: str
+    step: CacheStep
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
 class Stalled:
     """The process that ran the load was stalled: it should have continued at ``from_ns``, but continued only at
     ``until_ns``. It observed nothing in between."""
@@ -364,6 +379,7 @@ class History:
     #: The last line is incomplete, because the run was killed.
     torn: bool = False
     objects: list[ObjectSeen] = field(default_factory=list)
+    caches: list[CacheSeen] = field(default_factory=list)
 
     def of_kind(self, *kinds: Kind) -> list[Op]:
         """Return the operations of these kinds."""
@@ -379,7 +395,7 @@ class History:
 
 _Record = (
     Header | Op | Event | Listing | Mark | WatchResponse | LockHold | PodSeen | ProcessSeen | NodeSeen | Stamp | Stalled
-    | ObjectSeen
+    | ObjectSeen | CacheSeen
 )  # fmt: skip
 #: Fields of each record type with their defaults. A field that has its default value is not written.
 _FIELDS: Final = {
@@ -398,6 +414,7 @@ _FIELDS: Final = {
         Stamp,
         Stalled,
         ObjectSeen,
+        CacheSeen,
     )
 }
 _ALWAYS: Final = frozenset({"format_version", "revision"})
@@ -415,6 +432,7 @@ _PLACES: Final[Mapping[str, tuple[type[Any], str]]] = {
     "stamp": (Stamp, "stamps"),
     "stalled": (Stalled, "stalls"),
     "object": (ObjectSeen, "objects"),
+    "cache": (CacheSeen, "caches"),
 }
 
 
@@ -474,6 +492,10 @@ class Recorder:
     def object(self, seen: ObjectSeen) -> None:
         """Record a change of an object of the application."""
         self._put("object", seen)
+
+    def cache(self, seen: CacheSeen) -> None:
+        """Record a step of a plain client's cache."""
+        self._put("cache", seen)
 
     def process(self, process: ProcessSeen) -> None:
         """Record the start or end of a pod's process."""

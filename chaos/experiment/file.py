@@ -442,7 +442,7 @@ class ExperimentSettings:
     """
 
     budgets: Mapping[str, JSON] = field(default_factory=dict)
-    workload: tuple[str, ...] = ("kv", "watch", "http")
+    workload: tuple[str, ...] = ("kv", "watch", "http", "plain")
     allow_quorum_loss: bool = False
     repeatable: bool = True
     steady_s: float = 2.0

@@ -77,6 +77,6 @@ extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 4.0, requests_failed: null, converged_s: 45, leases_failed: 60}
     proves: [faults-overlap]
-    workload: [kv, txn, watch, lease, lock, http]
+    workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3
     nodes_min: 3

@@ -1,7 +1,8 @@
 title: the leader is cut off from the other replicas only
 description: >-
   The links between the leader and the other replicas fail in both directions, but agents and clients still reach the
-  leader. It must not return stale data. Clients must find the new leader when the old one fails their requests.
+  leader. It must not return stale data, and must end its watches. Clients must find the new leader when the old one
+  fails their requests.
 tags: [set, network]
 steady-state-hypothesis:
   title: the control plane serves and the workload answers
@@ -46,7 +47,7 @@ method:
       arguments:
         within_s: 10
     pauses:
-      after: 3
+      after: 8
   - type: action
     name: undo the faults
     provider:
@@ -71,5 +72,5 @@ rollbacks:
 extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 4.0, leader_s: 3.0, leases_failed: 20}
-    workload: [kv, txn, watch, lease, lock, http]
+    workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3

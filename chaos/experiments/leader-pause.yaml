@@ -70,5 +70,5 @@ rollbacks:
 extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 2.5, leader_s: 3.0, leases_failed: 20}
-    workload: [kv, txn, watch, lease, lock, http]
+    workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3

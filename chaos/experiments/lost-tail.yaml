@@ -71,5 +71,5 @@ extensions:
   - name: quarterdeck
     budgets: {write_gap_s: 2.0, leader_s: 3.0, leases_failed: 20}
     proves: [unsynced-tail]
-    workload: [kv, txn, watch, lease, lock, http]
+    workload: [kv, txn, watch, lease, lock, http, plain]
     replicas_min: 3

@@ -47,6 +47,8 @@ class TrialBudgets:
         served_s, served_hung_s: from the beginning or the end of a fault until the clients of the load ``fleet`` are
             served again. The second budget is for hung disks and processes.
         diagnosed_s: from the fault until ``qd status`` has named the machine and the cause.
+        detection_s: after an unplanned fault, calls of plain clients may fail if they are sent within this time.
+        freshness_s: longest time for which a cache of a plain client had an open watch, but lacked a write.
         downtime: a loss of service is expected. Write gaps, failed and unanswered operations are then only judged if
             the experiment sets their budgets.
     """
@@ -87,6 +89,8 @@ class TrialBudgets:
     served_s: float | None = None
     served_hung_s: float | None = None
     diagnosed_s: float | None = None
+    detection_s: float | None = 6.0
+    freshness_s: float | None = 5.0
 
     @classmethod
     def of(cls, given: Mapping[str, Any], workload: Collection[str] = ()) -> Self:

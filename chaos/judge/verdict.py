@@ -28,6 +28,7 @@ from chaos.judge.objects import Objects
 from chaos.judge.observed import observed_findings
 from chaos.judge.overload import bystander_findings, incident_of, slowest_p99_s, strain_findings
 from chaos.judge.paths import path_findings, without_lost_clients
+from chaos.judge.plain import PLAIN, PlainResults
 from chaos.judge.replacements import replacement_findings
 from chaos.judge.stalls import doubted, longest_stall_s, spoiled_by_stall
 from chaos.judge.urls import URL_PARTS, steady_urls, url_findings
@@ -131,8 +132,15 @@ def judge_history(history: History) -> Report:
     check_trials((trial.name, trial.window) for trial in found)
     with uncollected():
         objects = Objects(history.objects)
-        trials = [trial.report(objects) for trial in found]
-        findings = [*check_all(history), *_idle(history), *_logged_errors(history), _whole(history)]
+        plain = PlainResults(history)
+        trials = [trial.report(objects, plain) for trial in found]
+        findings = [
+            *check_all(history),
+            *plain.whole_history(),
+            *_idle(history),
+            *_logged_errors(history),
+            _whole(history),
+        ]
         return Report(history.header.run, trials, findings)
 
 
@@ -164,8 +172,8 @@ def _whole(history: History) -> Finding:
 
 
 def _without_urls(ops: Sequence[Op]) -> list[Op]:
-    """Leave out the requests to URLs and to the autoscaled application, which have their own rules."""
-    return [op for op in ops if op.part not in URL_PARTS and op.part != DEMAND]
+    """Leave out the requests to URLs and to the autoscaled application, and plain calls, which have their own rules."""
+    return [op for op in ops if op.part not in URL_PARTS and op.part not in (DEMAND, PLAIN)]
 
 
 def _gap_finding(rule: str, seen: int, gap_s: float, stalled_s: float, budget_s: float) -> Finding:
@@ -209,11 +217,11 @@ class _Trial:
         self._writes_steadily = bool({"kv", "txn"} & set(self._workload))
         self._once = history.header.store == "embedded"
 
-    def report(self, objects: Objects) -> TrialReport:
+    def report(self, objects: Objects, plain: PlainResults) -> TrialReport:
         ops, stalls = self._timeline.touching(self.window), self._history.stalls
         found = served(ops, self.window, stalls)
         observed = self._last["observed"].detail if "observed" in self._last else {}
-        observed = {name: value for name, value in observed.items() if name != "autoscaling"}  # computed below
+        observed = {name: value for name, value in observed.items() if name not in ("autoscaling", PLAIN)}  # see below
         findings = self._went_through()
         steady = [finding.verdict for finding in findings if finding.rule in _STEADY_RULES] == [Verdict.PASS] * 2
         if not self._writes_steadily:  # without writes and reads, the whole trial would show as a gap
@@ -245,6 +253,9 @@ class _Trial:
         findings += self._evictions()
         findings += replacement_findings(objects, self._marks)
         findings += self._claimed()
+        if PLAIN in self._workload:
+            judged, figures = plain.of_trial(ops, self._marks, self.window, self._budgets)
+            findings, observed = findings + judged, {**observed, PLAIN: figures}
         if "api" in self._workload and self._faults:
             observed = {**observed, "api_p99_s": round(slowest_p99_s(ops, incident), 4)}
         if DEMAND in self._workload and "impossible" not in self._first:

@@ -21,12 +21,13 @@ from chaos.causes import explain, is_app_run
 from chaos.history import History, Mark
 from chaos.judge.availability import Window
 from chaos.judge.findings import Finding, Verdict
+from chaos.judge.plain import PLAIN
 from chaos.judge.targets import measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report import plots
 from chaos.report.app_page import app_parts
 from chaos.report.logs import LogExcerpt, logged
-from chaos.report.text import lost_writes, name_of, pods_restarted, repeats
+from chaos.report.text import failed_calls, lost_writes, name_of, pods_restarted, repeats
 from controlplane.base.markup import document, element
 
 __all__ = ["numbers", "page"]
@@ -536,6 +537,15 @@ def numbers(trial: TrialReport) -> list[TrialNumber]:
         ("reads answered", served.reads_answered, None, ""),
         ("operations failed", served.operations_failed, budgets.operations_failed, ""),
         ("operations of unknown outcome", served.operations_unknown, budgets.operations_unknown, ""),
+        *(
+            (f"failed calls of the plain client {client}, of {made}", failed, None, "")
+            for client, (failed, made) in list(failed_calls([trial]).items())[1:]
+        ),
+        *(
+            [("freshness of plain watches", seen[PLAIN]["freshness_s"], budgets.freshness_s, "s")]
+            if PLAIN in seen
+            else []
+        ),
         ("lease operations failed", served.leases_failed if served.leases_asked else None, leases, ""),
         ("requests of the Service", served.http_requests, None, ""),
         ("requests of the Service that failed", served.http_requests_failed, budgets.requests_failed, ""),

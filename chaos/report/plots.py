@@ -12,6 +12,7 @@ from xml.etree.ElementTree import Element
 from chaos.causes import is_app_run
 from chaos.history import KEYED, History, Mark, Op
 from chaos.judge.availability import AvailabilitySecond, Window, per_second
+from chaos.judge.plain import PLAIN, PlainResults
 from chaos.report.autoscaling import demand_charts
 from chaos.report.chart import AxisScale, Chart, Point
 
@@ -98,6 +99,7 @@ def charts(history: History, window: Window) -> list[Element]:
         _writes(seconds, step_s, window, broken),
         _answered(seconds, step_s, window, broken),
         _latency(history, window, broken),
+        _freshness(history, window, broken),
     ]
     return [chart.figure() for chart in drawn if chart is not None]
 
@@ -262,6 +264,32 @@ def _latency(history: History, window: Window, broken: Iterable[tuple[float, flo
     chart.say(_slowest(asked, window))
     signs = [("●", colour, name) for name, colour, points in answered if points]
     chart.legend(signs + [("❘", colour, name) for name, colour, points in bad if points])
+    return chart
+
+
+def _freshness(history: History, window: Window, broken: Iterable[tuple[float, float]]) -> Chart | None:
+    """Draw for how long the stalest open watch of a plain client had lacked a write, and the failed plain calls."""
+    if not history.caches:
+        return None
+    whole = whole_s(window)
+    step_s = max(0.1, whole / _BARS_MAX)
+    worst = [(0.0, "")] * (int(whole / step_s) + 1)
+    for one in PlainResults(history).staleness:
+        begin_s, end_s = _since(window, one.window.begin_ns), _since(window, one.window.end_ns)
+        for at in range(max(0, int(begin_s / step_s)), min(len(worst), int(end_s / step_s) + 1)):
+            worst[at] = max(worst[at], (min(end_s, (at + 1) * step_s) - begin_s, one.cache))
+    top_s = 1.05 * max(1.0, max(worst)[0])
+    chart = Chart(
+        "Plain clients: seconds that a watch was behind", whole, AxisScale(0, top_s), height_rem=7, name="freshness"
+    )
+    chart.shade(broken)
+    chart.line([(at * step_s, stale_s) for at, (stale_s, _) in enumerate(worst)], _WRITE)
+    failed = [op for op in history.of_part(PLAIN) if op.outcome != "ok"][:_POINTS_MAX]
+    chart.strokes([(_since(window, op.call_ns), top_s / 4) for op in failed], _FAULT)
+    chart.say(
+        [(at * step_s, f"{s:.2f} s, at {_label(name)}" if name else "up to date") for at, (s, name) in enumerate(worst)]
+    )
+    chart.legend([("─", _WRITE, "the stalest cache"), *([("❘", _FAULT, "a call failed")] if failed else [])])
     return chart
 
 

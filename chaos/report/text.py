@@ -12,6 +12,7 @@ from typing import Any, Final
 from chaos.causes import explain, is_app_run
 from chaos.history import History
 from chaos.judge.findings import Finding, Verdict, worst
+from chaos.judge.plain import PLAIN
 from chaos.judge.targets import MeasuredTarget, measured, measured_of_each, word_of
 from chaos.judge.verdict import Report, TrialReport
 from chaos.report.app import app_as_dict, render_app
@@ -20,6 +21,7 @@ from controlplane.cli.tables import table
 __all__ = [
     "COLUMNS",
     "as_dict",
+    "failed_calls",
     "findings_as_dicts",
     "line",
     "matrix",
@@ -54,6 +56,7 @@ _NUMBERS: Final[Sequence[tuple[str, Callable[[TrialReport], float | None]]]] = (
     ("HTTP attempts failed", lambda trial: trial.served.http_attempts_failed),
     ("HTTP requests failed", lambda trial: trial.served.http_requests_failed),
     ("pods restarted", lambda trial: pods_restarted(trial)),
+    ("freshness of plain watches s", lambda trial: trial.observed.get(PLAIN, {}).get("freshness_s")),
 )
 
 
@@ -81,6 +84,8 @@ def render_checks(report: Report) -> str:
             [_row(trial) for trial in report.trials],
         )
     ]  # fmt: skip
+    if plain := [trial for trial in report.trials if PLAIN in trial.observed]:
+        parts += ["", _clients_table(plain)]
     for name in dict.fromkeys(trial.experiment for trial in report.trials):
         same = [trial for trial in report.trials if trial.experiment == name]
         parts.append("")
@@ -100,6 +105,28 @@ def render_checks(report: Report) -> str:
     if any(one.met is False for _, one in measured_of_each(report.trials)):
         parts += ["", "Targets are the times expected of an idle machine. A missed target does not change the verdict."]
     return "\n".join(parts)
+
+
+def failed_calls(trials: Sequence[TrialReport]) -> dict[str, tuple[int, int]]:
+    """Return the failed calls and all calls of our own client and of each plain client."""
+    lost = sum(one.served.operations_failed + one.served.operations_unknown for one in trials)
+    found = {
+        "our client": (lost, lost + sum(one.served.writes_acknowledged + one.served.reads_answered for one in trials))
+    }
+    for figures in (trial.observed[PLAIN] for trial in trials if PLAIN in trial.observed):
+        for client, calls in figures["calls"].items():
+            failed, made = found.get(client, (0, 0))
+            found[client] = failed + figures["failed"].get(client, 0), made + calls
+    return found
+
+
+def _clients_table(trials: Sequence[TrialReport]) -> str:
+    clients, rows = failed_calls(trials), []
+    for trial in trials:
+        counts = failed_calls([trial])
+        cells = ("{} of {}".format(*counts.get(client, (0, 0))) for client in clients)
+        rows.append([name_of(trial), *cells, f"{trial.observed[PLAIN]['freshness_s']:.3f} s"])
+    return table(["FAILED CALLS", *map(str.upper, clients), "FRESHNESS"], rows)
 
 
 def render_repeats(trials: Sequence[TrialReport]) -> str:
@@ -279,6 +306,9 @@ def _facts(report: Report, probes: Collection[str]) -> Iterable[tuple[str, str]]
         pause = f"; longest pause {gap_s:.2f} s" if gap_s else ""
         yield "writes", f"{writes} acknowledged{lost}{pause}; {failed} operations failed"
         yield from (("restore", f"{one.note}, and are gone") for one in read_back if one.note)
+    if stale_s := [trial.observed[PLAIN]["freshness_s"] for trial in trials if PLAIN in trial.observed]:
+        counts = ", ".join(f"{client} {failed} of {made}" for client, (failed, made) in failed_calls(trials).items())
+        yield "failed calls", f"{counts}; watches at most {max(stale_s):.2f} s behind"
     if any(one.http_requests for one in served):
         notes = [one.note for trial in trials for one in trial.findings if "every published address" in one.rule]
         gaps_s = [float(gap) for gap in re.findall(r"longest gap ([\d.]+) s", " ".join(notes))]

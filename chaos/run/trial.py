@@ -168,6 +168,7 @@ class Trial:
             "fault", id=active.entry.id, fault=name, victims=list(injection.victims), params=dict(arguments),
             says=injection.says, excused=list(injection.excused),
             **({"prepares": True} if REGISTRY[name].prepares else {}),
+            **({"quorum_lost": True} if injection.quorum_lost else {}),
             **({"away": True} if REGISTRY[name].takes_away else {}),
         )  # fmt: skip
         if self.census is not None:

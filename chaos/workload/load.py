@@ -23,6 +23,7 @@ from chaos.workload.leases import LeaseHolder, LockUser
 from chaos.workload.objects import ObjectRecorder
 from chaos.workload.pace import Pace
 from chaos.workload.paths import PATH_PARTS, PathClients
+from chaos.workload.plain import PlainClients
 from chaos.workload.shared import ListAppender, Lists, NewestRevisions, RegisterClient
 from chaos.workload.stateful import StatefulPods
 from chaos.workload.url_pods import request_new_pods
@@ -41,7 +42,7 @@ __all__ = ["MACHINE_PARTS", "PARTS", "Load", "LoadError", "Rates", "StallDetecto
 #: All parts that a load can have, and the default parts.
 PARTS: Final = (
     "kv", "watch", "http", "txn", "lease", "lock", "deploy", "stateful", "api", "dns", "paths", "kept", "urls",
-    "objects", "demand", "fleet",
+    "objects", "demand", "fleet", "plain",
 )  # fmt: skip
 DEFAULT_PARTS: Final = ("kv", "watch", "http", "txn", "lease", "lock", "deploy")
 #: The parts that work on test machines.
@@ -101,7 +102,7 @@ class Load:
             foreign: the endpoints are members of an etcd cluster.
             credentials: client credentials for the endpoints.
             api, cluster: needed by the part ``deploy``, which changes a Deployment and observes the processes of its
-            pods, and by the parts ``stateful``, ``api`` and ``dns``.
+            pods, and by the parts ``stateful``, ``api``, ``dns`` and ``plain``.
             urls: the URLs of the part ``urls``.
             target: the part ``api`` reads its workload, and ``dns`` resolves its Service.
             The part ``objects`` records its namespaces.
@@ -163,6 +164,11 @@ class Load:
             if cluster is None or cluster.remote:
                 raise ConfigError("the workloads api and dns need a local cluster: run this on the cluster's machine")
             self.bystanders = Bystanders(self._parts, cluster, recorder, clock, rates.answer_s, target)
+        self._plain: PlainClients | None = None
+        if "plain" in self._parts:
+            if api is None or cluster is None:
+                raise ConfigError("the workload plain needs a cluster")
+            self._plain = PlainClients(cluster, api, recorder, clock, rates.writes, rates.answer_s)
         self.paths: PathClients | None = None
         if PATH_PARTS & self._parts:
             if not isinstance(cluster, MachineCluster):
@@ -219,6 +225,8 @@ class Load:
             await self._stateful.start()
         if self.bystanders is not None:
             self._tasks += map(asyncio.create_task, await self.bystanders.start(self._stopping))
+        if self._plain is not None:
+            self._tasks += map(asyncio.create_task, await self._plain.start(self._stopping))
         if self.paths is not None:
             self._tasks += map(asyncio.create_task, await self.paths.start(self._stopping))
         if self.fleet is not None:
@@ -266,6 +274,8 @@ class Load:
             await self._stateful.close()
         if self.bystanders is not None:
             await self.bystanders.close()
+        if self._plain is not None:
+            await self._plain.close()
         if self.urls is not None:
             self.urls.close()
         if self.demand is not None:
@@ -277,6 +287,7 @@ class Load:
         beside += self._rollouts.looking if self._rollouts is not None else []
         beside += self._stateful.looking if self._stateful is not None else []
         beside += self._objects.tasks if self._objects is not None else []
+        beside += self._plain.tasks if self._plain is not None else []
         beside += self.demand.tasks if self.demand is not None else []
         return [*self._tasks, *beside, *([self._watching] if self._watching is not None else [])]
 
