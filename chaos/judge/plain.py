@@ -35,7 +35,8 @@ _PLANNED: Final = frozenset(
 )
 #: These are planned for replicas. An agent carries connections of the kubeconfig, and they end with it.
 _RESTARTS: Final = frozenset({"stop", "rolling-restart"})
-_DETECTED: Final = _RESTARTS | {"kill", "pause", "partition", "node-death", "member-replace"}
+_SILENCING: Final = frozenset({"pause", "partition"})
+_DETECTED: Final = _RESTARTS | _SILENCING | {"kill", "node-death", "member-replace"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +100,7 @@ class PlainResults:
         calls = [op for op in ops if op.part == PLAIN and window.holds(op.call_ns)]
         failed = [op for op in calls if op.outcome != "ok"]
         faults = _spans(marks, window)
-        periods = [one for one in self._touching(window) if not _is_silenced(one, faults)]
+        periods = [one for one in self._touching(window) if not self._is_silenced(one, faults)]
         worst = max(periods, key=lambda one: one.window.seconds, default=None)
         figures: dict[str, Any] = {
             "calls": dict(sorted(Counter(op.key for op in calls).items())),
@@ -129,6 +130,21 @@ class PlainResults:
         is_earlier = bool((fault.get("params") or {}).get("release"))
         return not is_earlier and set(fault.get("victims") or ()) <= self._by_cache.keys()
 
+    def _silences_agent(self, fault: Mapping[str, Any]) -> bool:
+        """Whether a fault lets connections hang in an agent that serves the kubeconfig's address."""
+        return fault.get("fault") in _SILENCING and not set(fault.get("victims") or ()) <= self._by_cache.keys()
+
+    def _is_silenced(self, period: Staleness, faults: Sequence[tuple[Mark, Window]]) -> bool:
+        """Whether the cache's replica may have been unable to tell it anything. Only a keep-alive notices that."""
+        for mark, active in faults:
+            fault, is_shared = mark.detail, period.cache == KUBECONFIG
+            is_mute = fault.get("fault") in _SILENCING and (fault.get("params") or {}).get("others") != "replicas"
+            is_hit = is_mute and (is_shared or period.cache in (fault.get("victims") or ()))
+            overlaps = period.window.begin_ns <= active.end_ns and period.window.end_ns >= active.begin_ns
+            if overlaps and (is_hit or (is_shared and self._silences_agent(fault))):
+                return True
+        return False
+
     def _calls(
         self,
         calls: Sequence[Op],
@@ -144,7 +160,8 @@ class PlainResults:
             lasts = mark.detail.get("fault") == "rolling-restart"
             until_ns = (active.end_ns if lasts else active.begin_ns) + detection_ns
             allowed += [(client, Window(active.begin_ns, until_ns)) for client in (CHECKING_GRPC, KUBECONFIG)]
-            allowed += [(BARE_GRPC, Window(active.begin_ns, max(active.end_ns, until_ns)))]
+            blind = (BARE_GRPC, KUBECONFIG) if self._silences_agent(mark.detail) else (BARE_GRPC,)
+            allowed += [(client, Window(active.begin_ns, max(active.end_ns, until_ns))) for client in blind]
         wrong = [op for op in failed if not any(op.key == client and span.touches(op) for client, span in allowed)]
         rule = "no call of a plain client failed"
         if unplanned:
@@ -177,15 +194,3 @@ def _spans(marks: Sequence[Mark], trial: Window) -> list[tuple[Mark, Window]]:
     healed = {str(mark.detail.get("id")): mark.at_ns for mark in marks if mark.name == "healed"}
     faults = (mark for mark in marks if mark.name == "fault")
     return [(mark, Window(mark.at_ns, healed.get(str(mark.detail.get("id")), trial.end_ns))) for mark in faults]
-
-
-def _is_silenced(period: Staleness, faults: Sequence[tuple[Mark, Window]]) -> bool:
-    """Whether the cache's replica may have been unable to say anything. Only a client's keep-alive notices that."""
-    return any(
-        (mark.detail.get("fault") == "pause" or (mark.detail.get("fault"), period.cache) == ("partition", KUBECONFIG))
-        and period.cache in (KUBECONFIG, *(mark.detail.get("victims") or ()))
-        and (mark.detail.get("params") or {}).get("others") != "replicas"
-        and period.window.begin_ns <= active.end_ns
-        and period.window.end_ns >= active.begin_ns
-        for mark, active in faults
-    )

@@ -36,7 +36,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import Code, StatusError
 from controlplane.base.limits import REQUEST_S_MAX, UNREAD_S_MAX
 from controlplane.base.long_steps import works_on
-from controlplane.base.open_streams import LeavingError, OpenStreams, StaleError, StreamKind
+from controlplane.base.open_streams import OpenStreams, StaleError, StreamKind
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.kube.errors import ApiError, FieldCause, bad_request
 from controlplane.kube.users import Attributes
@@ -243,11 +243,8 @@ class ResourceService:
         await self._streams[name][1](message, request, stream)
 
     async def _watch(self, message: api_pb2.WatchRequest, request: Request, stream: AnswerStream) -> None:
-        """Serve a watch. If the replica leaves, the watch ends without an error."""
         try:
             await self._send_events(message, request, stream)
-        except LeavingError:
-            pass
         except StaleError as error:
             # client-go repeats a watch that got TooManyRequests. After most other errors, it lists again.
             raise OverloadedError(

@@ -16,7 +16,6 @@ import grpc
 
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, SystemClock
-from controlplane.base.errors import Code
 from controlplane.base.rand import Rand, SystemRand
 from controlplane.client import metrics
 from controlplane.client.endpoints import EndpointPool
@@ -194,16 +193,8 @@ class _RemoteCalls:
 
     @asynccontextmanager
     async def watch(self, request: api_pb2.WatchRequest) -> AsyncIterator[AsyncIterator[api_pb2.WatchEvent]]:
-        endpoint = self._pool.current
         async with self.stream("Watch", lambda stub: stub.Watch, request) as events:
-            yield self._until_replica_leaves(events, endpoint)
-
-    async def _until_replica_leaves(self, events: AsyncIterator[ResponseT], endpoint: str) -> AsyncIterator[ResponseT]:
-        """A watch ends without an error only if its replica is about to stop."""
-        async for event in events:
-            yield event
-        self._pool.failed(endpoint)
-        raise UnavailableError(Code.UNAVAILABLE, f"the replica {endpoint} is shutting down: resume the watch")
+            yield events
 
     @asynccontextmanager
     async def stream(

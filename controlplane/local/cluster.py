@@ -324,6 +324,10 @@ class LocalCluster:
                 raise
         return pid
 
+    def _knows(self, node: str, flag: str) -> bool:
+        """Whether the version of a node's agent has a flag."""
+        return node not in self.sources or f'"{flag}"' in (self.sources[node] / "node/__main__.py").read_text()
+
     def argv(self, name: str) -> list[str]:
         """Return the command line of a process. Its certificate is created or renewed if necessary.
 
@@ -354,7 +358,7 @@ class LocalCluster:
                 # An agent of another version may not know these flags.
                 images=self.root.resolve() / "images" if name not in self.sources else None,
                 registries=self.root.resolve() / "registries.yaml" if name not in self.sources else None,
-                api_listen=spec.api_address if name not in self.sources and spec.hosts != "netns" else "",
+                api_listen=spec.api_address if self._knows(name, "--api-listen") and spec.hosts != "netns" else "",
             )
             if name not in self.sources and (self.root / _STRICT_PODS).exists():
                 argv.append("--strict-pods")

@@ -33,7 +33,7 @@ from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.errors import Code, StatusError, StoppedError
 from controlplane.base.http import json_response, send_away
 from controlplane.base.limits import MIB
-from controlplane.base.open_streams import StaleError
+from controlplane.base.open_streams import LeavingError, StaleError
 from controlplane.kube.errors import (
     ApiError,
     ConflictError,
@@ -323,7 +323,7 @@ class ObjectApi:
             if failed is None:
                 await _break_off(request, response, error)
                 return response
-            if isinstance(error.__cause__, StaleError):  # after an event with an error, clients would list again
+            if isinstance(error.__cause__, StaleError | LeavingError):  # after an error, clients would list again
                 send_away(request)
             else:
                 await response.write(failed(status.failure(error)))

@@ -62,6 +62,8 @@ class KeeperLink:
         self._pid = 0
         #: Set when the agent ends. Then :meth:`read_exit` does not wait for a frozen keeper.
         self.is_closing = False
+        #: Whether the next agent needs a keeper for an exit code that was late.
+        self._is_awaited = False
         #: A copy in memory of each exit file, so that this agent learns the outcome even if the disk fails.
         self._copies: dict[Path, int] = {}
 
@@ -145,6 +147,7 @@ class KeeperLink:
             if tries >= _QUICK_TRIES:
                 _continue_keeper_of(pid)
                 if self.is_closing:
+                    self._is_awaited = True
                     raise ExitStillLateError
             await asyncio.sleep(_LOCK_RETRY_S if tries < _QUICK_TRIES else _FROZEN_RETRY_S)
 
@@ -153,7 +156,7 @@ class KeeperLink:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
-            if not self._copies:
+            if not self._copies and not self._is_awaited:
                 reap(self._pid)
         while self._copies:
             os.close(self._copies.popitem()[1])

@@ -104,12 +104,15 @@ def running_cluster(folder, logs, runtimes, release):
 
 @asynccontextmanager
 async def stage_on(cluster, runtimes):
+    def shell(node, line):
+        return cluster.machines.ask(node, "sh", "-c", line).stdout
+
     admin = cluster.pki.admin
     tls = ssl.create_default_context(cafile=admin.ca)
     tls.load_cert_chain(admin.cert, admin.key)
     url, connector = f"https://{cluster.spec.replicas[0].client}", aiohttp.TCPConnector(ssl=tls, limit=10)
     async with (
         aiohttp.ClientSession(url, connector=connector, timeout=aiohttp.ClientTimeout()) as http,
-        Stage(http, cluster.machines.folder / "pods").opened([NODES[one] for one in runtimes]) as stage,
+        Stage(http, cluster.machines.folder / "pods", shell).opened([NODES[one] for one in runtimes]) as stage,
     ):
         yield stage

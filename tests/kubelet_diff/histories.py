@@ -21,7 +21,25 @@ def generate(seed):
     parts = without_nulls(list(_parts(chance, names)))
     kinds = [kind for kind in ("ConfigMap", "Secret") if kind.lower() in str(parts).lower()]
     sources = [{"source": kind, "name": "$H", "data": _DATA} for kind in kinds]
-    return [*sources, *parts, START, *_life(chance, parts, names, kinds), *_end(chance, parts, names)]
+    life, end = list(_life(chance, parts, names, kinds)), list(_end(chance, parts, names))
+    return [*sources, *parts, START, *_varied(random.Random(f"varied-{seed}"), parts, life), *end, *_after(parts, end)]
+
+
+def _varied(chance, parts, life):
+    """Let containers end beside a stopped keeper, and debug as another user. These choices have their own source, so
+    that the other steps of a seed stay the same."""
+    if "runAsUser" in str(parts) and "token" in str(parts).lower() and not any("debug" in step for step in life):
+        life = [{"debug": None}, *life]
+    for step in life:
+        if "end" in step and chance.random() < 0.2:
+            yield step | {"keeper": "stopped"}
+        else:
+            yield step | {"as": 2000} if "debug" in step and "runAsUser" in str(parts) else step
+
+
+def _after(parts, end):
+    """A pod that has passed its deadline keeps its object, but not its emptyDir."""
+    return [{"released": "pod"}] * ({"stop": "deadline"} in end and "emptyDir" in str(parts))
 
 
 def _parts(chance, names):

@@ -8,6 +8,7 @@ import itertools
 import json
 import math
 from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
 
 from controlplane.kube.kinds import info_named
 from controlplane.kube.quantity import to_whole
@@ -18,6 +19,13 @@ from tools.debian import add_files
 
 _SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
 _END_S = 180
+_RELEASE_S = 30
+#: The emptyDirs of a pod on a kubelet, and its volumes on an agent. The command runs in the folder of the machines.
+_LIST_EMPTY_DIRS = (
+    "ls -d /var/lib/kubelet/pods/{uid}/volumes/*empty-dir/* {node}/node/pods/{uid}/.volumes/* 2>/dev/null"
+)
+#: Only the process runtime has a keeper. Its agent must let it continue.
+_STOP_KEEPER = "pkill -STOP --ns $$ --nslist net --full ' [q]d-keeper '"
 
 
 def path_of(kind):
@@ -28,8 +36,10 @@ def path_of(kind):
 class Stage:
     """What all players share: the API, its watches, and the socket of the witnesses. The machines see ``folder``."""
 
-    def __init__(self, http, folder):
+    def __init__(self, http, folder, shell):
         self._http, self.folder = http, folder
+        #: Runs a line of a shell on a node, and returns its output.
+        self.shell = shell
         self._players, self._numbers = {}, itertools.count()
         self._aliases = {}
         self.checks_exit_codes = True
@@ -174,13 +184,29 @@ class Player:
                 await self._send("PATCH", f"{self._path}/status", {"status": status})
             case {"debug": target}:
                 added = plain_container("debug-1", listens=False) | {"targetContainerName": target}
+                added |= {"securityContext": {"runAsUser": step["as"]}} if "as" in step else {}
                 await self._send(
                     "PATCH", f"{self._path}/ephemeralcontainers", {"spec": {"ephemeralContainers": [added]}}
                 )
             case {"stop": how}:
                 await self._stop(how)
+            case {"released": _}:
+                await self._check_released()
+            case {"keeper": "stopped"}:
+                await asyncio.to_thread(self._stage.shell, self._node, _STOP_KEEPER)
+                self._direct(step)
             case _:
                 self._direct(step)
+
+    async def _check_released(self):
+        if self._pod["status"].get("phase") not in ("Succeeded", "Failed"):
+            return
+        listing = _LIST_EMPTY_DIRS.format(node=self._node, uid=self._pod["metadata"]["uid"])
+        for _ in range(_RELEASE_S):
+            if not (left := await asyncio.to_thread(self._stage.shell, self._node, listing)):
+                return
+            await asyncio.sleep(1)
+        self.containers.violations.append(f"the terminated pod still has {Path(left.split()[0]).name}")
 
     async def _set_source(self, kind, name, data):
         path = f"{path_of(kind)}/{name}"

@@ -21,6 +21,7 @@ from tools.bench.growth import growth
 from tools.bench.idle import idle, idle_disk_writes, idle_kubelets
 from tools.bench.non_voting import non_voting, replicas_on_etcd
 from tools.bench.peers import OURS, PEER, BenchCluster, started
+from tools.bench.restarts import restarts
 from tools.bench.scale import large_cluster
 from tools.bench.sizes import sizes
 from tools.bench.volumes import volumes
@@ -157,6 +158,7 @@ def _on_stores(measure: Callable[[BenchContext, _Stores], Awaitable[None]]) -> _
 
 CASES: Final[Mapping[str, _Case]] = {
     "gaps": _on_stores(gaps),
+    "restarts": restarts,
     "address": address,
     "writes": _on_stores(writes),
     "steady": _on_stores(steady_writes),

@@ -44,6 +44,12 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "goes silent. Both stores have their default election timeouts: 0.5 to 1 s for Quarterdeck, 1 to 2 s for etcd. "
         "`make scale` measures the same in a large cluster.",
     ),
+    "restarts": PageSection(
+        "Rolling restarts",
+        "Eight callers share a generated gRPC stub with `round_robin` over all members, and without a retry policy. "
+        "They put and get keys over TLS, one call after another. Meanwhile each member in turn gets SIGTERM, and is "
+        "started again. The figures are the sums of 20 such rounds, so of 60 restarts.",
+    ),
     "address": PageSection(
         "When a machine loses its power",
         "Three [test machines](../operating/chaos.md#pull-the-plug) on one bridge run Quarterdeck with its defaults, "

@@ -96,7 +96,7 @@ async def test_open_requests_leave_a_replica_the_time_to_stop(tmp_path: Path, de
             app._clock = app._kubernetes._clock = clock = SkippingClock()
             stop.set()
             await app.wait(stop)
-            assert delay_s < clock.now_s - grace_s < STOP_S - 4
+            assert delay_s <= clock.now_s - grace_s < STOP_S - 4
     finally:
         await replicas.stop()
 

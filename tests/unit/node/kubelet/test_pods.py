@@ -102,6 +102,43 @@ async def test_a_pod_whose_volume_outgrows_its_limit_is_evicted(machine: Machine
     assert status.message == 'Usage of EmptyDir volume "scratch" exceeds the limit "64Ki".'
 
 
+@pytest.mark.parametrize("has_new_agent", [False, True])
+@pytest.mark.parametrize("how", ["evicted", "finished"])
+async def test_a_terminated_pod_loses_its_volumes_only_when_its_final_phase_is_stored(machine, how, has_new_agent):
+    """Regression: an evicted pod kept its emptyDir and its address until its object was deleted."""
+    pod, other = make_pod("a"), make_pod("b")
+    other.spec.containers[0].name = "other"  # the fake runtime tells runs apart by their names
+    for one in (pod, other):
+        one.spec.restartPolicy = "Never"
+        one.spec.volumes.add(name="scratch").volumeSource.emptyDir.SetInParent()
+    await machine.assigned(pod, other)
+    (claim := machine.layout.persistent_volume("claim")).mkdir()
+    machine.layout.volume("uid-a", "claim").symlink_to(claim)
+    files = [claim / "x", *(machine.layout.volume(uid, "scratch") / "x" for uid in ("uid-a", "uid-b"))]
+    for file in files:
+        file.touch()
+
+    async def files_left() -> list[bool]:
+        await machine.clock.run_for(2)
+        await machine.pods.housekeep()
+        await asyncio.gather(*machine.pods._releasing.values())
+        return [file.exists() for file in files]
+
+    if how == "evicted":
+        machine.pods.evict(machine.pods.workers["uid-a"], "too large")
+    else:
+        machine.runtime.end(machine.pods.workers["uid-a"].container_id(pod.spec.containers[0].name), 0)
+    assert await files_left() == [True, True, True]
+    pod.status.CopyFrom(final := machine.reports["uid-a"].status)
+    await machine.assigned(pod, other)
+    if has_new_agent:
+        await machine.agent_returns()
+        await machine.assigned(pod, other)
+    assert await files_left() == [True, False, True]
+    assert list(machine.pods._ips._held) == ["uid-b"]
+    assert (machine.reports["uid-a"].status.phase, len(machine.starts())) == (final.phase, 2)
+
+
 async def test_volumes_of_running_pods_are_kept_up_to_date(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     refreshed: list[str] = []
 

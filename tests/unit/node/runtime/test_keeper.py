@@ -15,7 +15,7 @@ import pytest
 from controlplane.base.clock import SystemClock
 from controlplane.base.rand import SystemRand
 from node.runtime import keeper_link, kernel
-from node.runtime.base import ContainerConfig, CreateError
+from node.runtime.base import ContainerConfig, ContainerState, CreateError
 from node.runtime.process import ProcessRuntime
 from node.runtime.procs import MARKER
 from node.runtime.run_limits import RunLimits
@@ -66,6 +66,25 @@ async def test_a_container_that_ends_without_an_agent_has_its_exit_code_and_time
     assert info.started_at_ms <= ended.finished_at_ms <= before_ms
     await later.remove_container(info.id)
     assert os.listdir(layout.records(UID)) == []
+
+
+@pytest.mark.parametrize("has_new_agent", [False, True])
+async def test_an_exit_code_is_not_guessed_while_the_keeper_is_frozen(new_agent, monkeypatch, has_new_agent):
+    """Regression: the code was 137 after 30 s, so a finished Job ran again."""
+    tries, wake = [], keeper_link._continue_keeper_of
+    monkeypatch.setattr(keeper_link, "_QUICK_TRIES", 1)
+    monkeypatch.setattr(keeper_link, "_FROZEN_RETRY_S", 0)
+    monkeypatch.setattr(keeper_link, "_continue_keeper_of", tries.append)
+    info, keeper = await exiting_on_sigterm(runtime := await new_agent(), 0)
+    os.kill(keeper, signal.SIGSTOP)
+    os.kill(info.pid, signal.SIGTERM)
+    await eventually(lambda: len(tries) > 3_000)
+    if has_new_agent:
+        await runtime.close()
+        runtime = await new_agent()
+    assert runtime.status(info.id).state is ContainerState.RUNNING
+    monkeypatch.setattr(keeper_link, "_continue_keeper_of", wake)
+    assert (await runtime.wait(info.id)).exit_code == 0
 
 
 async def test_an_oom_kill_is_reported_although_another_agent_has_removed_the_group(new_agent, tmp_path, monkeypatch):

@@ -447,6 +447,18 @@ async def test_a_token_belongs_to_the_only_user_of_its_pod(volumes: Volumes, of_
 
 
 @AS_ROOT
+async def test_an_ephemeral_container_of_another_user_does_not_change_a_token(volumes: Volumes) -> None:
+    """Regression: `kubectl debug` made the token readable for all."""
+    spec = volumes.pod.spec
+    spec.securityContext.runAsUser = 1000
+    spec.volumes.add(name="v").volumeSource.projected.sources.add().serviceAccountToken.path = "token"
+    spec.ephemeralContainers.add(ephemeralContainerCommon={"name": "debug", "securityContext": {"runAsUser": 2000}})
+    await volumes._made.make(volumes.pod, FACTS)
+    found = (volumes.path("v") / "token").stat()
+    assert (found.st_mode & 0o777, found.st_uid) == (0o600, 1000)
+
+
+@AS_ROOT
 async def test_a_sub_path_in_memory_has_the_group_and_the_sticky_bit_of_its_volume(volumes: Volumes) -> None:
     volumes.pod.spec.securityContext.fsGroup = 9
     volumes._made = PodVolumes(volumes.layout, volumes.objects, volumes.clock, in_memory=True)
