@@ -222,7 +222,7 @@ def test_exec_and_cp_carry_100_mb_at_random_speeds(tmp_path, runtime):
             return subprocess.Popen(["kubectl", *words], env=environment, **streams)
 
         with (
-            kubectl("exec", "-i", "p", "--", "sh", "-c", f"cat >{there}", stdin=subprocess.PIPE) as up,
+            kubectl("exec", "-i", "p", "--", "sh", "-c", f"cat >{there} && echo", stdin=subprocess.PIPE) as up,
             file.open("rb") as source,
         ):
             copy_slowly(source, up.stdin.write, chance)

@@ -26,19 +26,60 @@ _READ_BYTES: Final = 64 * 1024
 #: The maximum length of the command's result, which is a Kubernetes status in JSON.
 _RESULT_BYTES_MAX: Final = 64 * 1024
 
+_INPUT_CUT: Final = (
+    "the command ended with 0, but did not get all of its input. containerd closes the input of a command that has "
+    "closed its output, so keep a shell running: sh -c 'cat >FILE && echo'"
+)
+
 _RESULT, _STDIN, _STDOUT, _STDERR, _SIZE = 1, 3, 5, 7, 9
+
+
+class _ReaderUntilReset(asyncio.StreamReader):
+    """Treats a reset as the end, so that the buffered data is still read. A missing result shows a real break."""
+
+    was_reset = False
+
+    def set_exception(self, exc: Exception) -> None:
+        self.was_reset = True
+        self.feed_eof()
+
+
+class _Writer(asyncio.StreamWriter):
+    """Also closes the transport that reads the same connection."""
+
+    incoming: asyncio.BaseTransport
+
+    def close(self) -> None:
+        self.incoming.close()
+        super().close()
+
+
+async def _connect(host: str, port: int) -> tuple[_ReaderUntilReset, _Writer]:
+    """Open a connection whose last data can be read after a write has failed.
+
+    If a command ends before its input does, the runtime sends the result and resets the connection. A transport
+    stops reading at its first failed write, so each direction gets its own.
+    """
+    loop, reader = asyncio.get_running_loop(), _ReaderUntilReset()
+    outgoing, protocol = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(None), host, port)
+    outgoing.pause_reading()
+    writer = _Writer(outgoing, protocol, None, loop)
+    same = outgoing.get_extra_info("socket").dup()
+    writer.incoming, _ = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(reader), sock=same)
+    return reader, writer
 
 
 class StreamedCommand:
     """A command in a container of a container runtime."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, stdin: bool, tty: bool) -> None:
+    def __init__(self, reader: _ReaderUntilReset, writer: asyncio.StreamWriter, *, stdin: bool, tty: bool) -> None:
         self.ended = asyncio.Event()
         self.exit_code = 0
         self._reader = reader
         self._writer = writer
         self._frames = FrameWriter()
         self._tty = tty
+        self._lost_input = False
         self._frame_reader = FrameReader()
         self._waiting: list[SpdyFrame] = []
         names = {_RESULT: "error", _STDOUT: "stdout"}
@@ -62,7 +103,7 @@ class StreamedCommand:
             )
         try:
             async with asyncio.timeout(_CONNECT_S):
-                reader, writer = await asyncio.open_connection(place.hostname, place.port or 80)
+                reader, writer = await _connect(place.hostname, place.port or 80)
                 writer.write(
                     f"POST {place.path}{'?' if place.query else ''}{place.query} HTTP/1.1\r\nHost: {place.netloc}\r\n"
                     "Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\nX-Stream-Protocol-Version: v4.channel.k8s.io\r\n"
@@ -101,20 +142,21 @@ class StreamedCommand:
             while received := await self._reader.read(_READ_BYTES):
                 if frames := self._frame_reader.feed(received):
                     return frames
-        except (OSError, SpdyError) as error:
-            raise ContainerRuntimeError("ExecError", f"the runtime closed the connection: {error}") from error
+        except SpdyError as error:
+            raise ContainerRuntimeError("ExecError", f"the runtime sent a broken frame: {error}") from error
         return ()
 
     async def output(self) -> AsyncIterator[tuple[int, bytes]]:
         """Yield the output until the command has ended. Raises ContainerRuntimeError if it could not run."""
         frames, self._waiting = self._waiting, []
-        result = b""
+        result, was_silent = b"", True
         while True:
             for frame in frames:
                 match frame:
                     case StreamData(stream=stream, data=data) if stream == _RESULT:
                         result = (result + data)[:_RESULT_BYTES_MAX]
                     case StreamData(stream=stream, data=data) if data:
+                        was_silent &= stream == _STDERR
                         yield STDERR if stream == _STDERR else STDOUT, data
                     case PingFrame():
                         self._writer.write(self._frames.ping(frame))
@@ -122,10 +164,12 @@ class StreamedCommand:
             if not frames:
                 break
         self.exit_code = _exit_code(result)
+        if self.exit_code == 0 and was_silent and (self._lost_input or self._reader.was_reset):
+            raise ContainerRuntimeError("ExecError", _INPUT_CUT)
         self.ended.set()
 
     async def write(self, data: bytes) -> None:
-        await self._send(self._frames.data(_STDIN, data))
+        self._lost_input |= not await self._send(self._frames.data(_STDIN, data))
 
     async def end_input(self) -> None:
         await self._send(self._frames.data(_STDIN, b"", fin=True))
@@ -144,12 +188,14 @@ class StreamedCommand:
         self._writer.close()
         self.ended.set()
 
-    async def _send(self, frame: bytes) -> None:
+    async def _send(self, frame: bytes) -> bool:
+        """Return False if the command has ended, so that the frame was discarded."""
         try:
             self._writer.write(frame)
             await self._writer.drain()
         except OSError:
-            pass  # the command has ended, so discard the data
+            return False
+        return True
 
 
 def _exit_code(result: bytes) -> int:

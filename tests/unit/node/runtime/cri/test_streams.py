@@ -94,6 +94,35 @@ async def test_input_comes_back_after_its_end(at: Callable[..., Awaitable[str]])
     await command.end()
 
 
+async def test_a_command_that_ends_without_reading_its_input_keeps_its_output_and_exit_code(at):
+    async def head(peer):
+        await peer.accept(4)
+        await peer.next()
+        peer.say("stdout", b"first line")
+        peer.say("error", ended(3))
+
+    command = await StreamedCommand.open(await at(head), stdin=True, tty=False)
+    for _ in range(300):  # the runtime closes with unread input, so the kernel resets the connection
+        await command.write(bytes(60_000))
+    assert [item async for item in command.output()] == [(STDOUT, b"first line")]
+    assert command.exit_code == 3
+    await command.end()
+
+
+async def test_a_silent_command_whose_input_the_runtime_cut_does_not_count_as_a_success(at):
+    async def cat_into_a_file(peer):
+        await peer.accept(4)
+        await peer.next()
+        peer.say("error", ended(0))
+
+    command = await StreamedCommand.open(await at(cat_into_a_file), stdin=True, tty=False)
+    for _ in range(300):
+        await command.write(bytes(60_000))
+    with pytest.raises(ContainerRuntimeError, match="did not get all of its input"):
+        _ = [item async for item in command.output()]
+    await command.end()
+
+
 async def test_a_terminal_has_a_size_and_no_stream_for_errors(at: Callable[..., Awaitable[str]]) -> None:
     async def shell(peer: Peer) -> None:
         await peer.accept(3)
