@@ -299,8 +299,7 @@ class _Client:
                 await asyncio.wait({calling})
         if calling.cancelled():  # the client has disconnected
             return channels
-        # If the command has ended, a call that breaks off changes nothing. grpc loses the status of a call that ends
-        # while the client still writes.
+        # If the command has ended, a call that breaks off changes nothing.
         failure = self._result or calling.result()
         if not channels.prepared:
             return status.respond(failure)

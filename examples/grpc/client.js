@@ -32,7 +32,7 @@ async function connect() {
     "grpc.service_config": readFileSync(`${__dirname}/service_config.json`, "utf8"),
     "grpc.ssl_target_name_override": "kubernetes", // the certificate of every replica has this name
     "grpc.default_authority": "kubernetes",
-    "grpc.keepalive_time_ms": 2000, // pings detect a replica that is paused or unplugged
+    "grpc.keepalive_time_ms": 1000, // pings detect a replica that is paused or unplugged
     "grpc.keepalive_permit_without_calls": 1,
     "grpc.keepalive_timeout_ms": 2000,
     "grpc.enable_http_proxy": 0,

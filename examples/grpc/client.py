@@ -39,7 +39,7 @@ def connect() -> grpc.aio.Channel:
     options = {
         "grpc.service_config": (HERE / "service_config.json").read_text(),
         "grpc.default_authority": "kubernetes",  # the certificate of every replica has this name
-        "grpc.keepalive_time_ms": 2000,  # pings detect a replica that is paused or unplugged
+        "grpc.keepalive_time_ms": 1000,  # pings detect a replica that is paused or unplugged
         "grpc.keepalive_permit_without_calls": 1,
         "grpc.http2.ping_timeout_ms": 2000,
         "grpc.http2.max_pings_without_data": 0,

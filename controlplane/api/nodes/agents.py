@@ -122,12 +122,17 @@ class Agents:
 
 
 async def _send(call: Any, messages: AsyncIterator[Any]) -> None:
-    """Send the messages as fast as the agent receives them."""
+    """Send the messages as fast as the agent receives them.
+
+    If the agent has ended the call, ``call.write`` replaces the status with INTERNAL, and unread answers are lost.
+    That is why this function writes one level below it.
+    """
     try:
+        await call.wait_for_connection()
         async for message in messages:
-            await call.write(message)
+            await call._cython_call.send_serialized_message(message.SerializeToString())
         await call.done_writing()
-    except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+    except (grpc.aio.AioRpcError, grpc.aio.InternalError):
         pass  # the call has ended; the reader of its answers gets the reason
     except Exception as error:  # noqa: BLE001 - whatever the client sent, its call ends
         _log.info("event=call_broken_off reason=%r", error)
