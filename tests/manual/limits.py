@@ -128,7 +128,8 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
         "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
-        "time for a client to read a list over HTTP": f"{limits.UNREAD_S_MAX:g} s",
+        "time for which a client reads nothing of a list over HTTP": f"{limits.UNREAD_S_MAX:g} s",
+        "time for which a client reads nothing of another finished answer": f"{limits.STALLED_S_MAX:g} s",
         "time for which an unread gRPC list counts towards its flow's memory": f"{queues._UNSENT_S_MAX:g} s",
         "connections of the client port": (
             f"{ServerOptions().connections_max:,}, or {h2_server._FILES_SHARE:.0%} of the limit of open files"

@@ -32,7 +32,7 @@ async def test_output_and_error_arrive_although_the_agent_ends_the_call_while_in
 
     async def read():
         async for output in agents.stream(node, "Exec", endless()):
-            said.append(output.stderr)
+            said.append(output.stderr)  # noqa: PERF401 - the stream ends with an error
 
     try:
         for _ in range(30):
