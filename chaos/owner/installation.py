@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from chaos.judge.findings import Finding, judge
 
-__all__ = ["BackupLocation", "Installation", "Restore", "RestoreRecord", "restore_findings"]
+__all__ = ["BackupLocation", "Installation", "OwnerRestore", "RestoreRecord", "restore_findings"]
 
 #: The answers of the owner's commands, by subject. ``note`` is a ConfigMap of the user. ``cluster`` counts the
 #: recoveries so far. ``backups`` has the values of ``_BACKUP_SETTINGS``, and is empty before the first backup.
@@ -21,7 +21,7 @@ _LAST_WRITES_S: Final = 15.0
 
 
 @dataclass(frozen=True, slots=True)
-class Restore:
+class OwnerRestore:
     """A restore, with the installation before it, after it, and at the point to which it goes back."""
 
     line: str
@@ -138,7 +138,7 @@ class BackupLocation:
 class RestoreRecord:
     """What the owner has seen in one history. ``errors`` has the failed commands and the logged tracebacks."""
 
-    restores: list[Restore] = field(default_factory=list)
+    restores: list[OwnerRestore] = field(default_factory=list)
     locations: list[BackupLocation] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
 

@@ -24,7 +24,7 @@ from chaos.cluster.cluster import run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster, log_paths
 from chaos.cluster.undo import FaultError
 from chaos.experiment.generated import DrawnStep
-from chaos.owner.installation import BackupLocation, Installation, Restore, RestoreRecord
+from chaos.owner.installation import BackupLocation, Installation, OwnerRestore, RestoreRecord
 from chaos.tracebacks import LogWatch, summary, unexpected_errors
 from controlplane.base.clock import Clock
 from controlplane.local.hosts import OUTSIDE
@@ -199,7 +199,7 @@ class RestorePlayer:
                 self._undo = undo[1], before
         self._restored_s = self._clock.monotonic()
         self.outcomes[f"{'refusals' if is_refused else 'successes'} of {line}"] += 1
-        restore = Restore(typed.replace(f"{self._folder}/", ""), before, point, {}, is_refused)
+        restore = OwnerRestore(typed.replace(f"{self._folder}/", ""), before, point, {}, is_refused)
         wanted = restore.wanted_settings()
         location = self._use_location(wanted["location"])
         location.keep_last = max(location.keep_last, wanted["retention"][0])

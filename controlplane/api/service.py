@@ -29,7 +29,7 @@ from controlplane.api.lifecycle import POD_PARTS
 from controlplane.api.registry import Kind, kind_of_resource
 from controlplane.api.request import Request, new_request_id
 from controlplane.api.server import ApiServer
-from controlplane.api.stored.changes import ObjectEvent
+from controlplane.api.stored.changes import ObjectEvent, PartialBatch
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import Stored
 from controlplane.base.clock import Clock, SystemClock
@@ -284,15 +284,16 @@ class ResourceService:
                         sent.value += len(events)
                         batch = [reduced_event(event.SerializeToString()) for event in events] if reduce else events
                         guarded.hold()  # a client cannot resume within a revision, nor within the existing objects
-                        if not objects_left:
-                            await stream.write(batch)
-                        else:
+                        if objects_left:
                             await _write_in_time(stream, batch)
                             objects_left -= len(batch)
                             if objects_left:
                                 continue
                             request.leave_flow_control()
-                        guarded.release()
+                        elif batch:
+                            await stream.write(batch)
+                        if not isinstance(events, PartialBatch):
+                            guarded.release()
 
     async def _logs(self, message: api_pb2.LogsRequest, request: Request, stream: AnswerStream) -> None:
         with _connected("log"):

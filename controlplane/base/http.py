@@ -63,6 +63,8 @@ _CONNECTIONS_MAX, _FILES_SHARE = 20_000, 0.25
 _CERTIFICATES_PERIOD_S = 5.0
 #: A connection whose certificate is no longer accepted has this long for its last data.
 _LAST_DATA_S = 1.0
+#: Before a stop, a connection without a request for this long is idle.
+_QUIET_S = 0.3
 
 _READERS = frozenset(("organizationName", group) for group in (ADMINS, MEMBERS, METRICS_READERS))
 _NAMESPACE = re.compile(rb'namespace="[^"]')
@@ -185,6 +187,19 @@ class ObservabilityServer:
         self._checking = asyncio.get_running_loop().create_task(self._check_certificates_regularly())
         self._port = int(listening.getsockname()[1])
         self._runner, self._listener = runner, listener
+
+    async def finish_requests(self) -> None:
+        """Refuse new connections, and close the others when they are idle. Return when all are closed."""
+        if (listener := self._listener) is None:
+            return
+        listener.stop_listening()
+        if any(listener.connections()):
+            await asyncio.sleep(_QUIET_S)  # a busy client's next answer tells it to reconnect
+        while in_use := [one for one in listener.connections() if one.is_in_use()]:
+            for transport in in_use:
+                if not transport.is_serving:
+                    transport.close()
+            await asyncio.sleep(_QUIET_S / 10)
 
     async def stop(self) -> None:
         """Close the port. Safe to call twice."""

@@ -153,6 +153,10 @@ class PacedTransport:
     def get_protocol(self) -> asyncio.BaseProtocol:
         return cast(asyncio.BaseProtocol, self._protocol)
 
+    def is_in_use(self) -> bool:
+        """Whether the connection is open, or its peer still has data to get."""
+        return not self.is_closing() or self.is_upgraded or unsent_bytes(self) > 1  # FIN counts as a byte
+
     def is_closing(self) -> bool:
         return self._is_closing
 

@@ -45,6 +45,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.log_files import LOG_FILE_VARIABLE
 from controlplane.base.options import split_address
 from controlplane.base.private_files import write_private_text
+from controlplane.base.signals import STOP_S
 from controlplane.local import etcd, hints, native, pods, ports, programs
 from controlplane.local.clocks import Clocks
 from controlplane.local.containerd import Containerd, ContainerdError
@@ -326,7 +327,10 @@ class LocalCluster:
 
     def _knows(self, node: str, flag: str) -> bool:
         """Whether the version of a node's agent has a flag."""
-        return node not in self.sources or f'"{flag}"' in (self.sources[node] / "node/__main__.py").read_text()
+        if node not in self.sources:
+            return True
+        program = self.sources[node] / "node/__main__.py"
+        return program.is_file() and f'"{flag}"' in program.read_text()
 
     def argv(self, name: str) -> list[str]:
         """Return the command line of a process. Its certificate is created or renewed if necessary.
@@ -503,7 +507,7 @@ class LocalCluster:
         killed = self.processes.stop(nodes, timeout_s=_AGENT_STOP_TIMEOUT_S)
         for node in nodes:
             pods.kill_all(self.node_dir(node))
-        killed += self.processes.stop(replicas)
+        killed += self.processes.stop(replicas, timeout_s=STOP_S)
         killed += self.processes.stop([member.name for member in self.spec.store])
         if self.spec.has_images:
             self._remove_containers()

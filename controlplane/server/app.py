@@ -81,7 +81,7 @@ from controlplane.server.backend import Backend, EmbeddedBackend, certificate_be
 from controlplane.server.backup_status import BackupFollower
 from controlplane.server.custom_kinds import CustomKinds
 from controlplane.server.diagnosis import ReplicaDiagnosis
-from controlplane.server.draining import Drain
+from controlplane.server.draining import ReplicaDrain
 from controlplane.server.flow_schemas import follow_flow_schemas
 from controlplane.server.freshness import PATIENCE_S, follow_freshness
 from controlplane.server.leadership import LeaderWork, Manage
@@ -134,6 +134,8 @@ _SERVER_GRACE_S = 0.3
 _DRAINED_AGE_S = 10.0
 #: The limit for the shutdown delay and the wait for open requests. The stop itself needs the rest.
 _SERVING_ON_S_MAX = STOP_S - 5.0
+#: The shortest wait for open requests.
+_LAST_REQUESTS_S = 1.0
 #: The HTTP port, the controllers and the manager start when the replica takes part in the cluster, or after this time.
 _TAKING_PART_MS = 1_000
 #: How many times a replica that knows a leader repeats that wait.
@@ -373,7 +375,7 @@ class App:
         self._services = (*self.backend.services, *_SERVICES)
         self._health = grpc_server.HealthService(self._server, self._services)
         self._port_opened = asyncio.Event()
-        self._drain = Drain(
+        self._drain = ReplicaDrain(
             self._server, self.backend, self.sessions, self._streams, self._update_health, self._machine_clock
         )
         self._has_caught_up = False
@@ -757,17 +759,18 @@ class App:
         await self._send_clients_away()
 
     async def _send_clients_away(self) -> None:
-        """Without other replicas, the shutdown delay and the grace period would only prolong the outage."""
+        """Without other replicas, any long wait would only prolong the outage."""
         await self._drain.announce_stop()
         delay_s, grace_s = self._config.shutdown_delay_ms / 1000, self._config.shutdown_grace_ms / 1000
         if not self._drain.is_active:
-            delay_s = grace_s = 0.0
+            await self._drain.before_stop(_LAST_REQUESTS_S, self._http)
+            return
         await self._clock.sleep(delay_s)
-        limit_s = max(_SERVING_ON_S_MAX - delay_s, 1.0) + grace_s
+        limit_s = max(_SERVING_ON_S_MAX - delay_s, _LAST_REQUESTS_S) + grace_s
         keep_watches = None
         if grace_s and self._kubernetes is not None:
             keep_watches = partial(self._kubernetes.drain, _DRAINED_AGE_S + grace_s, limit_s=limit_s - 1.0)
-        await self._drain.before_stop(limit_s, keep_watches)
+        await self._drain.before_stop(limit_s, self._http, keep_watches)
 
     async def stop(self) -> None:
         """Stop gracefully: pending writes are answered, and other processes need not wait for a timeout."""
@@ -851,8 +854,8 @@ class App:
         await self._streams.set_stale(stale)
 
     async def _update_health(self) -> None:
-        """Let gRPC's health service follow ``/readyz``, but not fail during an election. Otherwise every replica would
-        fail it at once, and clients would fail calls that only had to wait."""
+        """Let gRPC's health service follow ``/readyz``. The proof of freshness replaces the checks that wait for the
+        store, so that an election, in which calls only have to wait, does not fail all replicas at once."""
         checks = (check for check in self.backend.ready_checks.values() if not inspect.iscoroutinefunction(check))
         is_ready = self._has_caught_up and self._caches_synced.is_set() and not self._drain.is_active
         await self._health.set_serving(not self._stopping, is_ready=is_ready and not any(check() for check in checks))
@@ -862,7 +865,8 @@ class App:
         return self._stopping or self._drain.is_active or bool(self._streams.stale)
 
     def _sends_away(self) -> bool:
-        return bool(self._streams.stale) or (isinstance(self._server, H2Server) and self._server.is_sending_away)
+        is_closed = isinstance(self._server, H2Server) and self._server.is_sending_away
+        return is_closed or self._drain.closes_ports or bool(self._streams.stale)
 
     def _check_store(self) -> str | None:
         failed = self.backend.failed

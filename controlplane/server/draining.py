@@ -22,12 +22,13 @@ import grpc
 from controlplane.api.nodes.sessions import Sessions
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import StatusError
+from controlplane.base.http import ObservabilityServer
 from controlplane.base.open_streams import OpenStreams
 from controlplane.etcd.cluster import LEAVE_CHANNEL, STAY
 from controlplane.server.backend import Backend
 from controlplane.transport.h2.server import H2Server
 
-__all__ = ["Drain"]
+__all__ = ["ReplicaDrain"]
 
 log = logging.getLogger("quarterdeck.app")
 
@@ -36,16 +37,18 @@ _GOAWAY_S: Final = 0.15
 #: The time for the errors of broken streams to reach their clients.
 _LAST_WORDS_S: Final = 0.3
 _POLL_S: Final = 0.05
+_HAND_OVER_S: Final = 2.0
 #: How long a removal waits for open requests, and how long the replica then waits for the removal.
 _BEFORE_REMOVAL_S: Final = 1.0
 _REMOVAL_S: Final = 10.0
 
 
-class Drain:
+class ReplicaDrain:
     """Keep :meth:`run` running, and call :meth:`before_stop`. ``on_change`` is called when :attr:`is_active` changes.
 
     Attributes:
         is_active: whether clients should use other replicas.
+        closes_ports: whether :meth:`before_stop` has begun.
     """
 
     def __init__(
@@ -64,7 +67,9 @@ class Drain:
         self._streams = streams
         self._on_change = on_change
         self._clock = clock
-        self._is_stopping = False
+        self.closes_ports = self._is_stopping = False
+        #: The HTTP port stays open during a removal, because it also serves the probes.
+        self._http: ObservabilityServer | None = None
         self._leaves, self._has_left, self._stays = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def announce_stop(self) -> None:
@@ -75,11 +80,17 @@ class Drain:
         self.is_active = any(not one.learner and one.name != status.name for one in status.members)
         await self._on_change()
 
-    async def before_stop(self, limit_s: float, before_watches: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Return when all requests are answered, but wait at most ``limit_s`` for them."""
+    async def before_stop(
+        self,
+        limit_s: float,
+        http: ObservabilityServer | None,
+        before_watches: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """Return when all requests are answered, also those on the HTTP port, but wait at most ``limit_s`` for them."""
+        self._http, self.closes_ports = http, True
         await self._send_away(limit_s, before_watches)
         await self._streams.break_transfers()
-        await self._within(_LAST_WORDS_S, self._close_port())
+        await self._within(_LAST_WORDS_S, self._close_ports())
 
     async def run(self) -> None:
         """Send the clients away when another replica announces the removal of this one."""
@@ -121,11 +132,14 @@ class Drain:
 
         if self.is_active:
             with suppress(StatusError):  # the replica does not lead, or no other replica can
-                await self._backend.hand_over()
+                await self._within(_HAND_OVER_S, self._backend.hand_over())
         self._sessions.close()
-        await self._within(limit_s, run_until_first(self._close_port(), end_streams()))
+        await self._within(limit_s, run_until_first(self._close_ports(), end_streams()))
 
-    async def _close_port(self) -> None:
+    async def _close_ports(self) -> None:
+        await asyncio.gather(self._close_client_port(), *([self._http.finish_requests()] if self._http else []))
+
+    async def _close_client_port(self) -> None:
         if isinstance(self._server, H2Server):
             await self._server.send_away()
         else:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock
+from controlplane.base.errors import Code, StatusError
 from node.runtime.log_times import LogTimes, time_text
 
 __all__ = [
@@ -276,8 +277,11 @@ class _Reader:
         self._is_offset = is_offset
         self._timestamps = timestamps
         self._is_at_line_start = True
+        #: The end of the log when the last chunk was read. 0 before the first one.
+        self._known_end = 0
 
     async def chunks(self, ended: Callable[[], bool], clock: Clock, poll_s: float) -> AsyncGenerator[bytes, None]:
+        """Raises StatusError if output is gone that the reader would have got next."""
         while True:
             is_last_round = ended()  # ask first, so that the output before the end is still read
             try:
@@ -286,8 +290,9 @@ class _Reader:
             except BlockingIOError:
                 await clock.sleep(_BUSY_S)
                 continue
-            except FileNotFoundError:
-                pass  # the run was removed, so ``ended`` will be true
+            except FileNotFoundError:  # the run was removed, so ``ended`` will be true
+                if self._position < self._known_end:
+                    raise StatusError(Code.OUT_OF_RANGE, "the log was removed before it was read to its end") from None
             if is_last_round:
                 return
             await clock.sleep(poll_s)
@@ -299,7 +304,11 @@ class _Reader:
             if self._position >= times.end:
                 return b""
             starts = {self._path: times.base} if self._position >= times.base else _starts(self._path, times)
-            start = max(self._position, min(starts.values()))  # older output is gone if the client was too slow
+            start = max(self._position, min(starts.values()))
+            if start > self._position and self._known_end:
+                why = f"{start - self._position} bytes of the log were rotated away before they were read"
+                raise StatusError(Code.OUT_OF_RANGE, f"{why}: read faster, or raise the agent's --log-max-bytes")
+            self._known_end = times.end
             data = _at(starts, start)[: times.end - start]
             self._position = start + len(data)
             return self._stamped(data, start, times) if self._timestamps and data else data

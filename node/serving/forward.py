@@ -11,6 +11,7 @@ import logging
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from controlplane.base.errors import Code, StatusError
@@ -34,8 +35,6 @@ _CONNECT_S: Final = 10.0
 #: The time that the client has to stop sending after the pod has closed a connection.
 _END_S: Final = 5.0
 _CHUNK_BYTES: Final = 64 * 1024
-
-_Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Connections:
@@ -65,8 +64,8 @@ class Connections:
             )
         self._open += 1
         try:
-            streams = await self._to_localhost(worker.pod, start.port) or await _to_address(worker.ip, start.port)
-            await _carry(streams, inputs, write)
+            sock = await self._to_localhost(worker.pod, start.port) or await _to_address(worker.ip, start.port)
+            await _carry(sock, inputs, write)
         finally:
             self._open -= 1
 
@@ -74,11 +73,13 @@ class Connections:
         worker = self._pods.find(start.namespace, start.pod)
         if worker is None:
             raise StatusError(Code.NOT_FOUND, f"pod {start.namespace}/{start.pod} is not on this node")
+        if worker.observed.stopped and not worker.running:  # another pod may have its address by now
+            raise StatusError(Code.FAILED_PRECONDITION, f"pod {start.namespace}/{start.pod} has terminated")
         if not 0 < start.port < 65536:
             raise StatusError(Code.INVALID_ARGUMENT, f"port {start.port}: must be between 1 and 65535")
         return worker
 
-    async def _to_localhost(self, pod: Pod, port: int) -> _Streams | None:
+    async def _to_localhost(self, pod: Pod, port: int) -> socket.socket | None:
         for family, host in _LOCALHOST.items():
             try:
                 if (sock := await self._socket_in(pod, family)) is not None:
@@ -98,7 +99,7 @@ class Connections:
         return None
 
 
-async def _connect(sock: socket.socket, host: str, port: int) -> _Streams:
+async def _connect(sock: socket.socket, host: str, port: int) -> socket.socket:
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -107,53 +108,48 @@ async def _connect(sock: socket.socket, host: str, port: int) -> _Streams:
     except BaseException:
         sock.close()
         raise
-    return await asyncio.open_connection(sock=sock)
+    return sock
 
 
-async def _to_address(ip: str, port: int) -> _Streams:
+async def _to_address(ip: str, port: int) -> socket.socket:
     try:
-        async with asyncio.timeout(_CONNECT_S):
-            return await asyncio.open_connection(*on_host(ip, port))
+        return await _connect(socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET), *on_host(ip, port))
     except OSError as error:  # a TimeoutError is an OSError
         why = os.strerror(error.errno) if error.errno else f"no answer within {_CONNECT_S:g} s"
         raise StatusError(Code.FAILED_PRECONDITION, f"cannot connect to {ip}:{port}: {why}") from error
 
 
 async def _carry(
-    streams: _Streams, inputs: AsyncIterator[ForwardInput], write: Callable[[ForwardOutput], Awaitable[None]]
+    sock: socket.socket, inputs: AsyncIterator[ForwardInput], write: Callable[[ForwardOutput], Awaitable[None]]
 ) -> None:
-    reader, writer = streams
-    sending = asyncio.get_running_loop().create_task(_send(inputs, writer))
+    """Use the socket without a transport, which would drop the pod's last data if the pod resets the connection."""
+    sending = asyncio.get_running_loop().create_task(_send(inputs, sock))
     try:
         await write(ForwardOutput(connected=True))
-        while data := await _received(reader):
+        while data := await _received(sock):
             await write(ForwardOutput(data=data))
-        writer.close()
+        with suppress(OSError):
+            sock.shutdown(socket.SHUT_RDWR)
         # Wait until the client has stopped sending, because grpc loses the status of a call that ends during a write.
         await write(ForwardOutput(connected=False))
         await asyncio.wait({sending}, timeout=_END_S)
     finally:
         sending.cancel()
+        sending.add_done_callback(lambda _: sock.close())
         await asyncio.wait({sending})
-        writer.close()
 
 
-async def _send(inputs: AsyncIterator[ForwardInput], writer: asyncio.StreamWriter) -> None:
+async def _send(inputs: AsyncIterator[ForwardInput], sock: socket.socket) -> None:
     async for one in inputs:
-        if writer.is_closing():
-            continue  # the pod has closed the connection, but the client does not know yet
-        try:
+        with suppress(OSError):  # the pod has closed the connection, but the client does not know yet
             if one.eof:
-                writer.write_eof()
+                sock.shutdown(socket.SHUT_WR)
             else:
-                writer.write(one.data)
-                await writer.drain()
-        except OSError:
-            pass  # the pod has reset the connection; _received still reads its last data
+                await asyncio.get_running_loop().sock_sendall(sock, one.data)
 
 
-async def _received(reader: asyncio.StreamReader) -> bytes:
+async def _received(sock: socket.socket) -> bytes:
     try:
-        return await reader.read(_CHUNK_BYTES)
+        return await asyncio.get_running_loop().sock_recv(sock, _CHUNK_BYTES)
     except OSError:
         return b""  # a reset by the pod also ends the connection

@@ -14,7 +14,7 @@ import pytest
 
 from controlplane.machine.unit import install, remove_unit
 from tests.unit.local.support import script
-from tests.unit.machine.test_running import a_machine
+from tests.unit.machine.settings_support import a_machine
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.needs("apt-get", "apt")]
 

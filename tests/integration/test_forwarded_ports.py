@@ -20,7 +20,7 @@ from tests.unit.rest.server_support import Site
 
 @pytest.fixture
 async def kubectl() -> AsyncIterator[Kubectl]:
-    worker = SimpleNamespace(pod=pod("web"), ip="127.0.0.1")
+    worker = SimpleNamespace(pod=pod("web"), ip="127.0.0.1", observed=SimpleNamespace(stopped=False))
     pods = SimpleNamespace(find=lambda _namespace, _name: worker, workers={})
     agent = AgentServer(pods, SimpleNamespace(list_containers=list), SystemClock())
     await agent.start("127.0.0.1:0")

@@ -13,7 +13,8 @@ _HEAD = f"""## The node agent
 
 `make kubelet-diff` plays generated pods on a kubelet {KUBERNETES_RELEASE} with containerd, and on an agent with each
 runtime. Steps end or hang a container, fail a probe, exceed a limit, change a ConfigMap, Secret or image, resize, evict
-and delete. They also stop `qd-keeper`, debug as another user, and look for the volumes of a terminated pod. After each step, it compares what the containers see, the order of their starts, hooks and signals, the
+and delete. They also stop `qd-keeper`, debug as another user, and look for the volumes of a terminated pod.
+After each step, it compares what the containers see, the order of their starts, hooks and signals, the
 pod's status, and its endpoints. It ignores Events, times and the wording of messages. Both sides have races, so an
 agent agrees if it does so in one of three plays. [Runtimes](runtimes.md#differences-that-we-keep) lists what remains.
 The last run of 1,000 new seeds found five unknown differences, so expect more.

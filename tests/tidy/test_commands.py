@@ -28,7 +28,7 @@ def shown(page: Path) -> Iterator[tuple[str, str]]:
     text = page.read_text()
     spans = (span.replace("\n", " ") for span in re.findall(r"`([^`]+)`", CODE.sub("", text)))
     blocks = (line for block in CODE.findall(text) for line in re.sub(r"\\?\n +--", " --", block).splitlines())
-    for part in (part for line in (*spans, *blocks) for part in re.split(r"\s{3,}|[#$] |[#;&<>()]", line)):
+    for part in (part for line in (*spans, *blocks) for part in re.split(r"\s{3,}|[#$] | \| ssh \S+ |[#;&<>()]", line)):
         if found := re.match(rf"({'|'.join(PROGRAMS)}) (.+)", part.strip()):
             yield found[1], found[2]
 

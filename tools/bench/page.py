@@ -140,8 +140,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         ("Quarterdeck", "restic alone"),
     ),
 }
-#: The cases of a run without --only. The others would add twenty minutes.
-BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith(("etcd-", "scale")))
+#: The cases of a run without --only. The others would add half an hour.
+BY_DEFAULT: Final = tuple(name for name in SECTIONS if not name.startswith(("etcd-", "restarts", "scale")))
 
 _METHOD: Final = (
     "Quarterdeck and its competitor run on the same machine, and take turns. That machine also runs the load "
@@ -150,8 +150,8 @@ _METHOD: Final = (
     "divided by the second. [Sizing](../operating/sizing.md) says what a cluster needs."
 )
 _COMMAND: Final = (
-    "`make bench` measures all sections except `scale` and `etcd-*` in about 45 minutes, and writes this page and "
-    "[its data]({link}). It builds etcd "
+    "`make bench` measures all sections except `restarts`, `scale` and `etcd-*` in about 45 minutes, and writes this "
+    "page and [its data]({link}). It builds etcd "
     "3.7, KWOK and Kubernetes 1.37 with Go, and needs etcdctl, restic and keepalived on PATH. The name below a "
     'table renews only that section: `make bench BENCH="--only NAME"`.'
 )

@@ -125,14 +125,15 @@ async def _send(call: Any, messages: AsyncIterator[Any]) -> None:
     """Send the messages as fast as the agent receives them.
 
     If the agent has ended the call, ``call.write`` replaces the status with INTERNAL, and unread answers are lost.
-    That is why this function writes one level below it.
+    That is why this function writes one level below it, as long as grpcio has that level.
     """
+    send = getattr(getattr(call, "_cython_call", None), "send_serialized_message", None)
     try:
         await call.wait_for_connection()
         async for message in messages:
-            await call._cython_call.send_serialized_message(message.SerializeToString())
+            await (send(message.SerializeToString()) if send else call.write(message))
         await call.done_writing()
-    except (grpc.aio.AioRpcError, grpc.aio.InternalError):
+    except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
         pass  # the call has ended; the reader of its answers gets the reason
     except Exception as error:  # noqa: BLE001 - whatever the client sent, its call ends
         _log.info("event=call_broken_off reason=%r", error)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from controlplane.api.registry import Kind
 from controlplane.api.stored import storage, versions
@@ -20,11 +20,17 @@ from controlplane.kube.errors import ExpiredError, UnavailableError, UnreadableE
 from controlplane.pb.etcd import kv_pb2
 from controlplane.pb.quarterdeck.v1.api_pb2 import WatchEvent
 
-__all__ = ["BATCH_BYTES", "BOOKMARK", "EVENT_BYTES", "ObjectChange", "ObjectEvent"]
+__all__ = ["BATCH_BYTES", "BOOKMARK", "EVENT_BYTES", "ObjectChange", "ObjectEvent", "PartialBatch"]
 
 #: A watch passes on its events in batches of about this size. Each event counts its values and :data:`EVENT_BYTES`.
 BATCH_BYTES: Final = 32 * 1024
 EVENT_BYTES: Final = 2 * 1024
+
+
+class PartialBatch(list[Any]):
+    """A batch that ends within a revision, where no client can resume. Another batch follows, which may be empty."""
+
+
 _ADDED, _MODIFIED, _DELETED, BOOKMARK = WatchEvent.ADDED, WatchEvent.MODIFIED, WatchEvent.DELETED, WatchEvent.BOOKMARK
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from controlplane.api.stored.changes import BATCH_BYTES, ObjectChange
+from controlplane.api.stored.changes import BATCH_BYTES, ObjectChange, PartialBatch
 from controlplane.api.stored.places import ObjectKeys
 from controlplane.api.stored.selectors import Term, field_readers, terms_of
 from controlplane.base.clock import Clock
@@ -58,17 +58,19 @@ class _Reader:
     sleeper: asyncio.Future[None] | None = None
 
     def take(self, since: int) -> list[list[ObjectChange]]:
-        """Remove all unread changes, and return those after revision ``since`` in batches of whole revisions."""
-        batches, size_bytes, last = [], BATCH_BYTES, 0
+        """Remove all unread changes, and return those after revision ``since`` in batches."""
+        batches, size_bytes = list[list[ObjectChange]](), BATCH_BYTES
         for change in self.unread:
             if change.revision <= since:
                 continue
-            if size_bytes >= BATCH_BYTES and change.revision != last:
+            if size_bytes >= BATCH_BYTES:
+                if batches and batches[-1][-1].revision == change.revision:
+                    batches[-1] = PartialBatch(batches[-1])
                 batches.append([change])
                 size_bytes = 0
             else:
                 batches[-1].append(change)
-            size_bytes, last = size_bytes + change.size_bytes, change.revision
+            size_bytes += change.size_bytes
         self.unread, self.unread_bytes = [], 0
         return batches
 

@@ -8,7 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Final
 
 from controlplane.api.registry import Kind
-from controlplane.api.stored.changes import BATCH_BYTES, BOOKMARK, EVENT_BYTES, ObjectChange, ObjectEvent
+from controlplane.api.stored.changes import BATCH_BYTES, BOOKMARK, EVENT_BYTES, ObjectChange, ObjectEvent, PartialBatch
 from controlplane.api.stored.conversion import Converter
 from controlplane.api.stored.listing import Page
 from controlplane.api.stored.objects import kv_errors
@@ -104,14 +104,16 @@ class Watches:
         while True:
             places, events = await _places_from(kv, kind, request.namespace, since), 0
             asked = places.watch_request(since, progress_notify=bookmarks)
-            is_plain = not places.both and kind.conversion is None
+            is_partial, is_plain = False, not places.both and kind.conversion is None
             with kv_errors():
                 async with self._shared.watch(term, places, asked) if is_plain else kv.watch(asked) as responses:
                     async for response in responses:
                         if isinstance(response, list):
                             since = response[-1].revision
-                            if batch := [seen for change in response if (seen := change.event(matches))]:
-                                yield batch
+                            batch = [seen for change in response if (seen := change.event(matches))]
+                            was_partial, is_partial = is_partial, isinstance(response, PartialBatch)
+                            if batch or was_partial:
+                                yield PartialBatch(batch) if is_partial else batch
                             continue
                         if response.canceled:
                             raise _ended(since, response)
@@ -120,10 +122,10 @@ class Watches:
                         batch, size_bytes = [], 0
                         for event in places.changes(response.events):
                             if size_bytes >= BATCH_BYTES or (size_bytes and turns.are_over):
-                                if batch and batch[-1].revision != event.kv.mod_revision:  # a watch may end here
-                                    yield batch
-                                    batch = []
-                                size_bytes = BATCH_BYTES if batch else 0
+                                if batch:
+                                    is_partial = batch[-1].revision == event.kv.mod_revision
+                                    yield PartialBatch(batch) if is_partial else batch
+                                batch, size_bytes = [], 0
                                 await turns.give()
                             if kind.conversion is not None:
                                 event, size_bytes = await _converted(kind, event, matches, self._converter), BATCH_BYTES
@@ -131,7 +133,8 @@ class Watches:
                             size_bytes += change.size_bytes
                             if seen := change.event(matches):
                                 batch.append(seen)
-                        if batch:
+                        if batch or is_partial:
+                            is_partial = False
                             yield batch
                         if response.events:
                             since = response.events[-1].kv.mod_revision

@@ -18,8 +18,6 @@ from controlplane.base.clock import Clock
 from controlplane.base.listener import Refusals, bind, start_listening
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
-from controlplane.base.paced_transport import PacedTransport
-from controlplane.base.slow_readers import unsent_bytes
 from controlplane.transport.h2.connection import Connection, H2Options
 from controlplane.transport.h2.headers import FieldMemory, RequestHeaders
 from controlplane.transport.h2.opening import HTTP1_PROTOCOL, UnidentifiedConnection
@@ -185,7 +183,7 @@ class H2Server(grpc.aio.Server):
                 connection.leave(now_s)
             waits_for_handshakes = now_s - began_s < _LAST_HANDSHAKES_S
             if not any(
-                waits_for_handshakes if one.get_protocol() is None else _is_in_use(one)
+                waits_for_handshakes if one.get_protocol() is None else one.is_in_use()
                 for one in self._port.connections()
             ):
                 return
@@ -344,10 +342,6 @@ class H2Server(grpc.aio.Server):
                 _log.info("event=connection_ended peer=%s reason=%r", connection.extra_info("peername", ""), why)
                 connection.drain(why)
                 self._loop.call_later(_LEAVING_S, connection.stop, why)
-
-
-def _is_in_use(transport: PacedTransport) -> bool:
-    return not transport.is_closing() or transport.is_upgraded or unsent_bytes(transport) > 1  # FIN counts as a byte
 
 
 class _Details:

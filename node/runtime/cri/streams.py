@@ -79,7 +79,7 @@ class StreamedCommand:
         self._writer = writer
         self._frames = FrameWriter()
         self._tty = tty
-        self._lost_input = False
+        self._has_input = self._lost_input = False
         self._frame_reader = FrameReader()
         self._waiting: list[SpdyFrame] = []
         names = {_RESULT: "error", _STDOUT: "stdout"}
@@ -164,12 +164,14 @@ class StreamedCommand:
             if not frames:
                 break
         self.exit_code = _exit_code(result)
-        if self.exit_code == 0 and was_silent and (self._lost_input or self._reader.was_reset):
+        if self.exit_code == 0 and was_silent and self._has_input and (self._lost_input or self._reader.was_reset):
             raise ContainerRuntimeError("ExecError", _INPUT_CUT)
         self.ended.set()
 
     async def write(self, data: bytes) -> None:
-        self._lost_input |= not await self._send(self._frames.data(_STDIN, data))
+        self._has_input = True
+        if not await self._send(self._frames.data(_STDIN, data)):
+            self._lost_input = True
 
     async def end_input(self) -> None:
         await self._send(self._frames.data(_STDIN, b"", fin=True))

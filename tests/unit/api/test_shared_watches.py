@@ -10,7 +10,7 @@ import pytest
 
 from controlplane.api.registry import kind_of_resource
 from controlplane.api.stored import shared_watches, storage, versions
-from controlplane.api.stored.changes import ObjectEvent
+from controlplane.api.stored.changes import ObjectEvent, PartialBatch
 from controlplane.api.stored.objects import put_op
 from controlplane.api.stored.places import LAYOUT_KEY, MOVED, MOVING
 from controlplane.base.rand import SeededRand
@@ -290,7 +290,8 @@ async def test_the_events_of_one_large_revision_come_in_small_batches() -> None:
             await settle()
             prefix = storage.prefix_of(PODS)
             await r.cluster.kv.delete_range(etcd.DeleteRangeRequest(key=prefix, range_end=storage.prefix_end(prefix)))
-            sizes = [len(await waiting)]
-            while sum(sizes) < 60:
-                sizes.append(len(await anext(batches)))
-        assert max(sizes) <= 16
+            got = [await waiting]
+            while sum(map(len, got)) < 60:
+                got.append(await anext(batches))
+        assert max(map(len, got)) <= 16
+        assert [isinstance(batch, PartialBatch) for batch in got] == [True] * (len(got) - 1) + [False]

@@ -6,6 +6,7 @@ import asyncio
 import signal
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -34,7 +35,7 @@ async def interrupted(*_: object) -> None:
 def store(monkeypatch: pytest.MonkeyPatch) -> Store:
     made = Store()
     asyncio.run(store_address(made, BEFORE))
-    settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object)
+    settings = SimpleNamespace(resolve_endpoints=lambda: ["192.0.2.1:7410"], credentials=object, report=AsyncMock())
     monkeypatch.setattr(command, "settings_of", lambda _: settings)
     monkeypatch.setattr(command, "EtcdClient", lambda *_, **__: nullcontext(made))
     monkeypatch.setattr(command, "check_free", lambda *_: asyncio.sleep(0))

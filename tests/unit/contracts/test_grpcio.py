@@ -19,3 +19,11 @@ def test_versions_can_be_compared() -> None:
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream", "stream_unary", "stream_stream"])
 def test_a_channel_accepts_the_private_argument_of_generated_stubs(channel: type, kind: str) -> None:
     assert "_registered_method" in inspect.signature(getattr(channel, kind)).parameters
+
+
+async def test_a_call_can_send_a_message_without_its_own_write_method() -> None:
+    """``api.nodes.agents`` needs this to keep the status of a call that the agent ends during a write."""
+    async with grpc.aio.insecure_channel("unix:///nonexistent") as channel:
+        call = channel.stream_stream("/any/Method")()
+        assert callable(call._cython_call.send_serialized_message)
+        call.cancel()

@@ -15,7 +15,7 @@ from controlplane.cli.server import read_machine_settings
 from controlplane.machine.tokens import JoinToken
 from controlplane.machine.unit import exempt_from_restarts, install, remove_unit, renew
 from tests.e2e.support import REPOSITORY
-from tests.unit.machine.test_running import FOUNDER, a_machine
+from tests.unit.machine.settings_support import FOUNDER, a_machine
 
 TOKEN, OTHER = (JoinToken("abcdef", letter * 26, "a" * 52) for letter in "sz")
 

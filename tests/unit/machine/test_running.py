@@ -48,9 +48,9 @@ from controlplane.transport.tls import TlsFiles
 from node.__main__ import main as agent
 from tests.e2e.support import wait_until
 from tests.unit.local.support import script
+from tests.unit.machine.settings_support import FOUNDER, a_machine
 
 FILES = TlsFiles(Path("ca.crt"), Path("m.crt"), Path("m.key"))
-FOUNDER = MachineSettings("m1", "10.0.0.1", cluster_token="t", cluster_cidr="240.42.0.0/16")
 JOINED = replace(
     FOUNDER, name="m2", address="10.0.0.2", endpoints=("10.0.0.1:7410",), cluster_flags=("--heartbeat-ms", "50")
 )
@@ -354,12 +354,6 @@ def test_systemd_knows_every_word_of_the_unit(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     # systemd-analyze does not treat an unknown key as an error. DelegateSubgroup exists since version 254.
     assert [line for line in done.stderr.splitlines() if "DelegateSubgroup" not in line] == []
-
-
-def a_machine(folder: Path, machine: MachineSettings = FOUNDER) -> Path:
-    folder.mkdir()
-    machine.save(folder)
-    return folder
 
 
 def test_the_unit_is_written_and_how_to_start_it_is_said_where_systemd_does_not_run(tmp_path: Path) -> None:

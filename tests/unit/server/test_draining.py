@@ -5,6 +5,7 @@ import itertools
 from collections import Counter
 from contextlib import asynccontextmanager
 
+import aiohttp
 import grpc
 import pytest
 
@@ -65,6 +66,18 @@ async def test_a_stop_fails_no_call(replicas, is_leader):
         stop.set()
         await replica.app.wait(stop)
         await replica.kill()
+
+
+async def test_a_stop_ends_a_watch_on_the_http_port_cleanly(replicas):
+    replica, stop = replicas.running.pop("r1"), asyncio.Event()
+    stop.set()
+    await eventually(lambda: replica.app._http is not None)
+    url = f"http://{replica.app._config.me.metrics}/api/v1/namespaces?watch=1"
+    async with aiohttp.ClientSession() as http, http.get(url) as watch:
+        await replica.app.wait(stop)
+        assert not replica.app._kubernetes._open
+        await replica.kill()
+        await watch.read()
 
 
 async def test_the_removal_of_a_member_fails_no_call(replicas):

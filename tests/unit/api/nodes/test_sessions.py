@@ -287,7 +287,7 @@ async def test_a_status_keeps_the_fields_that_the_agent_does_not_report(rig: Rig
     assert after.status.qosClass == pod.status.qosClass
 
 
-async def test_an_agent_receives_the_statuses_of_other_writers_but_not_its_own(rig: Rig) -> None:
+async def test_an_agent_receives_the_statuses_of_other_writers_but_of_its_own_only_the_final_one(rig: Rig) -> None:
     agent = rig.agent("n1")
     await agent.hello()
     pod = await rig.bound_pod("a", "n1")
@@ -299,7 +299,9 @@ async def test_an_agent_receives_the_statuses_of_other_writers_but_not_its_own(r
     await settle()
     await agent.report(2, status_of(pod, "Succeeded"))
     await settle()
-    assert [one.status for message in agent.all("assignments") for one in message.upserts] == [changed.status]
+    told = [one.status for message in agent.all("assignments") for one in message.upserts]
+    assert told[:-1] == [changed.status]
+    assert told[-1].phase == "Succeeded"  # only now may the agent delete the pod's volumes
 
 
 async def test_a_report_that_changes_nothing_does_not_hide_the_next_write(rig: Rig) -> None:

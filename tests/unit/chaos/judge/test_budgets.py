@@ -23,7 +23,8 @@ def test_slack_gives_more_time_and_forgives_nothing_else() -> None:
     found = TrialBudgets.of(with_slack({"leader_s": 2, "read_gap_s": None, "leases_failed": 1}, 10))
     assert (found.write_gap_s, found.leader_s, found.read_gap_s) == (10, 20, None)
     assert (found.leases_failed, found.requests_failed, found.pods_restarted) == (1, 0, 0)
-    assert TrialBudgets.of(with_slack({"downtime": True}, 10)) == TrialBudgets.of({"downtime": True})
+    without_limits = {"downtime": True, "detection_s": None, "freshness_s": None}
+    assert TrialBudgets.of(with_slack(without_limits, 10)) == TrialBudgets.of(without_limits)
 
 
 @pytest.mark.parametrize(

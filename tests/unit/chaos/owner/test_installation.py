@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chaos.judge.findings import Verdict
-from chaos.owner.installation import BackupLocation, Installation, Restore, RestoreRecord, restore_findings
+from chaos.owner.installation import BackupLocation, Installation, OwnerRestore, RestoreRecord, restore_findings
 
 BACKUPS = {"location": "b", "secret": "new", "enabled": True, "schedule": (30, 600), "retention": (40, 0, 30)}
 OLD_BACKUPS = {"location": "a", "secret": "old", "enabled": False, "schedule": (60, 600), "retention": (1, 24, 0)}
@@ -22,7 +22,7 @@ THEN = {
 PLAIN, WITH_SETTINGS, RECOVERY = "snapshot restore FILE", "snapshot restore FILE --with-settings", "server --restore b"
 TAKEN_BACKUPS = {**BACKUPS, "enabled": False, "schedule": (60, 600), "retention": (40, 24, 30)}
 TAKEN: dict[str, Any] = {"backups": TAKEN_BACKUPS, "addresses": THEN["addresses"], "rebalancer": False, "cordons": []}
-GOOD = Restore(PLAIN, NOW, THEN, {**NOW, "note": "1"})
+GOOD = OwnerRestore(PLAIN, NOW, THEN, {**NOW, "note": "1"})
 
 
 def violations(record: RestoreRecord) -> str:
@@ -32,7 +32,7 @@ def violations(record: RestoreRecord) -> str:
 def judged(line: str = PLAIN, point: Installation = THEN, is_refused: bool = False, **after: Any) -> str:
     if line.startswith(RECOVERY):
         after = {"addresses": {}, **after}
-    return violations(RestoreRecord([Restore(line, NOW, point, {**GOOD.after, **after}, is_refused)]))
+    return violations(RestoreRecord([OwnerRestore(line, NOW, point, {**GOOD.after, **after}, is_refused)]))
 
 
 def test_a_restore_that_takes_only_the_objects_back_passes() -> None:
@@ -40,7 +40,7 @@ def test_a_restore_that_takes_only_the_objects_back_passes() -> None:
 
 
 def test_a_history_without_a_successful_restore_is_inconclusive() -> None:
-    refused = Restore(PLAIN, NOW, THEN, NOW, is_refused=True)
+    refused = OwnerRestore(PLAIN, NOW, THEN, NOW, is_refused=True)
     assert {one.verdict for one in restore_findings(RestoreRecord([refused]))} == {Verdict.INCONCLUSIVE}
 
 
@@ -127,7 +127,7 @@ def test_a_new_authority_must_differ_from_the_old_ones() -> None:
 
 
 def test_wrong_addresses_and_failed_commands_are_violations() -> None:
-    silent = Restore(PLAIN, NOW, THEN, GOOD.after, wrong_addresses=("no machine has 10.0.0.2",))
+    silent = OwnerRestore(PLAIN, NOW, THEN, GOOD.after, wrong_addresses=("no machine has 10.0.0.2",))
     assert "no machine has" in violations(RestoreRecord([silent]))
     assert "exited with 1" in violations(RestoreRecord([GOOD], errors=["`qd backup now` exited with 1"]))
 

@@ -33,7 +33,8 @@ def test_the_budget_of_the_urls_depends_on_the_faults(name: str, budgets: dict[s
 
 
 def test_a_target_without_urls_gets_no_requests() -> None:
-    assert retargeted(read("pod-kill", catalogue()), replace(CART, urls=())).settings.workload == ("kv", "watch")
+    workload = retargeted(read("pod-kill", catalogue()), replace(CART, urls=())).settings.workload
+    assert workload == ("kv", "watch", "plain")
 
 
 def test_several_replicas_may_fail_a_short_series_of_requests_after_an_abrupt_fault() -> None:

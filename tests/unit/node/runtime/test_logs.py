@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from controlplane.base.clock import ManualClock
+from controlplane.base.errors import StatusError
 from node.runtime.logs import follow, generations, rotate, tail
 
 
@@ -76,3 +77,17 @@ async def test_follow_reads_what_comes_and_survives_a_rotation(tmp_path: Path) -
 
     read = [chunk async for chunk in follow(path, 4, ended=lambda: over, clock=WriterClock())]
     assert b"".join(read) == b"old old\nnew\n"
+
+
+@pytest.mark.parametrize("how", ["rotated away", "removed"])
+async def test_a_reader_gets_an_error_if_its_next_output_is_gone(tmp_path: Path, how: str) -> None:
+    (path := tmp_path / "0.log").write_bytes(bytes(1_000_000))
+    chunks = follow(path, 0, ended=lambda: True, clock=ManualClock())
+    await anext(chunks)
+    if how == "removed":
+        path.unlink()
+    else:
+        rotate(path, bytes_max=1, files_max=1)
+        path.write_bytes(b"new")
+    with pytest.raises(StatusError, match=how):
+        _ = [chunk async for chunk in chunks]

@@ -25,7 +25,7 @@ __all__ = ["host"]
 
 
 async def forward(
-    port: int, *inputs: ForwardInput, pod: str = "web", ip: str = "127.0.0.1", runtime: Any = None, **spec: Any
+    port: int, *inputs: ForwardInput, pod="web", ip="127.0.0.1", runtime=None, pause_s=0.0, **spec: Any
 ) -> bytes:
     """Return the pod's answer."""
 
@@ -35,12 +35,14 @@ async def forward(
             yield one
 
     def find(_namespace: str, name: str) -> Any:
-        return SimpleNamespace(ip=ip, pod=Pod(metadata={"uid": ip}, spec=spec)) if name == "web" else None
+        state = {"observed": SimpleNamespace(stopped=name == "done"), "running": []}
+        return SimpleNamespace(ip=ip, pod=Pod(metadata={"uid": ip}, spec=spec), **state) if name != "other" else None
 
     said: list[ForwardOutput] = []
 
     async def write(output: ForwardOutput) -> None:
         said.append(output)
+        await asyncio.sleep(pause_s)
 
     await Connections(SimpleNamespace(find=find), runtime).carry(all_inputs(), write)
     assert [one.connected for one in (said[0], said[-1])] == [True, False]
@@ -66,12 +68,23 @@ async def test_a_pod_that_breaks_off_has_ended_the_connection() -> None:
         assert await forward(port, *[ForwardInput(data=b"x" * 1000)] * 50) == b""
 
 
+async def test_a_slow_client_gets_what_the_pod_sent_before_it_reset_the_connection() -> None:
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(b"too large")
+        writer.transport.abort()
+
+    async with listening(refuse) as port:
+        assert await forward(port, *[ForwardInput(data=bytes(60_000))] * 100, pause_s=0.1) == b"too large"
+
+
 async def test_it_leads_to_pods_of_this_node_and_says_what_does_not_listen() -> None:
     with socket.socket() as deaf:  # reserves the port, so that no other program listens there
         deaf.bind(("127.0.0.1", 0))
         for port, pod, code, why in (
             (deaf.getsockname()[1], "web", Code.FAILED_PRECONDITION, "cannot connect to 127.0.0.1"),
             (80, "other", Code.NOT_FOUND, "pod default/other is not on this node"),
+            (80, "done", Code.FAILED_PRECONDITION, "pod default/done has terminated"),
             (0, "web", Code.INVALID_ARGUMENT, "must be between 1 and 65535"),
         ):
             with pytest.raises(StatusError, match=why) as refused:
