@@ -60,10 +60,10 @@ async def _connect(host: str, port: int) -> tuple[_ReaderUntilReset, _Writer]:
     If a command ends before its input does, the runtime sends the result and resets the connection. A transport
     stops reading at its first failed write, so each direction gets its own.
     """
-    loop, reader = asyncio.get_running_loop(), _ReaderUntilReset()
-    outgoing, protocol = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(None), host, port)
+    loop, reader, unused = asyncio.get_running_loop(), _ReaderUntilReset(), asyncio.StreamReader()
+    outgoing, protocol = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(unused), host, port)
     outgoing.pause_reading()
-    writer = _Writer(outgoing, protocol, None, loop)
+    writer = _Writer(outgoing, protocol, unused, loop)
     same = outgoing.get_extra_info("socket").dup()
     writer.incoming, _ = await loop.create_connection(lambda: asyncio.StreamReaderProtocol(reader), sock=same)
     return reader, writer
