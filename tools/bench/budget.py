@@ -77,7 +77,7 @@ def _sizes(s: BenchSettings) -> list[float]:
 #: Expected seconds of every step of each case. The cases run in this order.
 _STEPS: Final[Mapping[str, Callable[[BenchSettings], list[float]]]] = {
     "gaps": lambda s: [5.0] * (2 * len(s.sides) * s.trials),
-    "restarts": lambda s: [12.0] * (4 * len(s.sides) * s.trials),
+    "restarts": lambda s: [14.0] * (4 * len(s.sides) * s.trials),
     "address": lambda s: [18.0, *[22.0] * s.rounds],
     "writes": _loads(2, 1.0),
     "reads": _loads(1, 2.0),

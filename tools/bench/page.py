@@ -48,7 +48,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "Rolling restarts",
         "Eight callers share a generated gRPC stub with `round_robin` over all members, and without a retry policy. "
         "They put and get keys over TLS, one call after another. Meanwhile each member in turn gets SIGTERM, and is "
-        "started again. The figures are the sums of 20 such rounds, so of 60 restarts.",
+        "started again. The stub tries to reconnect once a second, and has done so before the next member stops. The "
+        "figures are the sums of 20 such rounds, so of 60 restarts.",
     ),
     "address": PageSection(
         "When a machine loses its power",

@@ -20,8 +20,9 @@ __all__ = ["restarts"]
 _CALLERS: Final = 8
 _ROUNDS_PER_TRIAL: Final = 4
 _CALL_S: Final = 15.0
-#: The pause after each restart. gRPC's default back-off has then connected to the member again.
-_REST_S: Final = 1.0
+#: The client's longest wait between two attempts to connect, and a pause after each restart that outlasts it. Otherwise
+#: a store that stops slowly would lose calls only because the client has not yet returned to the other members.
+_BACKOFF_MS, _REST_S = 1_000, 1.3
 _OK: Final = "OK"
 
 
@@ -40,8 +41,11 @@ async def restarts(context: BenchContext) -> None:
 async def _restart_under_load(context: BenchContext, store: BenchCluster) -> Counter[str]:
     outcomes, done = Counter[str](), asyncio.Event()
     options = [
-        ("grpc.lb_policy_name", "round_robin"), ("grpc.default_authority", "127.0.0.1"), ("grpc.enable_http_proxy", 0)
-    ]  # fmt: skip
+        ("grpc.lb_policy_name", "round_robin"),
+        ("grpc.max_reconnect_backoff_ms", _BACKOFF_MS),
+        ("grpc.default_authority", "127.0.0.1"),
+        ("grpc.enable_http_proxy", 0),
+    ]
     tls = credentials_now(store.cluster.credentials())
     assert tls is not None
     async with grpc.aio.secure_channel(f"ipv4:{','.join(store.clients)}", tls, options) as channel, TaskGroup() as load:
