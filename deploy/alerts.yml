@@ -18,7 +18,7 @@ groups:
         keep_firing_for: 30s
         annotations:
           summary: The cluster {{ $labels.cluster }} has the problem {{ $labels.cause }}.
-          action: qd status and qd console show where it is, why, and how to solve it.
+          action: qd status and qd console show where it is, why, and how to solve it. See docs/operating/troubleshooting.md
 
   - name: quarterdeck-control-plane
     rules:
@@ -33,69 +33,69 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: At least half of the voting control-plane replicas or etcd members of {{ $labels.cluster }} are down, and nothing can be written.
-          action: Start them again with their data directories. qd status says more.
+          action: Do not reboot a survivor. Start the others again with their data directories. See docs/operating/disasters.md#the-majority-is-lost
       - alert: QuarterdeckReplicaDown
         expr: up{job="kube-apiserver"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} does not answer.
-          action: Start it again with its data directory. If its disk is lost, replace the member (qd member remove, add).
+          action: Start it again with its data directory. If its disk is lost, replace the member (qd member remove, add). See docs/operating/disasters.md#one-machine-is-lost
       - alert: QuarterdeckNoLeader
         expr: etcd_server_has_leader == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} knows no leader, and answers neither writes nor linearizable reads.
-          action: qd status names what keeps it from the others.
+          action: qd status names what keeps it from the others. See docs/operating/disasters.md#the-majority-is-lost
       - alert: QuarterdeckStatesDiffer
         expr: increase(quarterdeck_integrity_differences_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: Control-plane replicas of {{ $labels.cluster }} had different states at one entry of the log.
-          action: The odd one has stopped. Replace it (qd member remove, add), and keep its data directory for a report.
+          action: The odd one has stopped. Replace it (qd member remove, add), and keep its data directory for a report. See docs/operating/disasters.md#one-machine-is-lost
       - alert: QuarterdeckDiskRefuses
         expr: quarterdeck_disk_failed == 1
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} is closed because its disk refuses writes.
-          action: Its /readyz says why. Once the disk takes writes again it opens by itself.
+          action: Its /readyz says why. Once the disk takes writes again it opens by itself. See docs/operating/troubleshooting.md
       - alert: QuarterdeckStoreNearlyFull
         expr: etcd_mvcc_db_total_size_in_bytes > 0.8 * etcd_server_quota_backend_bytes and etcd_server_quota_backend_bytes > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The store at {{ $labels.instance }} has more than 80 % of its quota. Once it is full, writes are refused.
-          action: Delete keys and compact, or start the control-plane replicas with a larger --quota-backend-bytes.
+          action: Delete keys and compact, or start the control-plane replicas with a larger --quota-backend-bytes. See docs/operating/disasters.md#the-store-is-full
       - alert: QuarterdeckClockOff
         expr: abs(quarterdeck_peer_clock_difference_seconds) > 2
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The clocks of {{ $labels.peer }} and of {{ $labels.instance }} are {{ $value | humanizeDuration }} apart.
-          action: Set the wrong one (timedatectl set-ntp true). Certificates and restores by time go by it.
+          action: Set the wrong one (timedatectl set-ntp true). Certificates and restores by time go by it. See docs/operating/troubleshooting.md
       - alert: QuarterdeckLoopSlow
         expr: histogram_quantile(0.99, sum by (le, instance) (rate(quarterdeck_loop_lag_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The process at {{ $labels.instance }} answers late, and near the election timeout it loses the leader.
-          action: Give its machine more processor time, or ask less of it.
+          action: Give its machine more processor time, or ask less of it. See docs/operating/troubleshooting.md#slow-requests
       - alert: QuarterdeckRequestsRefused
         expr: sum by (cluster, flow_schema) (rate(apiserver_flowcontrol_rejected_requests_total{reason!="cancelled"}[5m])) > 0.1
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: Control-plane replicas of {{ $labels.cluster }} refuse requests of the FlowSchema {{ $labels.flow_schema }}.
-          action: qd status names the caller. Stop that program, or give it a FlowSchema with more room.
+          action: qd status names the caller. Stop that program, or give it a FlowSchema with more room. See docs/operating/troubleshooting.md#noisy-programs
       - alert: QuarterdeckInboxDrops
         expr: rate(quarterdeck_raft_inbox_dropped_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: The control-plane replica at {{ $labels.instance }} cannot keep up with what its peers send.
-          action: Look at its processor and its disk.
+          action: Look at its processor and its disk. See docs/operating/troubleshooting.md#slow-requests
 
   - name: quarterdeck-backups
     rules:
@@ -105,7 +105,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Losing {{ $labels.cluster }} now would lose the last {{ $value | humanizeDuration }}.
-          action: The leader's log says why the archive does not take it (event=archive-failed).
+          action: The leader's log says why the archive does not take it (event=archive-failed). See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckLeaderDoesNotArchive
         expr: (etcd_server_is_leader == 1 unless on (instance) quarterdeck_archive_lag_seconds >= 0)
           and on (cluster) count by (cluster) (quarterdeck_archive_index)
@@ -113,27 +113,27 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Nothing is archived while the control-plane replica at {{ $labels.instance }} leads.
-          action: It was started without --archive, which others have. Start it with the same, or qd leader move.
+          action: It was started without --archive, which others have. Start it with the same, or qd leader move. See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckArchiveGap
         expr: increase(quarterdeck_archive_gaps_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: Some states of {{ $labels.cluster }} are in no archive and cannot be restored.
-          action: What came after is archived again. qd snapshot list shows the gap.
+          action: What came after is archived again. qd snapshot list shows the gap. See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckSnapshotOld
         expr: time() - max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds > 0) > 1800
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The newest snapshot of {{ $labels.cluster }} is {{ $value | humanizeDuration }} old.
-          action: The control-plane replicas' logs say why none was saved (event=backup-failed).
+          action: The control-plane replicas' logs say why none was saved (event=backup-failed). See docs/operating/backup.md#snapshots-and-archives
       - alert: QuarterdeckNoSnapshot
         expr: max by (cluster) (quarterdeck_backup_last_success_timestamp_seconds) == 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: No snapshot of {{ $labels.cluster }} was ever saved.
-          action: The control-plane replicas' logs say why (event=backup-failed).
+          action: The control-plane replicas' logs say why (event=backup-failed). See docs/operating/backup.md#snapshots-and-archives
 
   - name: quarterdeck-nodes-and-certificates
     rules:
@@ -143,7 +143,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends in {{ $value | humanizeDuration }}.
-          action: qd certs renew; running processes take the new one up.
+          action: qd certs renew; running processes take the new one up. See docs/operating/access.md#certificates
       - alert: QuarterdeckCertificateNotTaken
         # The series starts at the first refusal, which increase() does not count.
         expr: quarterdeck_certificate_reloads_total{result="refused"} unless
@@ -151,21 +151,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The process at {{ $labels.instance }} does not take its changed certificate files up.
-          action: Its log says what is wrong with them. It goes on with the old ones until those end.
+          action: Its log says what is wrong with them. It goes on with the old ones until those end. See docs/operating/access.md#certificates
       - alert: QuarterdeckNodesSilent
         expr: quarterdeck_node_eviction_brake == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: So many nodes of {{ $labels.cluster }} are silent at once that no pod is evicted.
-          action: Look at the network between nodes and control-plane replicas.
+          action: Look at the network between nodes and control-plane replicas. See docs/operating/nodes.md#when-a-node-fails
       - alert: QuarterdeckServiceRefuses
         expr: sum by (instance) (rate(quarterdeck_proxy_connections_failed_total[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: Connections to Services through {{ $labels.instance }} find no endpoint that takes them.
-          action: qd get pods shows which are not ready.
+          action: qd get pods shows which are not ready. See docs/operating/services.md
 
   - name: quarterdeck-applications
     rules:
@@ -176,7 +176,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk of the claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} free.
-          action: Free space on the node or server of the volume. Other volumes there may have filled it.
+          action: Free space on the node or server of the volume. Other volumes there may have filled it. See docs/operating/sizing.md#what-pods-cannot-take
       - alert: QuarterdeckIngressFails
         expr: sum by (cluster, namespace, ingress) (rate(quarterdeck_ingress_requests_total{code=~"5.."}[5m]))
           / sum by (cluster, namespace, ingress) (rate(quarterdeck_ingress_requests_total[5m])) > 0.05
@@ -184,4 +184,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to the Ingress {{ $labels.namespace }}/{{ $labels.ingress }} fail."
-          action: qd get pods shows which pods are not ready, and qd logs shows their errors.
+          action: qd get pods shows which pods are not ready, and qd logs shows their errors. See docs/operating/ingress.md#when-a-pod-or-machine-fails

@@ -65,7 +65,7 @@ async def _kubelet_tokens(settings: CliSettings) -> AsyncIterator[KubeletTokens]
     is_flag=True,
     help="With --kubelet: also print a command that gives its pods our network, Services, DNS and NetworkPolicies.",
 )
-@click.option("--ttl", "ttl_s", type=Seconds(), default=TTL_S, show_default="24h", help="How long the token is valid.")
+@click.option("--ttl", "ttl_s", type=Seconds(), default=TTL_S, show_default="24h", help="Its lifetime, up to 30 days.")
 @click.pass_context
 @coroutine
 async def create(context: click.Context, role: str, pod_network: bool, ttl_s: float) -> None:

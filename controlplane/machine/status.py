@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import StatusError
+from controlplane.base.revocations import Revocations
 from controlplane.client import EtcdClient, GrpcClient, OperatorClient, UnavailableError
 from controlplane.client.etcd_client import prefix_end
 from controlplane.client.operator_client import disk_problem, likely_leader_of
@@ -26,6 +27,7 @@ from controlplane.kube.objects import node_is_silent, pod_is_finished, pod_is_re
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.facts import facts_of
 from controlplane.local.procfs import has_ended
+from controlplane.machine import tokens
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.v1 import operator_pb2
@@ -190,6 +192,7 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
     async with EtcdClient(endpoints, credentials=tls, timeout_ms=2 * _ASK_TIMEOUT_MS, first=endpoints[0]) as store:
         try:
             state = MaintenanceState.of(await store.range(request))
+            expiring = await _expiring_tokens(store, tls)
         except UnavailableError as error:
             return [
                 ClusterFinding("maintenance_unknown", f"cannot read the maintenance lock: {error.message}", "Try again")
@@ -202,8 +205,16 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
 
         if is_rotating(tls.files.ca.parent.parent):  # an earlier release has begun it, and left no record
             what = "the rotation is unfinished, so the old CA is still valid, and no machine can join"
-            return [ClusterFinding("maintenance_unfinished", what, "Run `qd certs rotate`")]
-    return found
+            return [ClusterFinding("maintenance_unfinished", what, "Run `qd certs rotate`"), *expiring]
+    return found + expiring
+
+
+async def _expiring_tokens(store: EtcdClient, tls: Reloader | None) -> list[ClusterFinding]:
+    clock, revocations = SystemClock(), Revocations() if tls is None else tls.revocations
+    listed = await store.range(RangeRequest(key=tokens.PREFIX, range_end=prefix_end(tokens.PREFIX), serializable=True))
+    stored = filter(None, (tokens.StoredToken.decode(one.key, one.value) for one in listed.kvs))
+    valid = (one for one in stored if one.is_valid(clock.wall_ms(), revocations))
+    return [finding for one in valid for finding in one.expiry_findings(clock.wall_ms())]
 
 
 def _store(answer: operator_pb2.StatusResponse) -> list[StoreRow]:

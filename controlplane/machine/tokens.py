@@ -28,6 +28,7 @@ from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
 from controlplane.client.etcd_client import Acknowledged, Outcome, Unknown
 from controlplane.client.interface import ApiError, UnavailableError
+from controlplane.diagnosis.finding import ClusterFinding
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 
 __all__ = [
@@ -114,6 +115,7 @@ class StoredToken:
     Attributes:
         generation: the newest revocation when the token was made. Release 0.7.0 did not record it, so its tokens get
             the time at which a token with the default lifetime was made, and ``is_estimated``.
+        ttl_s: the lifetime with which the token was made. 0 if release 0.8.0 or earlier made it.
     """
 
     id: str
@@ -122,6 +124,26 @@ class StoredToken:
     until_ms: int
     generation: int = 0
     is_estimated: bool = False
+    ttl_s: int = 0
+
+    def is_valid(self, now_ms: int, revocations: Revocations) -> bool:
+        """Whether the token has neither expired nor been revoked."""
+        return self.until_ms > now_ms and not revocations.refuses_token(self.digest, self.generation)
+
+    def expiry_findings(self, now_ms: int) -> list[ClusterFinding]:
+        """Warn in the last quarter of a long lifetime. Such a token is for scripts that add machines, and these fail
+        unnoticed once it has expired."""
+        left_s = (self.until_ms - now_ms) / 1000
+        ttl_s = self.ttl_s or (TTL_S_MAX if left_s > TTL_S else TTL_S)
+        if ttl_s <= TTL_S or left_s > ttl_s / 4:
+            return []
+        left = f"{left_s // TTL_S:.0f} days" if left_s >= 2 * TTL_S else f"{left_s / 3600:.0f} hours"
+        role = " --node" if self.allows == (NODE,) else ""
+        remedy = (
+            f"If scripts or a cloud provider add machines with it, give them a new one: `qd token create{role} --ttl "
+            f"{ttl_s // 3600}h`. Then run `qd token revoke {self.id}`"
+        )
+        return [ClusterFinding("join_token_expires", f"the join token {self.id} expires in {left}", remedy)]
 
     def encode(self) -> bytes:
         """Return the value of the token's key."""
@@ -132,6 +154,7 @@ class StoredToken:
                 "allows": self.allows,
                 "until_ms": self.until_ms,
                 "generation": self.generation,
+                "ttl_s": self.ttl_s,
             }
         ).encode()
 
@@ -153,6 +176,7 @@ class StoredToken:
                 until_ms,
                 generation,
                 "generation" not in raw,
+                int(raw.get("ttl_s", 0)),
             )
         except (ValueError, TypeError, KeyError, RecursionError):
             return None
@@ -197,7 +221,7 @@ class JoinTokens:
         )
         generation = max((await self._revocations()).generations.values(), default=0)
         until_ms = self._clock.wall_ms() + int(ttl_s * 1000)
-        stored = StoredToken(token.id, _digest(token), tuple(allows), until_ms, generation)
+        stored = StoredToken(token.id, _digest(token), tuple(allows), until_ms, generation, ttl_s=int(ttl_s))
         lease = new_lease(self._rand)
         done(await self._client.lease_grant(lease, int(ttl_s) + 60))
         done(await self._client.put(PREFIX + token.id.encode(), stored.encode(), lease=lease))
@@ -207,7 +231,8 @@ class JoinTokens:
         """Return the valid tokens, sorted by the time at which they expire."""
         found = [StoredToken.decode(kv.key, kv.value) for kv in (await self._client.get_prefix(PREFIX)).kvs]
         revocations = await self._revocations()
-        return sorted((one for one in found if one and self._is_valid(one, revocations)), key=lambda one: one.until_ms)
+        valid = (one for one in found if one and one.is_valid(self._clock.wall_ms(), revocations))
+        return sorted(valid, key=lambda one: one.until_ms)
 
     async def revoke(self, token_id: str) -> bool:
         """Delete a token. Return False if there was none. Only ``revoking.revoke_tokens`` outlasts a restore."""
@@ -221,10 +246,7 @@ class JoinTokens:
         stored = StoredToken.decode(found.key, found.value) if found is not None else None
         if stored is None or not hmac.compare_digest(stored.digest, _digest(token)):
             return None
-        return stored if self._is_valid(stored, await self._revocations()) else None
-
-    def _is_valid(self, token: StoredToken, revocations: Revocations) -> bool:
-        return token.until_ms > self._clock.wall_ms() and not revocations.refuses_token(token.digest, token.generation)
+        return stored if stored.is_valid(self._clock.wall_ms(), await self._revocations()) else None
 
 
 def _digest(token: JoinToken) -> str:

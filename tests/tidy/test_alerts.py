@@ -38,6 +38,13 @@ def test_each_alert_has_a_case_a_way_out_and_metrics_that_exist() -> None:
         assert {name.removesuffix("_bucket") for name in named} <= made
 
 
+def test_each_alert_names_a_section_of_the_manual_that_exists() -> None:
+    for rule in (rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]):
+        page, _, section = rule["annotations"]["action"].rpartition(" See ")[2].partition("#")
+        headings = re.findall(r"^#+ (.+)", (ROOT / page).read_text(), re.MULTILINE)
+        assert section in {"", *(heading.lower().replace(" ", "-") for heading in headings)}, rule["alert"]
+
+
 def test_every_cause_of_the_diagnosis_has_an_alert() -> None:
     """The general rule fires for all causes, except those whose own rules are listed here."""
     own = {

@@ -17,7 +17,7 @@ from controlplane.local.pki import Pki
 from controlplane.machine.kubeadm import _message
 from controlplane.machine.lost_machines import forget_loss, note_loss, was_lost
 from controlplane.machine.revoking import join_tokens, load_revocations, revoke_tokens, valid_tokens
-from controlplane.machine.tokens import NODE, PREFIX, REPLICA, JoinToken, JoinTokens, authority_digest
+from controlplane.machine.tokens import NODE, PREFIX, REPLICA, JoinToken, JoinTokens, StoredToken, authority_digest
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.transport.tls import Reloader, revoked_names_of
 from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
@@ -178,3 +178,14 @@ async def test_a_token_stands_for_a_loss_only_until_the_machine_runs_again(admin
     assert [await was_lost(admin.store, "m22", one.id) for one in (old, new)] == [False, True]
     await forget_loss(admin.store, "m22")
     assert not await was_lost(admin.store, "m22", new.id)
+
+
+@pytest.mark.parametrize(
+    ("made_for_h", "left_h", "warning"),
+    [(720, 200, ""), (720, 170, "in 7 days"), (720, 3, "in 3 hours"), (24, 1, ""), (0, 100, "in 4 days"), (0, 20, "")],
+)
+def test_a_long_lived_token_warns_in_the_last_quarter_of_its_life(made_for_h, left_h, warning):
+    """0.8.0 did not record the lifetime, so that its tokens have 0."""
+    made = StoredToken("abcdef", "digest", (NODE,), left_h * 3_600_000, ttl_s=made_for_h * 3600)
+    findings = StoredToken.decode(PREFIX + b"abcdef", made.encode()).expiry_findings(0)
+    assert [one.what for one in findings] == [f"the join token abcdef expires {warning}"] * bool(warning)
