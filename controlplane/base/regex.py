@@ -6,7 +6,10 @@ that a match may have reached. The transition from a state by a character is cac
 Expression Matching Can Be Simple And Fast".
 
 :meth:`Regex.search` only checks whether a text matches, which is fast. :meth:`Regex.find` also returns where, and takes
-a step for each place and character. Of Unicode's classes, only the general categories are supported, not the scripts.
+a step for each place and character.
+
+Go's ``regexp`` judges this module in tests/integration/test_like_go.py. A few patterns that Go refuses are accepted:
+nested repetitions of more than 1,000 in total, and the short names of scripts.
 """
 
 from __future__ import annotations
@@ -14,7 +17,10 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import chain
 from typing import Final
 
 from controlplane.base.cooperative import let_others_run
@@ -31,6 +37,8 @@ _PARTS_MAX: Final = 10_000
 _PART_STEPS: Final = 8
 _DEPTH_MAX: Final = 50
 _REPEAT_MAX: Final = 1_000
+#: The steps for looking up a script or the long name of a category.
+_CLASS_STEPS: Final = 400
 #: Maximum number of places and transitions that one pattern caches between texts. When it is exceeded, the cache is
 #: cleared.
 _REMEMBERED_MAX: Final = 5_000
@@ -70,31 +78,48 @@ class Steps:
 
 @dataclass(frozen=True, slots=True)
 class _Set:
-    """A set of characters. It contains the characters of its ranges, Unicode categories and other sets. If ``negated``,
-    it contains all other characters."""
+    """A set of characters. It contains the characters of its ranges, of its Unicode class and of other sets, and with
+    ``fold`` their other cases. If ``negated``, it contains all other characters."""
 
     ranges: tuple[tuple[str, str], ...] = ()
-    categories: tuple[str, ...] = ()
+    unicode_class: Callable[[str], object] | None = None
     sets: tuple[_Set, ...] = ()
     negated: bool = False
     fold: bool = False
 
     def has(self, char: str) -> bool:
-        found = self._has(char) or (self.fold and (self._has(char.lower()) or self._has(char.upper())))
-        return found != self.negated
+        found = any(map(self._has, _cases().get(char, char))) if self.fold else self._has(char)
+        return (found or any(one.has(char) for one in self.sets)) != self.negated
 
     def _has(self, char: str) -> bool:
-        return (
-            any(low <= char <= high for low, high in self.ranges)
-            or any(one.has(char) for one in self.sets)
-            or (bool(self.categories) and unicodedata.category(char).startswith(self.categories))
-        )
+        is_in_range = any(low <= char <= high for low, high in self.ranges)
+        return is_in_range or (self.unicode_class is not None and bool(self.unicode_class(char)))
 
-    @property
-    def only(self) -> str:
-        """The character if the set has only one, otherwise an empty string."""
-        low, high = self.ranges[0] if len(self.ranges) == 1 and not self.negated else ("", "x")
-        return low if low == high else ""
+
+@cache
+def _cases() -> dict[str, str]:
+    """Map each character that has other cases to all of them. As in Go, none of them is longer than one character."""
+    groups: dict[str, str] = {}
+    for char in map(chr, chain(range(0x2E00), range(0xA640, 0xAC00), range(0xFB00, 0x1E980))):  # the rest has no case
+        simple = next((one for one in (char.casefold(), char.lower()) if len(one) == 1), char)
+        if simple != char:
+            groups[simple] = groups.get(simple, simple) + char
+    return {char: group for group in groups.values() for char in group}
+
+
+def _unicode_class(name: str) -> Callable[[str], object] | None:
+    """Return the test for a general category or a script, or None if the name is neither."""
+    name = re.sub("[ _-]", "", name).capitalize()
+    if _CATEGORY.fullmatch(name):
+        return lambda char: unicodedata.category(char).startswith(name)
+    if not (name.isascii() and name.isalpha()):
+        return None
+    import regex as tables  # few patterns need it. It gets only the name, and single characters
+
+    for kind in ("",) if name in ("Any", "Ascii", "Assigned") else ("General_Category=", "Script="):
+        with suppress(tables.error):
+            return tables.compile(rf"\p{{{kind}{name}}}").match
+    return None
 
 
 def _ranges(text: str, *, negated: bool = False) -> _Set:
@@ -113,7 +138,7 @@ _POSIX: Final = {
     "graph": "!~", "lower": "az", "print": " ~", "punct": "!/:@[`{~", "space": "\t\r  ", "upper": "AZ",
     "word": "azAZ09__", "xdigit": "09afAF",
 }  # fmt: skip
-_CATEGORY: Final = re.compile("C[cfos]?|L[lmotu]?|M[cen]?|N[dlo]?|P[cdefios]?|S[ckmo]?|Z[lps]?")
+_CATEGORY: Final = re.compile("C[cfnos]?|L[lmotu]?|M[cen]?|N[dlo]?|P[cdefios]?|S[ckmo]?|Z[lps]?")
 _CONTROL: Final = {"a": "\a", "f": "\f", "t": "\t", "n": "\n", "r": "\r", "v": "\v"}
 
 
@@ -139,13 +164,14 @@ class _Place:
 _Part = Callable[[int], int]
 
 #: Tokens of the syntax.
-_BOUNDS: Final = re.compile(r"(?a)([*+?])|\{(\d+)(,?)(\d*)\}")
+_BOUNDS: Final = re.compile(r"(?a)([*+?])|\{(0|[1-9]\d*)(?:(,)(0|[1-9]\d*)?)?\}")
 _FLAGS: Final = re.compile(r"\?([imsU]*)(?:-([imsU]+))?([:)])")
 _NAME: Final = re.compile(r"(?a)\?P?<\w+>")
 _LITERAL: Final = re.compile(r"(?s)\\Q(.*?)(?:\\E|\Z)")
-_NAMED_CLASS: Final = re.compile(r"\[:(\^?)(\w+):\]")
-_UNICODE_CLASS: Final = re.compile(r"\\([pP])(?:\{(\^?)(\w+)\}|([A-Z]))")
-_CODE: Final = re.compile(r"\\(?:x\{([0-9A-Fa-f]{1,6})\}|x([0-9A-Fa-f]{2})|(0[0-7]{0,2}|[1-7][0-7]{1,2}))")
+_NAMED_CLASS: Final = re.compile(r"(?s)\[:(\^?)(.*?):\]")
+_PERL_CLASS: Final = re.compile(r"\\([dDsSwW])")
+_UNICODE_CLASS: Final = re.compile(r"\\([pP])(?:\{(\^?)([^}]*)\}|([^{]))")
+_CODE: Final = re.compile(r"\\(?:x\{([0-9A-Fa-f]+)\}|x([0-9A-Fa-f]{2})|(0[0-7]{0,2}|[1-7][0-7]{1,2}))")
 
 
 class _Parser:
@@ -207,16 +233,15 @@ class _Parser:
         parts: list[_Part] = []
         while self._at < len(self._text) and self._text[self._at] not in "|)":
             start = self._at
-            found = self._one()
+            parts += self._one()
             bounds = self._token(_BOUNDS)
             if bounds is not None:
-                if not found:
+                if not parts:
                     raise RegexError(f"missing argument to repetition operator: `{bounds[0]}`")
-                lazy = self._take("?")
+                lazy = self._take("?") != ("U" in self._flags)
                 if self._token(_BOUNDS) is not None:
                     raise RegexError(f"invalid nested repetition operator: `{self._text[start : self._at]}`")
-                found.append(self._repeated(found.pop(), bounds, lazy=lazy))
-            parts.extend(found)
+                parts.append(self._repeated(parts.pop(), bounds, lazy=lazy))
 
         def make(then: int) -> int:
             for part in reversed(parts):
@@ -227,25 +252,39 @@ class _Parser:
 
     def _repeated(self, part: _Part, bounds: re.Match[str], *, lazy: bool) -> _Part:
         sign, low, comma, high = bounds.groups()
-        least = int(low) if low else int(sign == "+")
-        most = {"*": None, "+": None, "?": 1}[sign] if sign else int(high) if high else None if comma else least
+        least = int(low[:9]) if low else int(sign == "+")
+        most = {"*": None, "+": None, "?": 1}[sign] if sign else int(high[:9]) if high else None if comma else least
         if max(least, most or 0) > _REPEAT_MAX or (most is not None and most < least):
             raise RegexError(f"invalid repeat count: `{bounds[0]}`")
 
         def make(then: int) -> int:
             if most is None:
                 again = self._place(_Place())
-                self.places[again].then = _preferred(self._make(part, again), then, lazy=lazy)
-                then = again
+                first = self._make(part, again)
+                self.places[again].then = _preferred(first, then, lazy=lazy)
+                if least:
+                    then = first
+                else:  # as in Go, x* is (x+)? if x can match the empty text, so that this match keeps its preference
+                    then = self._place(_Place(self.places[again].then)) if self._skips(first, again) else again
             else:
                 end = then
                 for _ in range(most - least):
                     then = self._place(_Place(_preferred(self._make(part, then), end, lazy=lazy)))
-            for _ in range(least):
+            for _ in range(least - (most is None)):
                 then = self._make(part, then)
             return then
 
         return make
+
+    def _skips(self, start: int, end: int) -> bool:
+        """Whether a match can get from one place to another without taking a character."""
+        waiting, seen = [start], {start}
+        while waiting and end not in seen:
+            if (place := self.places[waiting.pop()]).takes is None:
+                waiting += set(place.then) - seen
+                seen.update(place.then)
+        self._steps.spend(len(seen))
+        return end in seen
 
     def _one(self) -> list[_Part]:
         """Parse one element. Return its parts. A following repetition applies to the last one. The list is empty if the
@@ -264,7 +303,7 @@ class _Parser:
             return [self._takes(self._class())]
         if self._token(_BOUNDS):
             raise RegexError(f"missing argument to repetition operator: `{self._text[self._at - 1]}`")
-        return [self._takes(self._char())]
+        return [self._takes(self._escaped_class() or self._same(self._char()))]
 
     def _takes(self, chars: _Set) -> _Part:
         return lambda then: self._place(_Place((then,), takes=chars))
@@ -308,42 +347,50 @@ class _Parser:
             if named is not None:
                 if named[2] not in _POSIX:
                     raise RegexError(f"invalid character class range: `{named[0]}`")
-                sets.append(_ranges(_POSIX[named[2]], negated=bool(named[1])))
-                continue
-            low = high = self._char()
-            if self._text.startswith("-", self._at) and not self._text.startswith("-]", self._at):
-                self._at += 1
-                high = self._char()
-            if low is high and not low.only:
-                sets.append(low)
-            elif not low.only or high.only < low.only:
-                raise RegexError(f"invalid character class range: `{self._text[start : self._at]}`")
+                sets.append(self._folded(_ranges(_POSIX[named[2]], negated=bool(named[1]))))
+            elif escaped := self._escaped_class():
+                sets.append(escaped)
             else:
-                ranges.append((low.only, high.only))
+                low = high = self._char()
+                if self._text.startswith("-", self._at) and self._text[self._at + 1 : self._at + 2] not in ("]", ""):
+                    self._at += 1
+                    high = self._char()
+                if high < low:
+                    raise RegexError(f"invalid character class range: `{self._text[start : self._at]}`")
+                ranges.append((low, high))
         return _Set(tuple(ranges), sets=tuple(sets), negated=negated, fold="i" in self._flags)
 
-    def _char(self) -> _Set:
-        """Parse one character or escape sequence, inside or outside a character class."""
+    def _folded(self, chars: _Set) -> _Set:
+        return replace(chars, fold="i" in self._flags)
+
+    def _escaped_class(self) -> _Set | None:
+        r"""Parse a class such as ``\d`` or ``\p{Han}``, if one comes next."""
+        if perl := self._token(_PERL_CLASS):
+            return self._folded(_PERL[perl[1]])
+        if (unicode := self._token(_UNICODE_CLASS)) is None:
+            return None
+        name = unicode[4] or unicode[3]
+        self._steps.spend(0 if _CATEGORY.fullmatch(name) else _CLASS_STEPS)
+        if (has := _unicode_class(name)) is None:
+            raise RegexError(f"invalid character class range: `{unicode[0][:100]}`")
+        return self._folded(_Set(unicode_class=has, negated=(unicode[1] == "P") != bool(unicode[2])))
+
+    def _char(self) -> str:
+        """Parse one character or its escape sequence, inside or outside a character class."""
         start = self._at
         if not self._take("\\"):
             self._at += 1
-            return self._same(self._text[start : self._at])
+            return self._text[start]
         self._at = start
-        if unicode := self._token(_UNICODE_CLASS):
-            category = unicode[3] or unicode[4]
-            if _CATEGORY.fullmatch(category):
-                return _Set(categories=(category,), negated=(unicode[1] == "P") != bool(unicode[2]))
-        elif code := self._token(_CODE):
+        if code := self._token(_CODE):
             number = int(code[1] or code[2] or code[3], 8 if code[3] else 16)
             if number <= 0x10FFFF:
-                return self._same(chr(number))
+                return chr(number)
         else:
             char = self._text[start + 1 : start + 2]
             self._at = start + 2
-            if char in _PERL:
-                return _PERL[char]
             if char in _CONTROL or (char.isascii() and char and not char.isalnum()):
-                return self._same(_CONTROL.get(char, char))
+                return _CONTROL.get(char, char)
         raise RegexError(f"invalid escape sequence: `{self._text[start : self._at]}`")
 
 

@@ -15,7 +15,6 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -24,6 +23,7 @@ from controlplane.local import containerd_image
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.relay import RelayFiles
 from tests.e2e.support import PATIENCE_S, WEB, Qd, wait_until
+from tests.go_programs import built
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("kubectl", "kubernetes-client")]
 
@@ -48,9 +48,7 @@ def running(folder, *options):
 
 @pytest.fixture(scope="module")
 def go_client(tmp_path_factory):
-    program = tmp_path_factory.mktemp("go") / "plain"
-    subprocess.run(["go", "build", "-o", program, "."], cwd=Path(__file__).with_name("plain_client"), check=True)
-    return program
+    return built("plain_client", tmp_path_factory.mktemp("go"))
 
 
 def restart(cluster, name, source=None):

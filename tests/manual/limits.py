@@ -16,7 +16,7 @@ from controlplane.console import server as console
 from controlplane.console import workload as console_lists
 from controlplane.etcd import history_limit, kv
 from controlplane.kube import ingress_annotations, movable_addresses
-from controlplane.kube.encoding import documents, structural
+from controlplane.kube.encoding import column_path, documents, structural
 from controlplane.machine.movable import frames as address_frames
 from controlplane.raft import core, spacing
 from controlplane.rest import aggregator, flow, relay
@@ -128,6 +128,9 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         ),
         "bodies of one flow's waiting requests": _size(control._FLOW_WAITING_BYTES_MAX),
         "bodies of all waiting requests": _size(control._WAITING_BYTES_MAX),
+        "the path of a printer column; beyond these limits, its cell is empty": (
+            f"{column_path.PATH_CHARS_MAX:,} characters, and {column_path.VALUES_MAX:,} visited values"
+        ),
         "time for which a client reads nothing of a list over HTTP": f"{limits.UNREAD_S_MAX:g} s",
         "time for which a client reads nothing of another finished answer": f"{limits.STALLED_S_MAX:g} s",
         "time for which an unread gRPC list counts towards its flow's memory": f"{queues._UNSENT_S_MAX:g} s",

@@ -17,6 +17,7 @@ RESULTS = {
     ),
     "write pause when the leader hangs": ("longest write gap, SIGSTOP of the leader",),
     "write pause when it is killed": ("longest write gap, kill -9 of the leader",),
+    "failed calls of a plain client in 60 restarts, of over 250,000": ("rolling restarts: failed calls",),
     "writes of 500 clients": ("writes, 500 clients: throughput",),
     "writes of one client": ("writes, 1 client: throughput",),
     "restart with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
@@ -25,8 +26,8 @@ RESULTS = {
 
 
 def figures(text: str) -> list[tuple[Decimal, str]]:
-    """The times, rates and sizes in a text, with their units."""
-    found = re.findall(r"(\d[\d,.]*) (m?s|/s|MB)\b", text)
+    """The times, rates, sizes and counts in a text, with their units."""
+    found = re.findall(r"(\d[\d,.]*) (m?s|/s|MB|calls)\b", text)
     return [(Decimal(number.replace(",", "")), unit) for number, unit in found]
 
 

@@ -389,8 +389,9 @@ def duration(text: str) -> Duration:
     Raises:
         EvaluationError: the text is not a duration.
     """
-    rest, nanos = text.removeprefix("-").removeprefix("+"), 0
-    while rest != "0":
+    rest, nanos = text[text.startswith(("-", "+")) :], 0
+    is_zero = rest == "0"  # only this number needs no unit
+    while not is_zero:
         part = _DURATION_PART.match(rest)
         if part is None or not (part[1] or part[2]) or len(text) > 1000:
             raise EvaluationError(f'time: invalid duration "{text[:100]}"')

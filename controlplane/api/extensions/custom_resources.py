@@ -16,6 +16,7 @@ from controlplane.api.columns import AGE, Column, custom_cell
 from controlplane.api.extensions.custom_objects import ObjectRules
 from controlplane.api.extensions.webhook_client import review_version, url_of
 from controlplane.api.kind import EVERYTHING, UNCONVERTED, Conversion, Kind, ScalePaths
+from controlplane.kube.encoding.column_path import ColumnPath
 from controlplane.kube.encoding.json_path import JsonPathError, Step, field_step, find, parse_path
 from controlplane.kube.encoding.schema import custom
 from controlplane.kube.encoding.unstructured import complete, fields_of, to_values
@@ -151,10 +152,18 @@ def _selectable(said: Mapping[str, str]) -> tuple[str, Callable[[Any], str]]:
 
 
 def _column(said: Mapping[str, Any]) -> Column:
-    path, form = _path_or_nothing(said["jsonPath"]), said["type"]
+    found_in, form = _finder(said["jsonPath"]), said["type"]
     is_age = said["jsonPath"] == ".metadata.creationTimestamp"
-    read = AGE.read if is_age else lambda values: custom_cell(find(path, values), form)
+    read = AGE.read if is_age else lambda values: custom_cell(found_in(values), form)
     return Column(said["name"], read, form, int(said.get("priority", 0)), said.get("description", ""), is_age)
+
+
+def _finder(text: str) -> Callable[[Any], list[Any]]:
+    """A definition can have a path that cannot be parsed; its column is empty."""
+    try:
+        return ColumnPath(text).find
+    except JsonPathError:
+        return lambda _values: []
 
 
 def _path_or_nothing(text: str) -> tuple[Step, ...]:

@@ -2,7 +2,7 @@
 
 Start with ``documents``, which parses text into plain values, and ``jsonpb``, which converts these to messages.
 
-- Plain values: ``values``, ``json_path``. Settings files: ``config_file``.
+- Plain values: ``values``, ``json_path``, ``column_path``. Settings files: ``config_file``.
 - Typed messages: ``answers`` writes them as Kubernetes does, ``presence`` compares them, and ``utf8`` checks their
   strings.
 - Objects that are stored as JSON: ``unstructured``; their protobuf form: ``messages``, ``originals``, ``envelope``.

@@ -420,7 +420,7 @@ class _Judge:
     def _matches(self, pattern: str, text: str) -> bool:
         try:
             return regex(pattern, self._steps).search(text, self._steps)
-        # kube-apiserver accepted the definition, because it supports more character classes than base.regex
+        # kube-apiserver accepted the definition, because it allows larger patterns than base.regex
         except RegexError:
             return True
 
@@ -479,7 +479,13 @@ def _is_multiple(value: float, factor: float) -> bool:
 
 def _same(one: Any, other: Any) -> bool:
     """Return whether two values are equal in JSON, where true is not equal to 1."""
-    return one == other and isinstance(one, bool) == isinstance(other, bool)
+    if one != other:
+        return False
+    if isinstance(one, list):
+        return all(map(_same, one, other))
+    if isinstance(one, dict):
+        return all(_same(value, other[name]) for name, value in one.items())
+    return isinstance(one, bool) == isinstance(other, bool)
 
 
 def _short(text: str) -> str:

@@ -141,6 +141,12 @@ def test_a_value_is_judged_in_the_words_of_kubernetes(schema: Json, right: list[
     assert said(one, {"x": wrong})[0].endswith(f": {fault}")  # the field's name precedes the message
 
 
+def test_an_enum_tells_true_from_1_inside_lists_and_objects() -> None:
+    one = spec(x={"x-kubernetes-preserve-unknown-fields": True, "enum": [[True], {"a": [0]}]})
+    values = [True], {"a": [0]}, [1], {"a": [False]}
+    assert [bool(said(one, {"x": value})) for value in values] == [False, False, True, True]
+
+
 @pytest.mark.parametrize(
     ("form", "right", "wrong"),
     [

@@ -1,4 +1,4 @@
-module quarterdeck.invalid/plain
+module quarterdeck.invalid/tests
 
 go 1.26.0
 
