@@ -115,6 +115,7 @@ def test_an_expression_that_fails_gives_the_reason(text: str, why: str) -> None:
         ("has(self)", 5, "invalid argument to has() macro"),
         ("self.s.matches('(a')", 16, "invalid matches argument"),
         ("timestamp('x') == timestamp(0)", 11, "invalid timestamp argument"),
+        ("duration('1s0') == duration('0')", 10, "invalid duration argument"),
         ("self.i > 9223372036854775808", 10, "invalid int literal"),
         ("for == 1", 1, "reserved identifier: for"),
         ("self.i == 1 2", 13, "Syntax error: extraneous input '2' expecting <EOF>"),
