@@ -35,6 +35,8 @@ def to_api_error(error: grpc.aio.AioRpcError, *, write: bool) -> ApiError:
             "a control-plane replica accepted the request and has not answered in time; the replica may be "
             "disconnected from the quorum"
         )
+    if code is Code.INTERNAL and message == "Internal error from Core":  # grpcio has lost the replica's status
+        code, message = Code.UNAVAILABLE, "the replica ended the stream while a request was sent"
     converted = api_error(code, message, reason=details.reason, causes=causes, unknown_outcome=unknown)
     pushback_ms = _trailer(error, PUSHBACK_KEY)
     if isinstance(pushback_ms, str) and pushback_ms.isdecimal():

@@ -28,7 +28,9 @@ def generate(seed):
 def _varied(chance, parts, life):
     """Let containers end beside a stopped keeper, and debug as another user. These choices have their own source, so
     that the other steps of a seed stay the same."""
-    if "runAsUser" in str(parts) and "token" in str(parts).lower() and not any("debug" in step for step in life):
+    # On cgroup v1, a kubelet calls all containers OOMKilled if one exceeds the limit of its pod.
+    may_debug = not any("debug" in step or "allocate" in step for step in life)
+    if may_debug and "runAsUser" in str(parts) and "token" in str(parts).lower():
         life = [{"debug": None}, *life]
     for step in life:
         if "end" in step and chance.random() < 0.2:
