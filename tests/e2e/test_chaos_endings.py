@@ -126,9 +126,11 @@ def test_a_fault_of_a_chaos_agent_ends_before_the_agents_own_deadline(qd: Qd) ->
 )
 @pytest.mark.parametrize("command", [TOOLKIT, OURS], ids=["toolkit", "ours"])
 def test_a_safeguard_ends_the_faults(qd: Qd, command: tuple[str, ...], method: str, answer: dict[str, Any]) -> None:
-    with prometheus_stub(lambda: answer if is_frozen(qd) else vector(1)) as url:
+    answers = [vector(1)]
+    with prometheus_stub(lambda: answers[-1]) as url:
         provider = LEADER_KNOWN["provider"] | {"func": "promql", "arguments": {"url": url, "query": "up"}}
         controls = safeguards(probe(provider=provider, tolerance=[0.5, 1], frequency=1))
         with in_mid_fault(qd, *command, written(qd, *METHODS[method], controls=controls)) as runner:
+            answers.append(answer)
             assert runner.wait(2 * ENDS_S) != 0
     assert (is_frozen(qd), undo_list(qd)) == (False, [])
