@@ -21,7 +21,8 @@ __all__ = ["ForecastMonitor"]
 
 log = logging.getLogger("quarterdeck.console")
 
-#: The pause between two forecasts is at least this long, and this many times as long as the last one took.
+#: The pause between two forecasts is this long, unless a replica fails or returns. It is always this many times as
+#: long as the last one took.
 _PAUSE_S: Final = 30.0
 _SHARE: Final = 50
 #: The replicas have answered or timed out after this time.
@@ -43,17 +44,21 @@ class ForecastMonitor:
         self._client = client
         self._replicas = replicas
         self._clock = clock
-        self._due_s = 0.0
+        #: The earliest time for the next forecast, and the time at which it is due if no replica comes or goes.
+        self._due_s = self._routine_s = 0.0
+        self._assumed = VotingReplicas()
         self.view: dict[str, Any] | None = None
 
     async def run(self) -> None:
         """Update the view until cancelled."""
         while True:
             await self._clock.sleep(max(_FIRST_S, self._due_s - self._clock.monotonic()))
+            if self._clock.monotonic() < self._routine_s and VotingReplicas.of(self._replicas()) == self._assumed:
+                continue
             began_s, now_ms = self._clock.monotonic(), self._clock.wall_ms()
             share = 0  # a failed read takes long because it waits, and not because it is expensive
             try:
-                control_plane = VotingReplicas.of(self._replicas())
+                self._assumed = control_plane = VotingReplicas.of(self._replicas())
                 with keep_cancellation():
                     objects = await read_objects(self._client, has_majority=not control_plane.loss())
                     share = _SHARE
@@ -70,7 +75,7 @@ class ForecastMonitor:
                 found = Forecast((), (f"the forecast failed: {error!r}",), ())
             self.view = _view(found, now_ms)
             ended_s = self._clock.monotonic()
-            self._due_s = ended_s + max(_PAUSE_S, share * (ended_s - began_s))
+            self._due_s, self._routine_s = ended_s + share * (ended_s - began_s), ended_s + _PAUSE_S
 
 
 def _view(found: Forecast, at_ms: int) -> dict[str, Any]:

@@ -11,8 +11,11 @@ import pytest
 
 from controlplane.base.clock import SystemClock
 from controlplane.console import forecast
+from controlplane.diagnosis.replicas import ReplicaAnswer
+from controlplane.pb.quarterdeck.v1.operator_pb2 import StatusResponse
 from controlplane.scheduler import simulation
 from tests.unit.forecast.support import Sketch
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -56,3 +59,21 @@ async def test_a_forecast_that_takes_too_long_is_reported_as_missing(monkeypatch
     task.cancel()
     await asyncio.wait([task])
     assert (view["nodes"], view["unread"]) == ([], ["the forecast takes more than 0.05 s; run `qd forecast NODE`"])
+
+
+async def test_the_forecast_is_renewed_when_a_replica_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: one late answer counted as a lost replica for 30 s."""
+    monkeypatch.setattr(forecast, "read_objects", read := AsyncMock(return_value=Sketch(1).objects))
+    monkeypatch.setattr(forecast, "_FIRST_S", 0.001)
+    status = StatusResponse(name="r1", members=[{"name": "r1"}, {"name": "r2"}])
+    answers = [ReplicaAnswer("r1", status)]
+    monitor = forecast.ForecastMonitor(Mock(), lambda: answers, SystemClock())
+    task = asyncio.create_task(monitor.run())
+    try:
+        await eventually(lambda: monitor.view is not None)
+        answers.append(ReplicaAnswer("r2", StatusResponse(name="r2")))
+        async with asyncio.timeout(20):
+            await eventually(lambda: read.call_count == 2)
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
