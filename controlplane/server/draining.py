@@ -15,18 +15,20 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import grpc
 
 from controlplane.api.nodes.sessions import Sessions
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.errors import StatusError
-from controlplane.base.http import ObservabilityServer
 from controlplane.base.open_streams import OpenStreams
 from controlplane.etcd.cluster import LEAVE_CHANNEL, STAY
 from controlplane.server.backend import Backend
 from controlplane.transport.h2.server import H2Server
+
+if TYPE_CHECKING:  # a replica imports aiohttp only after it has taken part in the cluster
+    from controlplane.base.http import ObservabilityServer
 
 __all__ = ["ReplicaDrain"]
 
