@@ -65,7 +65,9 @@ def test_every_command_names_its_machine() -> None:
 def test_the_page_states_the_real_defaults() -> None:
     plan = BackupPlan()
     assert f"| `--every` | {plan.every_s // 3600}h |" in PAGE
-    assert f"volumes: up to {plan.every_s // 3600} h" in " ".join(PAGE.split())  # a line may break anywhere
+    assert f"up to {plan.every_s // 3600} h of changes to volumes" in " ".join(
+        PAGE.split()
+    )  # a line may break anywhere
     assert f"| `--trial-every` | {plan.trial_every_s // 3600}h |" in PAGE
     assert f"| `--keep` | `{KEEP}` |" in PAGE
     assert (plan.keep_last, plan.keep_hourly, plan.keep_daily) == (KEEP.last, KEEP.hourly, KEEP.daily)
