@@ -33,7 +33,7 @@ BARE_GRPC, CHECKING_GRPC, KUBECONFIG = "grpc", "grpc-health", "kubeconfig"
 _PLANNED: Final = frozenset(
     {"move-leader", "member-add", "member-remove", "snapshot-cut", "scale", "rollout", "drain", "pod-add"}
 )
-#: These are planned for replicas. An agent carries connections of the kubeconfig, and they end with it.
+#: A restart counts as planned only for replicas. The restart of an agent cuts the kubeconfig's connections through it.
 _RESTARTS: Final = frozenset({"stop", "rolling-restart"})
 _SILENCING: Final = frozenset({"pause", "partition"})
 _DETECTED: Final = _RESTARTS | _SILENCING | {"kill", "node-death", "member-replace"}

@@ -37,7 +37,7 @@ _NEW_TOKEN: Final = "/api/v1/namespaces/default/serviceaccounts/default/token"  
 _WHO_AM_I: Final = "/apis/authentication.k8s.io/v1/selfsubjectreviews"
 _BACKUP_SECRET: Final = "get secret quarterdeck-backup -n kube-system"  # noqa: S105
 _UNDO: Final = re.compile(r"to undo this: qd (?:--folder \S+ )?(.*)")
-#: For each subject: the command that shows it, and the part of the answer that a restore is judged by.
+#: Maps each subject to the command that shows it, and to a function that picks the judged part of the output.
 _QUESTIONS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "backups": ("backup status", lambda shown: _backup_settings(shown["plan"])),
     "addresses": ("address list", lambda shown: {one["address"]: "the API" in one["used_by"] for one in shown}),

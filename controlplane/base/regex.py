@@ -168,7 +168,8 @@ _BOUNDS: Final = re.compile(r"(?a)([*+?])|\{(0|[1-9]\d*)(?:(,)(0|[1-9]\d*)?)?\}"
 _FLAGS: Final = re.compile(r"\?([imsU]*)(?:-([imsU]+))?([:)])")
 _NAME: Final = re.compile(r"(?a)\?P?<\w+>")
 _LITERAL: Final = re.compile(r"(?s)\\Q(.*?)(?:\\E|\Z)")
-_NAMED_CLASS: Final = re.compile(r"(?s)\[:(\^?)(.*?):\]")
+#: The name is limited, or a pattern with thousands of ``[:`` would be searched thousands of times.
+_NAMED_CLASS: Final = re.compile(r"(?s)\[:(\^?)(.{0,64}?):\]")
 _PERL_CLASS: Final = re.compile(r"\\([dDsSwW])")
 _UNICODE_CLASS: Final = re.compile(r"\\([pP])(?:\{(\^?)([^}]*)\}|([^{]))")
 _CODE: Final = re.compile(r"\\(?:x\{([0-9A-Fa-f]+)\}|x([0-9A-Fa-f]{2})|(0[0-7]{0,2}|[1-7][0-7]{1,2}))")

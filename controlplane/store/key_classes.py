@@ -16,11 +16,11 @@ __all__ = ["INSTALLATION_PREFIXES", "STORED_FACTS", "KeyClass", "StoredFact", "f
 
 
 class KeyClass(Enum):
-    #: Returns as it is in the snapshot.
+    #: The key gets its value from the snapshot.
     USER = "user"
-    #: Stays as it is now.
+    #: The key keeps its present value.
     INSTALLATION = "installation"
-    #: Its writer builds it again.
+    #: The program that wrote the key writes it again after the restore.
     DERIVED = "derived"
 
 

@@ -18,7 +18,7 @@ from node.proxy.balancer import Endpoint
 
 __all__ = ["first_to_answer", "peek_hello"]
 
-#: How long a client has for its first message, and a replica for its answer before the next one is asked.
+#: The proxy waits this long for a client's first message. It waits as long for each replica before it asks the next.
 _PATIENCE_S: Final = 1.0
 _ANSWER_S_MAX: Final = 10.0
 _REST_S: Final = 0.002

@@ -135,7 +135,7 @@ async def _carry(
         await asyncio.wait({sending}, timeout=_END_S)
     finally:
         sending.cancel()
-        sending.add_done_callback(lambda _: sock.close())
+        sending.add_done_callback(lambda _: sock.close())  # also if the wait below is cancelled
         await asyncio.wait({sending})
 
 

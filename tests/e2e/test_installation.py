@@ -62,7 +62,7 @@ def test_every_key_of_a_cluster_without_users_objects_has_a_class(qd: Qd) -> Non
 
 @RESTIC
 @pytest.mark.long
-def test_a_restore_says_what_it_keeps_and_takes_settings_only_on_request(qd: Qd) -> None:
+def test_restore_prints_differing_settings_and_takes_them_only_with_the_option(qd: Qd) -> None:
     present = save_then_change_settings(qd)
     kept = f"keeps the present backup location: {qd.folder / 'b'} (snapshot: {qd.folder / 'a'})"
     assert kept in qd.ok("snapshot", "restore", "old", "--dry-run").stderr

@@ -60,7 +60,7 @@ def some_path(chance):
     return path
 
 
-def test_printer_columns_find_what_client_go_finds(ask):
+def test_column_path_agrees_with_client_go_on_generated_paths(ask):
     def ours(path, object):
         try:
             return ColumnPath(path).find(object)
@@ -113,7 +113,7 @@ def some_pattern(chance, depth=3):
     return f"({'|'.join(parts)}){chance.choice(['', '*', '+', '?', '*?', '+?', '{2}', '{1,}', '{0,2}?'])}"
 
 
-def test_regular_expressions_match_what_go_matches(ask):
+def test_regex_agrees_with_go_on_generated_patterns(ask):
     def ours(pattern, texts):
         try:
             parsed = Regex(pattern)

@@ -25,13 +25,11 @@ __all__ = ["BATCH_BYTES", "BOOKMARK", "EVENT_BYTES", "ObjectChange", "ObjectEven
 #: A watch passes on its events in batches of about this size. Each event counts its values and :data:`EVENT_BYTES`.
 BATCH_BYTES: Final = 32 * 1024
 EVENT_BYTES: Final = 2 * 1024
+_ADDED, _MODIFIED, _DELETED, BOOKMARK = WatchEvent.ADDED, WatchEvent.MODIFIED, WatchEvent.DELETED, WatchEvent.BOOKMARK
 
 
 class PartialBatch(list[Any]):
     """A batch that ends within a revision, where no client can resume. Another batch follows, which may be empty."""
-
-
-_ADDED, _MODIFIED, _DELETED, BOOKMARK = WatchEvent.ADDED, WatchEvent.MODIFIED, WatchEvent.DELETED, WatchEvent.BOOKMARK
 
 
 @dataclass(slots=True, eq=False)

@@ -86,6 +86,11 @@ def test_what_is_remembered_of_a_pattern_is_bounded() -> None:
     assert len(one._states) < 5_000
 
 
+def test_the_end_of_a_named_class_is_not_searched_in_the_whole_pattern() -> None:
+    """Regression: that search took 0.2 s for this pattern, and no other task could run meanwhile."""
+    assert Regex("[" + "[:x" * 3_000 + "y" * 100 + ":]").search("y")
+
+
 def test_a_pattern_is_read_once() -> None:
     assert regex("^a$") is regex("^a$")
 

@@ -28,7 +28,7 @@ SPEC = {
         ('.ports[?(@.port=="80")].name', []),
     ],
 )
-def test_a_path_finds_what_client_go_finds(path, found):
+def test_column_path_supports_slices_unions_descent_and_filters(path, found):
     assert ColumnPath(path).find(SPEC) == found
 
 

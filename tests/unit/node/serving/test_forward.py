@@ -68,7 +68,7 @@ async def test_a_pod_that_breaks_off_has_ended_the_connection() -> None:
         assert await forward(port, *[ForwardInput(data=b"x" * 1000)] * 50) == b""
 
 
-async def test_a_slow_client_gets_what_the_pod_sent_before_it_reset_the_connection() -> None:
+async def test_forward_delivers_the_last_bytes_before_a_reset_to_a_slow_client() -> None:
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"too large")
