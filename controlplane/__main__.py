@@ -66,7 +66,9 @@ def _setting(flag: str, **options: Any) -> Callable[[F], F]:
 @_setting("--election-ms-max", help="Longest election timeout.")
 @_setting("--service-cidr", help="Address range of Services.")
 @_setting("--cluster-cidr", help="Pod addresses; each node gets a /24.")
-@_setting("--node-heartbeat-ms", help="Interval of the agents' heartbeats.")
+@_setting(
+    "--node-heartbeat-ms", type=int, help="Interval of the agents' heartbeats; by default 500, more above 100 nodes."
+)
 @click.option("--private-metrics", is_flag=True, help="Metrics with a namespace need the certificate of Prometheus.")
 @_setting("--shutdown-delay-ms", help="Serve this long after SIGTERM, until proxies use the other replicas.")
 @_setting("--shutdown-grace-ms", help="Then wait this much longer for open requests, such as watches; up to 60000.")
@@ -163,7 +165,7 @@ def main(
     election_ms_max: int,
     service_cidr: str,
     cluster_cidr: str,
-    node_heartbeat_ms: int,
+    node_heartbeat_ms: int | None,
     shutdown_delay_ms: int,
     shutdown_grace_ms: int,
     private_metrics: bool,

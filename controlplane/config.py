@@ -82,7 +82,7 @@ class ReplicaConfig:
             election.
         service_cidr: range of the Services' virtual IPs. Must not overlap cluster_cidr.
         cluster_cidr: range of the pods' addresses. Each node gets a /24 of it.
-        node_heartbeat_ms: interval of the agents' heartbeats.
+        node_heartbeat_ms: interval of the agents' heartbeats. None: half a second, and longer above 100 nodes.
         shutdown_delay_ms: how long a replica serves on after SIGTERM, while it leaves the endpoints of the Service
             ``kubernetes``. The only voting replica does not wait.
         shutdown_grace_ms: how much longer such a replica waits for its open requests, such as watches.
@@ -137,7 +137,7 @@ class ReplicaConfig:
     election_ms_max: int = _RAFT.election_max_ms
     service_cidr: str = "127.96.0.0/16"
     cluster_cidr: str = "127.128.0.0/16"
-    node_heartbeat_ms: int = 500
+    node_heartbeat_ms: int | None = None
     shutdown_delay_ms: int = 0
     grpc_front: Front = "h2"
     snapshot_entries: int = _RAFT.snapshot_entries
@@ -242,7 +242,7 @@ class ReplicaConfig:
             raise ConfigError(f"service range {service} overlaps the pods' {cluster}: choose two separate ranges")
         if cluster.prefixlen > 24:
             raise ConfigError(f"cluster range {cluster}: want a /24 or wider, because each node gets a /24")
-        if not 100 <= self.node_heartbeat_ms <= 60_000:
+        if self.node_heartbeat_ms is not None and not 100 <= self.node_heartbeat_ms <= 60_000:
             raise ConfigError(f"node heartbeat {self.node_heartbeat_ms} ms: want 100 to 60000")
         if not 0 <= self.shutdown_delay_ms <= 10_000:
             raise ConfigError(f"shutdown delay {self.shutdown_delay_ms} ms: want 0 to 10000")

@@ -15,7 +15,7 @@ from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.failure_timings import PROGRESS_S
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import EXCLUDED_LABEL, HTTP_PORT
 from controlplane.kube.movable_addresses import NAMESPACE, NETWORKS_MAX, MovableAddresses
 from controlplane.network.follower import PodNetwork
@@ -45,7 +45,7 @@ class AddressReporter:
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         state_dir: Path,
         proxy: ServiceProxy,
         ingresses: IngressWatch,

@@ -190,7 +190,12 @@ class Agent:
             host_ip=host_ip,
             ignored_fields=configs.ignored_fields,
             leave_endpoints=EndpointRemoval(
-                self._client, self._network.known_services, lambda: self.session.silent_s, clock=clock, rand=rand
+                self._network.view,
+                self._network.known_services,
+                lambda: self.session.overdue_s,
+                clock=clock,
+                rand=rand,
+                delay_s=lambda: self._network.view.delay_s,
             ).wait,
         )
         self.pods = NodePods(
@@ -301,7 +306,7 @@ class Agent:
             clock=self._clock,
             pulled=layout.pulled,
             registries=config.registries,
-            peers=PeersOfCluster(self._client, config.name, self._tls, rand),
+            peers=PeersOfCluster(self._network.view, config.name, self._tls, rand),
         )
 
     # -- called by the session ------------------------------------------------------------------------------------
@@ -318,6 +323,7 @@ class Agent:
             running_pod_uids=self.pods.running_uids(),
             protocol_version=PROTOCOL_VERSION,
             projected_volumes=True,
+            adapts_heartbeats=True,
             not_ready=self.not_ready(),
             network_problem=self.network_problem(),
         )
@@ -424,7 +430,7 @@ class Agent:
             await run_until_first(
                 _never_ends(session),
                 self.pods.run(),
-                self.pods.refresh_volumes(),
+                self.pods.refresh_volumes(lambda: self.session.slack_s),
                 self._volumes.run(),
                 self._volume_jobs.run(),
                 self._housekeep(),

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Any
 
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import ConfigError
@@ -20,11 +21,14 @@ from controlplane.base.rand import Rand
 from controlplane.client.events import EventRecorder
 from controlplane.client.interface import ApiClient
 from controlplane.kube.movable_addresses import SUPPORT_ANNOTATION
+from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.drift import RULES, on_kernel_changes
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork, NetworkError
 from controlplane.network.plan import policy_table, proxy_table
 from controlplane.network.stand_in import ProxyStandIn
-from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
+from controlplane.views.node_view import NodeView
 from node.address_report import AddressReporter, own_networks
 from node.config import AgentConfig
 from node.dns.cluster_names import ClusterNames
@@ -32,6 +36,7 @@ from node.dns.dns_server import PORT, DnsServer, address_for
 from node.dns.pod_names import host_resolver
 from node.faults.server import FaultServer
 from node.ingress.process import IngressProcess, server_argv
+from node.ingress.view_relay import INGRESS_KINDS, ViewRelay
 from node.layout import Layout
 from node.network.pod_routes import make_local, pod_network_of
 from node.network.podips import PodIPs
@@ -44,7 +49,7 @@ from node.proxy.userspace import UserspaceProxy
 from node.rules.static_pods import is_static
 from node.runtime.routed_networks import Routing
 
-__all__ = ["AgentNetwork"]
+__all__ = ["AgentNetwork", "kinds_for"]
 
 log = logging.getLogger("quarterdeck.agent")
 
@@ -72,9 +77,12 @@ class AgentNetwork:
         self._has_nftables = nftables.missing() is None
         self._silence = silence = SilentMachines()
         on_silence = silence.update if config.proxy else None
-        self._machines = pod_network_of(config, client, clock=clock, rand=rand, on_silence=on_silence)
+        #: All parts of the agent read the cluster through this view, so it needs only one stream.
+        self.view = view = NodeView(client, config.name, kinds_for(config), clock=clock, rand=rand)
+        self._following: asyncio.Task[None] | None = None
+        self._machines = pod_network_of(config, view, clock=clock, rand=rand, on_silence=on_silence)
         self._ingress = IngressProcess(
-            client, config.host_ip, server_argv(config), clock=clock, rand=rand, silence=silence
+            view, config.host_ip, server_argv(config), clock=clock, rand=rand, silence=silence, relay=ViewRelay(view)
         )
         self._stand_in = ProxyStandIn(config.state_dir)
         #: Exists if an agent with this state directory has used nftables.
@@ -87,7 +95,7 @@ class AgentNetwork:
         self._warned = False
         if not config.proxy:
             return
-        self._proxy = proxy = self._make_proxy(client, clock, rand)
+        self._proxy = proxy = self._make_proxy(view, clock, rand)
         self._dns = DnsServer(
             ClusterNames(proxy),
             (config.dns_address or config.host_ip) if self._containers else address_for(config.state_dir),
@@ -101,7 +109,7 @@ class AgentNetwork:
         if self._machines is not None:
             proxy.on_sync(self._follow_zone)
             self._addresses = AddressReporter(
-                client,
+                view,
                 config.state_dir,
                 proxy,
                 self._ingress.watch,
@@ -113,17 +121,16 @@ class AgentNetwork:
             )
         if proxy.works_alone:
             self._policies = PolicyEnforcer(
-                client,
+                view,
                 config.name,
                 config.state_dir,
                 clock=clock,
-                rand=rand,
                 report=lambda pod, why: events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
                 limitation=lambda: limitation(containers=self._containers),
                 is_routed=self.is_routed,
             )
 
-    def _make_proxy(self, client: ApiClient, clock: Clock, rand: Rand) -> ServiceProxy:
+    def _make_proxy(self, client: NodeView, clock: Clock, rand: Rand) -> ServiceProxy:
         config = self._config
         has_replica = any(split_address(one)[0] == config.host_ip for one in config.endpoints)
         zone = config.labels.get(ZONE_LABEL, "")
@@ -211,7 +218,8 @@ class AgentNetwork:
             await self._dns.start()
 
     async def start(self) -> None:
-        """Start to serve Services."""
+        """Start to serve Services. The view runs until :meth:`stop`, because pods that end still need it."""
+        self._following = asyncio.create_task(self.view.run())
         if self.faults is not None:
             await self.faults.start()
         if self._proxy is not None:
@@ -235,6 +243,8 @@ class AgentNetwork:
     def set_alone(self, *, is_alone: bool) -> None:
         """Serve without a majority, or stop that. The stored endpoints then include those of machines that are off."""
         self._ingress.lists_stale = is_alone
+        if is_alone:
+            self.view.accept_stale_objects()
         if self._machines is not None:
             self._machines.expect_answers(always=is_alone)
 
@@ -249,7 +259,9 @@ class AgentNetwork:
         guards = [self._machines.guard()] if self._machines is not None else []
         if self._proxy is not None and self._policies is not None:
             guards.append(on_kernel_changes(RULES, [self._proxy.check_table, self._policies.check_table], self._clock))
-        await run_until_first(self._take_over(), *guards, *(part.run() for part in parts if part is not None))
+        await run_until_first(
+            self._take_over(), self._fail_with_view(), *guards, *(part.run() for part in parts if part is not None)
+        )
 
     async def ingress_metrics(self) -> bytes:
         """Return the metrics of this node's Ingresses in Prometheus' text format."""
@@ -283,6 +295,9 @@ class AgentNetwork:
             await self._proxy.stop(leave=leave_pods and keep_tables)
         if self._policies is not None:
             await self._policies.stop(leave=(leave_pods or keep_policies) and keep_tables)
+        if self._following is not None:
+            self._following.cancel()
+            await asyncio.wait([self._following])
         if not (leave_pods or keep_policies):
             self._stand_in.stop()
         if self._machines is not None and not keep_tables:
@@ -293,6 +308,9 @@ class AgentNetwork:
     async def _isolate(self, pod: Pod, ip: str) -> bool:
         """Return whether a new pod may start. Static pods do not wait, because they must start without a replica."""
         return self._policies is None or is_static(pod) or await self._policies.isolate(pod, ip)
+
+    async def _fail_with_view(self) -> None:
+        await (asyncio.Event().wait() if self._following is None else asyncio.shield(self._following))
 
     async def _take_over(self) -> None:
         """Remove what has served in place of this agent, once this agent serves. Then wait until cancelled."""
@@ -333,6 +351,15 @@ class AgentNetwork:
             "--cluster-cidr and a range outside 127.0.0.0/8, and the agents with --pod-routes",
             self._ips.cidr,
         )
+
+
+def kinds_for(config: AgentConfig) -> list[Any]:
+    """Return the kinds in the view of an agent."""
+    kinds: list[Any] = [Node, EndpointSlice] if config.pod_network else []
+    if config.proxy:
+        kinds += [*INGRESS_KINDS, *([Namespace] if config.pod_network else [])]
+        kinds += [NETWORK_POLICIES] if config.proxy_mode != "userspace" else []
+    return kinds
 
 
 def _is_installed(name: str) -> bool:

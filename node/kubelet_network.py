@@ -45,11 +45,14 @@ from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.informer import Informer
 from controlplane.client.interface import ApiClient
 from controlplane.client.replicas import follow_replicas
+from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.network.follower import PodNetwork
 from controlplane.network.kernel import CNI_FOLDER, STATE_FOLDER, MachineNetwork
 from controlplane.network.plan import dns_address
-from controlplane.pb.k8s.core_v1_pb2 import Node
+from controlplane.pb.k8s.core_v1_pb2 import Node, Service
+from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 from controlplane.transport.tls import Reloader, TlsFiles
+from controlplane.views.node_view import NodeView
 from node.dns.cluster_names import ClusterNames
 from node.dns.dns_server import PORT, DnsServer
 from node.dns.pod_names import host_resolver
@@ -94,16 +97,18 @@ class KubeletNetwork:
         self._clock = clock
         #: The range of the node's pods; empty: the Node has none yet.
         self._pods = ""
-        self._node = Informer(client, Node, field_selector=f"metadata.name={settings.name}", clock=clock, rand=rand)
+        kinds = Node, Service, EndpointSlice, NETWORK_POLICIES
+        self.view = view = NodeView(client, settings.name, kinds, clock=clock, rand=rand)
+        self._node = Informer(view, Node, field_selector=f"metadata.name={settings.name}", clock=clock, rand=rand)
         self._events = EventRecorder(client, "kubelet-network", host=settings.name, clock=clock, rand=rand)
         silence = SilentMachines()
         self._network = PodNetwork(
-            client, machine, settings.address, str(settings.cluster), clock=clock, rand=rand,
+            view, machine, settings.address, str(settings.cluster), clock=clock, rand=rand,
             always_tunnel=settings.always_tunnel, containers=True, kernel_proxy=True, kubelet=True,
             on_silence=silence.update,
         )  # fmt: skip
         self._proxy = nftables.NftablesProxy(
-            client,
+            view,
             clock=clock,
             rand=rand,
             report=lambda service, reason, message: self._events.event(service, "Warning", reason, message),
@@ -123,11 +128,10 @@ class KubeletNetwork:
             survives_kill=True,
         )
         self._policies = PolicyEnforcer(
-            client,
+            view,
             settings.name,
             settings.state_dir,
             clock=clock,
-            rand=rand,
             report=lambda pod, why: self._events.event(pod, "Warning", "NetworkPolicyNotEnforced", why),
             limitation=partial(limitation, containers=True),
         )
@@ -140,7 +144,7 @@ class KubeletNetwork:
         """Serve until cancelled. Call :meth:`stop` afterwards."""
         self._node.on_change(self._node_changed)
         await self._proxy.start()
-        parts = self._node, self._network, self._policies, self._events
+        parts = self.view, self._node, self._network, self._policies, self._events
         tables = on_kernel_changes(RULES, [self._proxy.check_table, self._policies.check_table], self._clock)
         await run_until_first(*(part.run() for part in parts), self._network.guard(), tables, self._serve_dns())
 
@@ -199,7 +203,7 @@ async def _serve(
         try:
             await run_until_first(
                 network.run(),
-                follow_replicas(client, client.pool, clock=clock, rand=rand),
+                follow_replicas(network.view, client.pool, clock=clock, rand=rand),
                 follow_kubelet(client.pool, clock),
                 stopped.wait(),
                 replaced.wait(),

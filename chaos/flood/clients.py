@@ -13,21 +13,16 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager, closing, contextmanager
-from functools import cache, partial
+from functools import partial
 from itertools import count
-from pathlib import Path
 from typing import Final
 
 from chaos.flood import dns, h2client, http1, tenant
 from chaos.flood.generators import GeneratorOrder, GeneratorTally
-from chaos.flood.handshakes import with_fast_curve
+from chaos.flood.handshakes import tls_of_node, with_fast_curve
 from chaos.flood.simulated_agent import SimulatedAgent, hold_session
-from controlplane.base import identity
 from controlplane.base.backoff import Backoff
-from controlplane.base.clock import SystemClock
-from controlplane.base.key_loading import load_key_pair
 from controlplane.base.options import split_address
-from controlplane.base.pki import Authority
 from controlplane.client.etcd_client import prefix_end
 from controlplane.pb.etcd.rpc_pb2 import PutRequest, RangeRequest
 
@@ -225,22 +220,10 @@ def _put(number: int) -> bytes:
 # -- nodes -------------------------------------------------------------------------------------------------------------
 
 
-@cache
-def _tls_of_node(authority: str, name: str) -> ssl.SSLContext:
-    """Return TLS settings with a new certificate of a node, whose key stays in memory. Replicas share their time by
-    certificate, so agents with a common certificate would count as one caller, and not as nodes."""
-    issuer = Authority.load(Path(authority), Path(authority).with_suffix(".key"))
-    pair = issuer.issue(identity.node(name), names=[name], now_ms=SystemClock().wall_ms(), days=1)
-    tls = with_fast_curve(ssl.create_default_context(cafile=authority))
-    tls.set_alpn_protocols(["h2"])
-    load_key_pair(tls, pair.certificate + pair.key)
-    return tls
-
-
 async def _be_agent(crowd: Crowd, number: int) -> None:
     """Keep the session of a simulated node open."""
     agent = SimulatedAgent(tenant.node_name(number))
-    tls = _tls_of_node(crowd.order.authority, agent.name) if crowd.order.authority else None
+    tls = tls_of_node(crowd.order.authority, agent.name) if crowd.order.authority else None
 
     async def connection(endpoint: str) -> None:
         agent.welcomed.clear()

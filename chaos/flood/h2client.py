@@ -113,6 +113,22 @@ class H2Client(asyncio.Protocol):
         self.call(path, message, done)
         return await answer
 
+    async def stream(self, path: str, message: bytes, on_message: OnMessage) -> str:
+        """Send one request, and pass its answers to ``on_message``. Return why they have ended."""
+        ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+        def done(error: str | None, _count: int, _first: bytes) -> None:
+            if not ended.done():
+                ended.set_result(error or "OK")
+
+        self._start(path, message, _Call(done, on_message), end=True)
+        return await ended
+
+    def ping(self) -> None:
+        """Send a ping, whose answer is ignored."""
+        self._out += _frame(_PING, 0, 0, bytes(8))
+        self._flush_soon()
+
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 import ssl
 import time
 from collections.abc import Callable
@@ -38,7 +39,8 @@ class SimulatedAgent:
         self.name = name
         self.send: Callable[[AgentMessage], None] = lambda _: None
         self.welcomed = asyncio.Event()
-        self.heartbeat_s = 0.5
+        self.heartbeat_s, self.slack_s = 0.5, 0.0
+        self._is_receiving = False
         self._outbox = StatusOutbox()
         self._range = IPv4Network(_ADDRESS)
         #: The uid of each running pod -> the number of its address in the node's range.
@@ -47,7 +49,7 @@ class SimulatedAgent:
     def hello(self) -> AgentMessage:
         """Return the first message of a session."""
         hello = Hello(node_name=self.name, boot_id=16 * "0", running_pod_uids=self._pods, protocol_version=1)
-        hello.projected_volumes = True
+        hello.projected_volumes = hello.adapts_heartbeats = True
         hello.node.metadata.name = self.name
         hello.node.metadata.labels["kubernetes.io/hostname"] = self.name
         status = hello.node.status
@@ -58,7 +60,7 @@ class SimulatedAgent:
 
     def receive(self, data: bytes) -> None:
         """Handle a message of the replica, and send the statuses that have changed."""
-        message = ReplicaMessage.FromString(data)
+        message, self._is_receiving = ReplicaMessage.FromString(data), True
         match message.WhichOneof("message"):
             case "welcome":
                 self.heartbeat_s = message.welcome.heartbeat_interval_ms / 1000
@@ -72,33 +74,60 @@ class SimulatedAgent:
                     self._pods.pop(uid, None)
                     self._outbox.drop(uid)
                 for pod in assigned.upserts:
-                    self._run(pod)
+                    self._assign(pod)
             case "status_ack":
                 self._outbox.ack(message.status_ack.sequence)
-        if (batch := self._outbox.next_batch()) is not None:
-            self.send(AgentMessage(statuses=batch))
+            case "heartbeat_ack":
+                self.slack_s = message.heartbeat_ack.slack_ms / 1000
+        self._is_receiving = False
+        self._send_statuses()
 
-    def _run(self, pod: Pod) -> None:
-        meta = pod.metadata
+    def runs(self, uid: str) -> bool:
+        """Return whether a pod is assigned to the node, and has not stopped."""
+        return uid in self._pods
+
+    def start(self, pod: Pod) -> None:
+        """Handle a new pod."""
+        self.report(pod, "Running")
+
+    def stop(self, pod: Pod) -> None:
+        """Handle a pod that is terminating."""
+        self._pods.pop(pod.metadata.uid, None)
+        self.report(pod, "Succeeded")
+
+    def report(self, pod: Pod, phase: str) -> None:
+        """Send the status of a pod in the phase Pending, Running or Succeeded."""
+        meta, is_ready = pod.metadata, phase == "Running"
         report = PodStatusReport(namespace=meta.namespace, name=meta.name, uid=meta.uid)
-        if meta.HasField("deletionTimestamp"):
-            self._pods.pop(meta.uid, None)
-            report.terminated, report.status.phase = True, "Succeeded"
-        elif meta.uid in self._pods:
-            return
-        else:
-            taken = set(self._pods.values())
-            self._pods[meta.uid] = number = next(n for n in count(2) if n not in taken)
-            status, now = report.status, int(time.time())
-            status.phase, status.hostIP, status.podIP = "Running", _ADDRESS, str(self._range[number])
+        status, now = report.status, int(time.time())
+        status.phase, report.terminated = phase, phase == "Succeeded"
+        if not report.terminated:
+            status.hostIP, status.podIP = _ADDRESS, str(self._range[self._pods[meta.uid]])
             status.podIPs.add(ip=status.podIP)
             status.startTime.seconds = now
             for condition in _CONDITIONS:
-                status.conditions.add(type=condition, status="True").lastTransitionTime.seconds = now
+                holds = is_ready or condition == "Initialized"
+                status.conditions.add(type=condition, status=str(holds)).lastTransitionTime.seconds = now
             for container in pod.spec.containers:
-                state = status.containerStatuses.add(name=container.name, image=container.image, ready=True).state
-                state.running.startedAt.seconds = now
+                state = status.containerStatuses.add(name=container.name, image=container.image, ready=is_ready).state
+                if is_ready:
+                    state.running.startedAt.seconds = now
+                else:
+                    state.waiting.reason = "ContainerCreating"
         self._outbox.put(report)
+        self._send_statuses()
+
+    def _assign(self, pod: Pod) -> None:
+        if pod.metadata.HasField("deletionTimestamp"):
+            self.stop(pod)
+        elif pod.metadata.uid not in self._pods:
+            taken = set(self._pods.values())
+            self._pods[pod.metadata.uid] = next(n for n in count(2) if n not in taken)
+            self.start(pod)
+
+    def _send_statuses(self) -> None:
+        if not self._is_receiving and (batch := self._outbox.next_batch()) is not None:
+            self.send(AgentMessage(statuses=batch))
 
 
 async def hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
@@ -113,7 +142,8 @@ async def hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext
         stream = client.open(_SESSION, agent.hello().SerializeToString(), agent.receive, end)
         agent.send = lambda message: client.send(stream, message.SerializeToString())
         for sequence in count(1):
-            await asyncio.wait({client.closed}, timeout=agent.heartbeat_s)
+            slack_s = agent.slack_s * (1 - random.random() / 10) if sequence > 1 else 0.0  # noqa: S311
+            await asyncio.wait({client.closed}, timeout=agent.heartbeat_s + slack_s)
             if ended:
                 log.warning("the session of %s with %s ended: %s", agent.name, endpoint, ended[0])
                 return

@@ -36,6 +36,8 @@ RAFT_ELECTION_MAX_MS: Final = 1000
 
 # -- the sessions of agents (``node.link``, ``controllers.nodes``) -----------------------------------------------------
 
+#: The interval of heartbeats in a cluster of up to 100 nodes. See :func:`heartbeat_interval_s`.
+NODE_HEARTBEAT_S: Final = 0.5
 #: An agent leaves a replica that has not answered a heartbeat for this long.
 REPLICA_SILENT_S: Final = 1.0
 #: A node is Suspect after the first time without a heartbeat, and dead after the second one as a Suspect.
@@ -60,3 +62,25 @@ VOLUME_FENCE_S: Final = 30.0
 KUBELET_LEASE_S: Final = 50.0
 #: The time between two renewals of a node's Lease, by its kubelet or by the manager.
 LEASE_RENEWAL_S: Final = 10.0
+
+# -- large clusters ----------------------------------------------------------------------------------------------------
+
+_HEARTBEATS_PER_S: Final = 200
+
+
+def heartbeat_interval_s(nodes: int) -> float:
+    """Return the interval at which all agents together send 200 heartbeats a second, but at most that of kubelets. With
+    a longer one, an agent that changes replicas could reach :data:`VOLUME_FENCE_S`."""
+    return min(LEASE_RENEWAL_S, max(NODE_HEARTBEAT_S, nodes / _HEARTBEATS_PER_S))
+
+
+def ping_interval_s(heartbeat_s: float) -> float:
+    """Return the interval of the pings on a node's other connection. It has few values, because each needs a new
+    connection."""
+    return next((one for one in (REPLICA_SILENT_S, 4.0) if heartbeat_s <= one), LEASE_RENEWAL_S)
+
+
+def refresh_interval_s(slack_s: float) -> float:
+    """Return the interval at which an agent reads the ConfigMaps and Secrets of its pods again, if that of its
+    heartbeats is extended by ``slack_s``. The longest interval is that of a kubelet."""
+    return min(90.0, 10 * (NODE_HEARTBEAT_S + slack_s))

@@ -58,6 +58,8 @@ def parse_endpoints(text: str) -> list[str]:
 
 #: The most endpoints that a pool learns. A cluster has a few replicas, but may replace them many times.
 _ENDPOINTS_MAX = 64
+#: The time that calls get to end after their channel was replaced. It is longer than their timeout.
+_GRACE_S = 60.0
 
 
 class EndpointPool:
@@ -90,6 +92,7 @@ class EndpointPool:
         self._channels: dict[str, grpc.aio.Channel] = {}
         #: Channels with a certificate that has been renewed since. Calls in flight may still use them.
         self._outdated: list[grpc.aio.Channel] = []
+        self._closing: dict[asyncio.Task[None], grpc.aio.Channel] = {}
 
     @property
     def current(self) -> str:
@@ -130,9 +133,19 @@ class EndpointPool:
             self._current = (self._current + 1) % len(self._endpoints)
             self.switches += 1
 
+    def reconnect(self, options: ChannelOptions) -> None:
+        """Use new channels with other options. The old ones close when their calls have ended, so they must have no
+        open watch."""
+        self.options = options
+        for channel in self._channels.values():
+            closing = asyncio.create_task(channel.close(_GRACE_S))
+            self._closing[closing] = channel
+            closing.add_done_callback(self._closing.pop)
+        self._channels.clear()
+
     async def close(self) -> None:
         """Close all channels. Calls in flight are cancelled."""
-        channels = [*self._channels.values(), *self._outdated]
+        channels = [*self._channels.values(), *self._outdated, *self._closing.values()]
         self._outdated.clear()
         self._channels.clear()
         await asyncio.gather(*(channel.close() for channel in channels))

@@ -31,7 +31,7 @@ from controlplane.base.limits import LIST_PAGE_MAX
 from controlplane.base.long_steps import works_on
 from controlplane.base.rand import Rand
 from controlplane.client import metrics
-from controlplane.client.interface import ApiClient, ApiError, ExpiredError, UnavailableError, WatchEvent, WatchType
+from controlplane.client.interface import ApiError, ExpiredError, ObjectSource, UnavailableError, WatchEvent, WatchType
 from controlplane.kube.kinds import KindInfo, info_of
 from controlplane.kube.objects import ObjT
 
@@ -63,7 +63,7 @@ class Informer(Generic[ObjT]):
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         kind: type[ObjT],
         *,
         namespace: str = "",

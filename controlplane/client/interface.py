@@ -45,6 +45,7 @@ __all__ = [
     "ListResult",
     "NotFoundError",
     "ObjT",
+    "ObjectSource",
     "UnavailableError",
     "UnreadableError",
     "WatchEvent",
@@ -79,6 +80,31 @@ class ListResult(Generic[ObjT]):
     continue_token: str = ""
     remaining: int = 0
     warnings: tuple[str, ...] = field(default=())
+
+
+class ObjectSource(Protocol):
+    """The part of :class:`ApiClient` that informers use."""
+
+    async def list(
+        self,
+        kind: type[ObjT],
+        *,
+        namespace: str = "",
+        label_selector: str = "",
+        field_selector: str = "",
+        limit: int = 0,
+        continue_token: str = "",
+    ) -> ListResult[ObjT]: ...
+
+    def watch(
+        self,
+        kind: type[ObjT],
+        *,
+        namespace: str = "",
+        label_selector: str = "",
+        field_selector: str = "",
+        resource_version: str = "",
+    ) -> AbstractAsyncContextManager[AsyncIterator[WatchEvent[ObjT]]]: ...
 
 
 class ApiClient(Protocol):

@@ -6,14 +6,14 @@ from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.endpoints import EndpointPool
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.api_service import NAME, NAMESPACE
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
 
 __all__ = ["follow_replicas"]
 
 
-async def follow_replicas(client: ApiClient, pool: EndpointPool, *, clock: Clock, rand: Rand) -> None:
+async def follow_replicas(client: ObjectSource, pool: EndpointPool, *, clock: Clock, rand: Rand) -> None:
     """Add the endpoints of the Service ``kubernetes`` to a pool, until cancelled."""
 
     def add(_old: EndpointSlice | None, new: EndpointSlice | None) -> None:

@@ -18,7 +18,7 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube import api_service
 from controlplane.kube.network_condition import UNREACHABLE_PODS
 from controlplane.kube.objects import node_serves
@@ -98,7 +98,7 @@ class PodNetwork:
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         machine: MachineNetwork,
         host: str,
         cluster: str,

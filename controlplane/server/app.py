@@ -101,6 +101,7 @@ from controlplane.server.stream_guard import StreamGuard
 from controlplane.server.supervision import health_port, supervise
 from controlplane.server.timeline.calls import MaintenanceInterceptor
 from controlplane.server.timeline.recorder import TimelineRecorder
+from controlplane.server.view_service import ViewService
 from controlplane.server.webhooks import WebhookConfigurations
 from controlplane.store.kv import KVStore
 from controlplane.transport import server as grpc_server
@@ -240,6 +241,7 @@ class App:
         self._make_api(agents)
         self._make_caches()
         self._make_sessions(self.agents if agents is None else None)
+        self._views = ViewService(self.informers, self.kv, self._clock)
         self._make_reports()
         self._make_client_port()
         self._leader = LeaderWork(config.name, self.backend, self.kv, self.api, stand_in, clock)
@@ -322,7 +324,8 @@ class App:
             config=SessionConfig(
                 cluster_cidr=self._config.cluster_cidr,
                 service_cidr=self._config.service_cidr,
-                heartbeat_interval_ms=self._config.node_heartbeat_ms,
+                heartbeat_interval_ms=self._config.node_heartbeat_ms or SessionConfig().heartbeat_interval_ms,
+                adapts_heartbeats=self._config.node_heartbeat_ms is None,
                 isolation_ms=self.backend.isolation_ms,
             ),
             clock=self._clock,
@@ -331,6 +334,7 @@ class App:
             unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
             revocations=self._revocations,
             agents=agents,
+            nodes=self.informers.of(Node).__len__,
         )
 
     def _make_reports(self) -> None:
@@ -395,6 +399,7 @@ class App:
             self._server, self.api, log_index=self.backend.log_index, streams=self._streams
         )
         node_pb2_grpc.add_NodesServicer_to_server(self.sessions, self._server)
+        self._views.add_to(self._server)
         manager_pb2_grpc.add_ManagersServicer_to_server(self._remote_managers, self._server)
         timeline_pb2_grpc.add_TimelinesServicer_to_server(self._timeline, self._server)
         if self._alone:  # only :func:`run` can open another store
@@ -434,6 +439,7 @@ class App:
         self._spawn(self._drain.run(), "drain")
         self._spawn(self._moves.run(), "moves")
         self._spawn(self.sessions.run(), "sessions")
+        self._spawn(self._views.run(), "views")
         self._spawn(self.recorder.run(), "events")
         self._spawn(self.caller_loads.run(), "caller-loads")
         self._spawn(self.diagnosis.run(), "diagnosis")

@@ -15,6 +15,7 @@ __all__ = ["StreamGuard"]
 _KINDS: Final = {
     "/etcdserverpb.Watch/Watch": StreamKind.WATCH,
     "/v3electionpb.Election/Observe": StreamKind.WATCH,
+    "/quarterdeck.internal.v1.Views/Follow": StreamKind.WATCH,
     "/etcdserverpb.Lease/LeaseKeepAlive": StreamKind.ENDLESS,
     "/quarterdeck.internal.v1.Managers/Watch": StreamKind.ENDLESS,
     "/grpc.health.v1.Health/Watch": StreamKind.ENDLESS,

@@ -8,7 +8,7 @@ user         methods with their own permission checks, plus health and reflectio
              decide (``access.gate``). In the etcd API, etcd's users and roles decide once they are enabled;
              before that, only users whose roles allow everything may use it. Users may not download, cut or
              restore snapshots of the whole cluster.
-node         the node session, the reads of the resource API that an agent needs, and writes of its events
+node         its session and view, the reads of the resource API that an agent needs, and writes of its events
 kubelet      reads and writes of the resource API, which the node authorizer limits (``access.node_authorizer``)
 member       the member list (a new member reads it before it has links), calls between processes, and health
 none         only the resource API with a token, for a caller without a certificate
@@ -44,6 +44,7 @@ _MEMBER: Final = (_HEALTH, "/etcdserverpb.Cluster/MemberList", "/quarterdeck.int
 _NODE: Final = (
     _HEALTH,
     "/quarterdeck.v1.Nodes/Session",
+    "/quarterdeck.internal.v1.Views/Follow",
     *(_RESOURCES + method for method in ("Get", "List", "Watch", "Create", "Update", "CreateToken")),
 )
 _KUBELET: Final = tuple(

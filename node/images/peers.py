@@ -6,6 +6,7 @@ it does for a registry. It cannot verify which image a tag refers to, so it trus
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -15,7 +16,7 @@ from typing import Any, Final, Protocol, cast
 import grpc
 
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ApiClient, ApiError
+from controlplane.client.interface import ApiError, ObjectSource
 from controlplane.kube.objects import node_is_ready
 from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.v1.node_pb2 import ImageRequest
@@ -29,6 +30,7 @@ log = logging.getLogger("quarterdeck.images")
 
 #: The maximum number of nodes that are asked for one image.
 _ASKED_MAX: Final = 16
+_NODES_S: Final = 10.0
 _ANSWER_S: Final = 3.0
 _BLOB_S: Final = 3_600.0
 
@@ -102,7 +104,7 @@ class PeersOfCluster:
         credentials: the certificate of this node; None: the cluster has no TLS.
     """
 
-    def __init__(self, client: ApiClient, own: str, credentials: Credentials | None, rand: Rand) -> None:
+    def __init__(self, client: ObjectSource, own: str, credentials: Credentials | None, rand: Rand) -> None:
         self._client = client
         self._own = own
         self._credentials = credentials
@@ -111,9 +113,10 @@ class PeersOfCluster:
     async def having(self, name: str) -> AsyncGenerator[PeerImage, None]:
         """See :class:`Peers`."""
         try:
-            nodes = [one for one in (await self._client.list(Node)).items if _is_peer(one, self._own)]
-        except ApiError as error:
-            log.info("event=no-peers image=%s why=%s", name, error)
+            async with asyncio.timeout(_NODES_S):
+                nodes = [one for one in (await self._client.list(Node)).items if _is_peer(one, self._own)]
+        except (ApiError, TimeoutError) as error:
+            log.info("event=no-peers image=%s why=%r", name, error)
             return
         for _ in range(min(len(nodes), _ASKED_MAX)):
             node = nodes.pop(self._rand.randint(0, len(nodes) - 1))

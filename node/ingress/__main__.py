@@ -26,9 +26,11 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.grpc_client import GrpcClient
 from controlplane.client.replicas import follow_replicas
 from controlplane.transport.tls import Reloader, TlsFiles
+from controlplane.views.node_view import NodeView
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, answer_agent
 from node.ingress.process import LINGER
 from node.ingress.server import IngressServer
+from node.ingress.view_relay import INGRESS_KINDS, RELAY_VARIABLE, relayed_updates
 from node.proxy.silence import SilentMachines
 
 __all__ = ["main"]
@@ -68,8 +70,11 @@ async def _serve(
     async with GrpcClient(endpoints, field_manager=f"node/{name}", credentials=tls, clock=clock, rand=rand) as client:
         client.allow_stale_lists(stale_lists)
         events = EventRecorder(client, "ingress", host=name, clock=clock, rand=rand)
+        view = NodeView(client, name, INGRESS_KINDS, clock=clock, rand=rand)
+        if stale_lists and RELAY_VARIABLE not in os.environ:
+            view.accept_stale_objects()
         server = IngressServer(
-            client,
+            view,
             address,
             lambda one: client.secret_for_ingress(one.namespace, one.name, ingress=one.ingress.metadata.name),
             events,
@@ -78,8 +83,9 @@ async def _serve(
             silence=silence,
         )
         renewal = [tls.run()] if tls is not None else []
-        replicas = [follow_replicas(client, client.pool, clock=clock, rand=rand)] if discover else []
+        replicas = [follow_replicas(view, client.pool, clock=clock, rand=rand)] if discover else []
         await run_until_first(
+            view.run(relayed_updates()),
             server.run(),
             events.run(),
             end_with_agent(),

@@ -9,7 +9,7 @@ from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.errors import QuarterdeckError
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.objects import queue_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -30,7 +30,7 @@ class NoBackendError(QuarterdeckError):
 class IngressBackends:
     """A balancer for each Service port that has had a request. Keep :meth:`run` running."""
 
-    def __init__(self, client: ApiClient, silence: SilentMachines, *, clock: Clock, rand: Rand) -> None:
+    def __init__(self, client: ObjectSource, silence: SilentMachines, *, clock: Clock, rand: Rand) -> None:
         self._silence = silence
         self._rand = rand
         #: By the key of the Service, and the name of its port.

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Final
 
 import psutil
@@ -18,10 +18,11 @@ from prometheus_client.core import GaugeMetricFamily
 from controlplane.base.clock import Clock, run_until_first, wait_event
 from controlplane.base.failure_timings import HUNG_S, PROGRESS_S
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from node.config import AgentConfig
 from node.exposition import families_text
 from node.ingress.metrics_link import DESCRIPTOR_VARIABLE, MetricsLink
+from node.ingress.view_relay import RELAY_VARIABLE, ViewRelay
 from node.ingress.watch import IngressWatch
 from node.proxy.silence import SilentMachines
 
@@ -61,18 +62,21 @@ class IngressProcess:
 
     The process gets the silent machines on its standard input, one line for each change. It ends when that input is
     closed, which also happens if the agent is killed. It writes a dot to its standard output every second.
+    ``relay`` passes the agent's view on to it.
     """
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         ip: str,
         argv: Sequence[str],
         *,
         clock: Clock,
         rand: Rand,
         silence: SilentMachines | None = None,
+        relay: ViewRelay | None = None,
     ) -> None:
+        self._relay = relay
         self._argv = argv
         self._clock = clock
         self._changed = asyncio.Event()
@@ -113,6 +117,8 @@ class IngressProcess:
     async def stop(self, *, leave: bool = False) -> None:
         """End the process. If ``leave`` is true, it serves until the next agent has started another one."""
         process, link, self._link = self._process, self._link, None
+        if self._relay is not None:
+            self._relay.close()
         if link is not None:
             await link.close()
         if process is None:
@@ -167,13 +173,17 @@ class IngressProcess:
 
     def _start(self) -> None:
         self._link = MetricsLink(self._clock)
-        with self._link.theirs as theirs:
+        sockets = {DESCRIPTOR_VARIABLE: self._link.theirs}
+        with ExitStack() as stack:
+            stack.enter_context(self._link.theirs)
+            if self._relay is not None:
+                sockets[RELAY_VARIABLE] = stack.enter_context(self._relay.open())
             self._process = subprocess.Popen(
                 [*self._argv, *(["--stale-lists"] if self.lists_stale else [])],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={**os.environ, DESCRIPTOR_VARIABLE: str(theirs.fileno())},
-                pass_fds=[theirs.fileno()],
+                env={**os.environ, **{name: str(one.fileno()) for name, one in sockets.items()}},
+                pass_fds=[one.fileno() for one in sockets.values()],
                 start_new_session=True,  # so the process does not get the Ctrl-C that is meant for the agent
             )
         for pipe in filter(None, (self._process.stdin, self._process.stdout)):

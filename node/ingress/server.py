@@ -27,7 +27,7 @@ from controlplane.base.listener import Listener
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
 from controlplane.client.caches import EventSink
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import HTTP_PORT, HTTPS_PORT, as_ingress
 from controlplane.pb.k8s.networking_v1_pb2 import Ingress
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
@@ -84,7 +84,7 @@ class IngressServer:
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         ip: str,
         read_secret: ReadSecret,
         events: EventSink,

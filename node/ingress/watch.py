@@ -8,7 +8,7 @@ from typing import Final
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.ingresses import (
     INGRESS_CLASSES,
     INGRESSES,
@@ -36,7 +36,7 @@ class IngressWatch:
     """The Ingresses of the built-in classes that the node with the address ``ip`` serves. ``changed`` is called when
     they may differ."""
 
-    def __init__(self, client: ApiClient, ip: str, changed: Callable[[], None], *, clock: Clock, rand: Rand) -> None:
+    def __init__(self, client: ObjectSource, ip: str, changed: Callable[[], None], *, clock: Clock, rand: Rand) -> None:
         self._ingresses: Informer[Unstructured]
         self._classes: Informer[Unstructured]
         self._ingresses, self._classes = (

@@ -20,7 +20,7 @@ from typing import Final
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.objects import queue_key, split_key
 from controlplane.kube.pod_mobility import is_interchangeable
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
@@ -43,22 +43,25 @@ _ANY: Final = "*"
 
 
 class EndpointRemoval:
-    """The waits of one agent. Pods that stop together share one watch for each Service.
+    """The waits of one agent. Pods that stop together share one informer for each Service.
 
     Args:
         services: returns all Services, or None if they are not known yet.
-        silent_s: returns the time since the last message from a replica.
+        silent_s: returns the time for which a message from a replica is overdue.
+        delay_s: returns the time for which replicas combine changes. The margin and the longest wait grow with it.
     """
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         services: Callable[[], Sequence[Service] | None],
         silent_s: Callable[[], float],
         *,
         clock: Clock,
         rand: Rand,
+        delay_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._delay_s = delay_s
         self._client = client
         self._services = services
         self._silent_s = silent_s
@@ -74,7 +77,7 @@ class EndpointRemoval:
         if not keys:
             return
         clock, began_s = self._clock, self._clock.monotonic()
-        deadline_s = began_s + min(_WAIT_S_MAX, grace_s / 2)
+        deadline_s = began_s + min(_WAIT_S_MAX + 2 * self._delay_s(), grace_s / 2)
         async with AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(self._watching(key)) for key in keys]
             while any(not slices.synced.is_set() or slices.by_index(_READY, pod.metadata.uid) for slices in watches):
@@ -82,7 +85,7 @@ class EndpointRemoval:
                     log.info("event=endpoint_removal_not_seen pod=%s services=%s", queue_key(pod), ",".join(keys))
                     return
             unused_s = clock.monotonic()
-            margin_s = max(_MARGIN_S, unused_s - began_s)
+            margin_s = max(_MARGIN_S + self._delay_s(), unused_s - began_s)
             while await self._pause(min(deadline_s, unused_s + margin_s)):
                 # The other endpoints may be evicted a moment later. The nodes then return to this one.
                 if _awaits_replacement(pod) and not all(slices.by_index(_READY, _ANY) for slices in watches):

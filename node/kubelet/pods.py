@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from controlplane.base.clock import run_until_first
 from controlplane.base.errors import StatusError
+from controlplane.base.failure_timings import refresh_interval_s
 from controlplane.kube.objects import pod_is_finished
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod, PodStatus
 from controlplane.pb.quarterdeck.v1.node_pb2 import Assignments, PodStatusReport
@@ -42,7 +43,6 @@ log = logging.getLogger("quarterdeck.pods")
 
 _RETRY_S: Final = 1.0
 #: The pause between two updates of all pods' volumes, and the pause between two pods of one update.
-_REFRESH_S: Final = 5.0
 _REFRESH_NEXT_S: Final = 0.05
 #: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
 _UNMOUNT_S: Final = 1.0
@@ -316,10 +316,11 @@ class NodePods:
         )
         return True
 
-    async def refresh_volumes(self) -> None:
-        """Update ConfigMaps, Secrets and tokens in the volumes of running pods, until this call is cancelled."""
+    async def refresh_volumes(self, slack_s: Callable[[], float] = lambda: 0.0) -> None:
+        """Update ConfigMaps, Secrets and tokens in the volumes of running pods, until this call is cancelled.
+        ``slack_s`` returns that of the agent's heartbeats."""
         while True:
-            await self._deps.clock.sleep(_REFRESH_S)
+            await self._deps.clock.sleep(refresh_interval_s(slack_s()))
             sources = self._deps.configs.new_round()
             for worker in list(self.workers.values()):
                 if worker.running and not worker.observed.stopping:

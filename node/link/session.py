@@ -6,7 +6,8 @@ has not stored statuses for :data:`STATUS_ACK_MAX_S`. Then the agent tries the n
 Without this pause, all agents of a failed replica would connect at the same moment. If no replica is available, the
 agent tries forever, with pauses of at most a second. Meanwhile its pods keep running.
 
-While replicas are slow, these time limits and pauses are longer; see ``patience``.
+While replicas are slow, these time limits and pauses are longer; see ``patience``. In a large cluster, the replica
+extends the interval of heartbeats by a *slack*. The limits and the first pause then grow with that too.
 
 A replica confirms a goodbye by ending the stream without an error. Until then, the agent repeats the goodbye in each
 new session, because gRPC discards the unread messages of a cancelled stream.
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
@@ -82,6 +84,7 @@ _RETURN_FACTOR_MAX: Final = 2.0
 _OWN_PAUSE_S: Final = 0.25
 #: The longest time between two checks of the time limits and of the node's readiness.
 _LOOK_S: Final = 0.5
+_INTERVAL_S_MAX: Final = failure_timings.LEASE_RENEWAL_S
 
 _CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", 16 * GRPC_RECV_BYTES_MAX),
@@ -172,6 +175,8 @@ class AgentSession:
         self.goodbye_confirmed = False
         self.replica = ""
         self._last_contact_s = clock.monotonic()
+        #: The slack in the last answer to a heartbeat.
+        self.slack_s = 0.0
 
     @property
     def connected(self) -> bool:
@@ -181,6 +186,11 @@ class AgentSession:
     def silent_s(self) -> float:
         """The seconds since the last message from a replica."""
         return self._clock.monotonic() - self._last_contact_s
+
+    @property
+    def overdue_s(self) -> float:
+        """The part of :attr:`silent_s` that the slack does not explain."""
+        return max(0.0, self.silent_s - self.slack_s)
 
     def report(self, report: PodStatusReport) -> None:
         """Report a pod's status to the control plane, now or as soon as there is a session."""
@@ -246,7 +256,8 @@ class AgentSession:
                 pause_s = self._rand.random() * (MOVE_JITTER_S if failures == 1 else MOVE_JITTER_S / 4)
             else:
                 pause_s = self._backoff.next_s()
-            await wait_event(self._leaving, self._clock, pause_s * self._return_factor)
+            spread_s = self._rand.random() * self.slack_s / 2 if held and self.slack_s else 0.0
+            await wait_event(self._leaving, self._clock, pause_s * self._return_factor + spread_s)
 
     @property
     def _return_factor(self) -> float:
@@ -259,7 +270,8 @@ class AgentSession:
     async def _hold(self, endpoint: str) -> None:
         """Run one session from its connection to its end. Return after a confirmed goodbye. Otherwise raise
         SessionEndedError."""
-        connect_s, welcome_s = CONNECT_MAX_S * self._return_factor, WELCOME_MAX_S * self._patience.factor
+        connect_s = max(CONNECT_MAX_S * self._return_factor, self.slack_s / 2)
+        welcome_s = max(WELCOME_MAX_S * self._patience.factor, self.slack_s)
         async with _stream(endpoint, self._clock, self._credentials, connect_s) as call:
             try:
                 await call.write(AgentMessage(hello=self._handler.hello()))
@@ -299,12 +311,12 @@ class _OpenSession:
         self._session = session
         self._call = call
         self._clock = session._clock
-        self._interval_s = min(max(interval_s, 0.05), 10.0)
+        self._interval_s = min(max(interval_s, 0.05), _INTERVAL_S_MAX)
         self._sequence = 0
         #: Heartbeats without an answer: their sequence numbers and the times at which they were sent.
         self._unanswered: deque[tuple[int, float]] = deque()
         self._batch_sent_s: float | None = None
-        self._said_goodbye = False
+        self._said_goodbye = self._has_slack = False
         # grpc.aio allows one write at a time on a stream.
         self._write_turn = asyncio.Lock()
 
@@ -330,6 +342,8 @@ class _OpenSession:
             session._note_contact()
             match message.WhichOneof("message"):
                 case "heartbeat_ack":
+                    session.slack_s = min(message.heartbeat_ack.slack_ms / 1000, _INTERVAL_S_MAX)
+                    self._has_slack = True
                     if message.heartbeat_ack.revoked and isinstance(session._credentials, Reloader):
                         session._credentials.learn(Revocations(dict(message.heartbeat_ack.revoked)))
                     while self._unanswered and self._unanswered[0][0] <= message.heartbeat_ack.sequence:
@@ -357,30 +371,32 @@ class _OpenSession:
 
     async def _send_heartbeats(self) -> None:
         clock = self._clock
-        next_beat_s = due_s = clock.monotonic()
-        said = ""
+        due_s, sent_s, said = clock.monotonic(), -math.inf, Heartbeat()
+        #: The share of the slack before the next heartbeat. It varies, so that agents that move together drift apart.
+        share = 1.0
         while not self._said_goodbye:
             now = clock.monotonic()
             if now - due_s > _OWN_PAUSE_S:
                 # This process was paused, and not the replica. The replica's answers are still in the socket.
                 self._unanswered = deque((sequence, now) for sequence, _ in self._unanswered)
                 self._batch_sent_s = now if self._batch_sent_s is not None else None
-            factor = self._session._patience.factor
+            factor = max(self._session._patience.factor, self._session.slack_s / 2 / SILENCE_MAX_S)
             silence_s = SILENCE_MAX_S * factor
             if self._unanswered and now - self._unanswered[0][1] >= silence_s:
                 raise _TooSlowError(f"no answer to a heartbeat for {now - self._unanswered[0][1]:.1f} s")
             if self._batch_sent_s is not None and now - self._batch_sent_s > STATUS_ACK_MAX_S * factor:
                 raise _TooSlowError(f"the replica has not stored the pod statuses for {now - self._batch_sent_s:.1f} s")
-            not_ready = self._session._handler.not_ready()
-            if now >= next_beat_s or not_ready != said:
-                said = not_ready
-                self._sequence += 1
-                next_beat_s = now + self._interval_s
+            handler, slack_s = self._session._handler, self._session.slack_s
+            beat = Heartbeat(sequence=self._sequence, pressures=handler.pressures(), not_ready=handler.not_ready())
+            beat.network_problem = handler.network_problem()
+            # A new session has no slack until the replica has granted one.
+            next_beat_s = sent_s + self._interval_s + (share * slack_s if self._has_slack else 0.0)
+            if now >= next_beat_s or beat != said:
+                beat.sequence = self._sequence = self._sequence + 1
+                sent_s, said, next_beat_s = now, beat, now + self._interval_s
+                share = 1 - self._session._rand.random() / 10 if slack_s else 1.0
                 self._unanswered.append((self._sequence, now))
                 # The write has a time limit, because a paused replica could block it, and this loop must continue.
-                pressures = self._session._handler.pressures()
-                beat = Heartbeat(sequence=self._sequence, pressures=pressures, not_ready=not_ready)
-                beat.network_problem = self._session._handler.network_problem()
                 await _within(
                     clock, silence_s, self._write(AgentMessage(heartbeat=beat)), "the heartbeat could not be sent"
                 )

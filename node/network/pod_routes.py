@@ -14,7 +14,7 @@ import subprocess
 from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.network.follower import PodNetwork, SilenceListener
 from controlplane.network.kernel import STATE_FOLDER, MachineNetwork
 from node.config import AgentConfig
@@ -40,7 +40,7 @@ def make_local(cidr: str) -> None:
 
 
 def pod_network_of(
-    config: AgentConfig, client: ApiClient, *, clock: Clock, rand: Rand, on_silence: SilenceListener | None = None
+    config: AgentConfig, client: ObjectSource, *, clock: Clock, rand: Rand, on_silence: SilenceListener | None = None
 ) -> PodNetwork | None:
     """Return the pod network of an agent with ``--pod-network``. Raises ConfigError."""
     if not config.pod_network:

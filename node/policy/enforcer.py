@@ -1,7 +1,8 @@
 """Keeps a node's nftables table in line with the NetworkPolicies of the cluster.
 
-While no policy exists, the enforcer watches only the policies. The table stays as it is while the API is unreachable,
-and when the agent leaves its pods to the next agent. A file in the state directory records that the table may exist.
+The node's view has the policies of its pods, and the addresses of their peers. The table stays as it is while the API
+is unreachable, and when the agent leaves its pods to the next agent. A file in the state directory records that the
+table may exist.
 
 A pod with a routed network is isolated before its containers start. Other pods are isolated as soon as the API has
 their address, which can be a moment later. Established connections continue when a policy changes.
@@ -11,23 +12,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
 from controlplane.base.clock import Clock, run_until_first, wait_event
-from controlplane.base.rand import Rand
-from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
-from controlplane.kube.labels import Labels
-from controlplane.kube.network_policies import NETWORK_POLICIES, as_network_policy
-from controlplane.kube.objects import UNFINISHED, ObjT
 from controlplane.network.commands import load_rules_async
 from controlplane.network.drift import TableGuard
 from controlplane.network.plan import policy_table
-from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod, PodStatus
-from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
-from node.policy.rules import Ruleset, ruleset
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import TopicUpdate
+from controlplane.views.contents import KINDS, OWN_NODE
+from controlplane.views.node_view import NodeView
+from controlplane.views.policies import OWN_PODS, POLICY_PREFIX
+from controlplane.views.topics import Topic
+from node.policy.rules import ruleset
 from node.proxy.nft_rules import remove_table
 
 __all__ = ["PolicyEnforcer", "limitation"]
@@ -38,7 +38,7 @@ _RECORD: Final = "policy-table"
 _BRIDGE_FILTER: Final = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 #: The shortest time between two updates. It limits the work for many changes.
 _PAUSE_S: Final = 0.2
-#: The longest pause between two attempts. Replicas of earlier releases refuse these watches.
+#: The pause after an unexpected error.
 _RETRY_S: Final = 10.0
 #: The interval at which the table is loaded again, in case a change by another program went unnoticed.
 _RELOAD_S: Final = 30.0
@@ -73,28 +73,28 @@ class PolicyEnforcer:
 
     def __init__(
         self,
-        client: ApiClient,
+        view: NodeView,
         node: str,
         state_dir: Path,
         *,
         clock: Clock,
-        rand: Rand,
         report: Callable[[Pod, str], None],
         limitation: Callable[[], str],
         enter: Sequence[str] = (),
         is_routed: Callable[[str], bool] = lambda _uid: False,
     ) -> None:
         self._is_routed = is_routed
-        self._client = client
+        self._view = view
+        view.listeners.append(self._view_changed)
+        #: Set at the next update of the view.
+        self._updated = asyncio.Event()
         self._node = node
         self._record = state_dir / _RECORD
         self._clock = clock
-        self._rand = rand
         self._report = report
         self._limitation = limitation
         self._enter = enter
         self._changed = asyncio.Event()
-        self._policies: Informer[Unstructured] = self._informer(NETWORK_POLICIES)
         #: The commands that were loaded last, and when.
         self._loaded, self._loaded_s = "", 0.0
         self._guard = TableGuard(policy_table(node))
@@ -104,14 +104,14 @@ class PolicyEnforcer:
         self.enforced = asyncio.Event()
         self._reported: set[tuple[str, str]] = set()
         self._logged: set[str] = set()
-        #: The pods whose address the API may not have yet, each with an event for the end of loading its rules.
-        self._starting: dict[str, tuple[Pod, asyncio.Event]] = {}
+        #: The addresses that the API may not have yet by uid, each with an event for the end of loading its rules.
+        self._starting: dict[str, tuple[str, asyncio.Event]] = {}
 
     async def run(self) -> None:
         """Enforce the policies until cancelled. Call :meth:`stop` afterwards."""
         while True:
             try:
-                await run_until_first(self._policies.run(), self._follow_policies(), self._restore_table())
+                await run_until_first(self._follow_policies(), self._restore_table())
             except Exception:  # no policy may stop the agent
                 log.exception("event=policies-not-enforced")
             await self._clock.sleep(_RETRY_S)
@@ -132,15 +132,18 @@ class PolicyEnforcer:
     async def isolate(self, pod: Pod, ip: str) -> bool:
         """Load the rules for a pod with a routed network. Return whether its containers may start; else call again.
 
-        While the policies are unknown, a pod may start only if this node had no isolated pod before. If the kernel
+        Until the agent has had any view, a pod may start only if this node had no isolated pod before. If the kernel
         refuses the rules, the pod starts, and is reported.
         """
-        if not await wait_event(self._policies.synced, self._clock, _ISOLATE_S):
-            return not self._record.exists()
-        if all(one.metadata.namespace != pod.metadata.namespace for one in self._policies.list()):
+        uid, end_s = pod.metadata.uid, self._clock.monotonic() + _ISOLATE_S
+        while not self._view.has_policies_of(uid):
+            if not await wait_event(self._updated, self._clock, end_s - self._clock.monotonic()):
+                return not (self._view.synced.is_set() or self._record.exists())
+        if not any(one.name.startswith(f"{POLICY_PREFIX}{pod.metadata.namespace}/") for one in self._policy_topics()):
             return True
-        placed = Pod(metadata=pod.metadata, spec=pod.spec, status=PodStatus(podIP=ip))
-        _, loaded = self._starting.setdefault(pod.metadata.uid, (placed, asyncio.Event()))
+        if self._starting.get(uid, ("",))[0] != ip:
+            self._starting[uid] = ip, asyncio.Event()
+        _, loaded = self._starting[uid]
         self._changed.set()
         return await wait_event(loaded, self._clock, _ISOLATE_S)
 
@@ -152,72 +155,56 @@ class PolicyEnforcer:
         except OSError as error:
             log.warning("event=policy-table-kept reason=%s", error)
 
-    def _informer(self, kind: type[ObjT], field_selector: str = "") -> Informer[ObjT]:
-        informer = Informer(
-            self._client,
-            kind,
-            field_selector=field_selector,
-            clock=self._clock,
-            rand=self._rand,
-            backoff_cap_s=_RETRY_S,
-        )
-        informer.on_change(lambda _old, _new: self._changed.set())
-        return informer
+    def _view_changed(self, updates: Sequence[TopicUpdate]) -> None:
+        if not self.enforced.is_set() or any(one.name not in KINDS and one.name != OWN_NODE for one in updates):
+            self._changed.set()
+        updated, self._updated = self._updated, asyncio.Event()
+        updated.set()
+
+    def _policy_topics(self) -> list[Topic]:
+        return [topic for name, topic in self._view.topics.items() if name.startswith(POLICY_PREFIX)]
 
     async def _follow_policies(self) -> None:
-        await self._policies.wait_synced()
+        await self._view.synced.wait()
         while True:
             self._changed.clear()
-            if len(self._policies):
-                pods, namespaces = self._informer(Pod, UNFINISHED), self._informer(Namespace)
-                await run_until_first(pods.run(), namespaces.run(), self._follow_peers(pods, namespaces))
+            waiting = [loaded for _, loaded in self._starting.values()]
+            if self._policy_topics():
+                await self._enforce()
             else:
                 self._starting.clear()
                 await self._load("")
-                await self._changed.wait()
-
-    async def _follow_peers(self, pods: Informer[Pod], namespaces: Informer[Namespace]) -> None:
-        """Update the table until no policy is left."""
-        await pods.wait_synced()
-        await namespaces.wait_synced()
-        while len(self._policies):
-            self._changed.clear()
-            labels = {one.metadata.name: one.metadata.labels for one in namespaces.list()}
-            waiting = [loaded for _, loaded in self._starting.values()]
-            all_pods = self._with_starting(pods.list())
-            rules, problems = await asyncio.to_thread(self._rules, self._policies.list(), all_pods, labels)
-            try:
-                await self._load(rules.text)
-                why, affected = self._limitation(), [x for x in rules.isolated if not self._is_routed(x.metadata.uid)]
-            except OSError as error:
-                why, affected = f"the node cannot load the rules: {error}", list(rules.isolated)
-            self._tell(affected, why, problems)
             for loaded in waiting:
                 loaded.set()
-            await self._clock.sleep(_PAUSE_S)
-            await wait_event(self._changed, self._clock, _RELOAD_S)
+            if self._loaded:
+                await self._clock.sleep(_PAUSE_S)
+            await (wait_event(self._changed, self._clock, _RELOAD_S) if self._policy_topics() else self._changed.wait())
+
+    async def _enforce(self) -> None:
+        topics = self._view.topics
+        pods = self._with_starting([Pod.FromString(one.data) for one in topics[OWN_PODS].entries.values()])
+        policies = [NetworkPolicy.FromString(topic.entries[""].data) for topic in self._policy_topics()]
+        groups = {name: list(topic.entries) for name, topic in topics.items() if name not in KINDS}
+        rules = await asyncio.to_thread(ruleset, self._node, policies, pods, groups)
+        try:
+            await self._load(rules.text)
+            why, affected = self._limitation(), [x for x in rules.isolated if not self._is_routed(x.metadata.uid)]
+        except OSError as error:
+            why, affected = f"the node cannot load the rules: {error}", list(rules.isolated)
+        problems = {f"{name} allows less than it says: its namespace has too many rules" for name in rules.too_large}
+        self._tell(affected, why, problems)
 
     def _with_starting(self, stored: Sequence[Pod]) -> list[Pod]:
-        """Return the pods that have an address. Forget the starting pods that the API knows, or that are gone."""
-        placed = {pod.metadata.uid: pod for pod in stored if pod.status.podIP}
-        self._starting = {uid: one for uid, one in self._starting.items() if uid not in placed and self._is_routed(uid)}
-        return [*placed.values(), *(pod for pod, _ in self._starting.values())]
-
-    def _rules(
-        self, stored: Sequence[Unstructured], pods: Sequence[Pod], namespaces: Mapping[str, Labels]
-    ) -> tuple[Ruleset, set[str]]:
-        """Return the rules, and the problems of single policies. This runs in a thread, because it may take long."""
-        policies, problems = [], set()
-        for one in stored:
-            try:
-                policies.append(as_network_policy(one))
-            except ValueError as error:
-                problems.add(f"{one.metadata.namespace}/{one.metadata.name} is ignored: {error}")
-        rules = ruleset(self._node, policies, pods, namespaces)
-        problems.update(
-            f"{name} allows less than it says: its namespace has too many rules" for name in rules.too_large
-        )
-        return rules, problems
+        """Return the pods that have an address. A starting pod has its own until the API has that too."""
+        pods = {pod.metadata.uid: pod for pod in stored}
+        self._starting = {
+            uid: (ip, loaded)
+            for uid, (ip, loaded) in self._starting.items()
+            if uid in pods and pods[uid].status.podIP != ip and self._is_routed(uid)
+        }
+        for uid, (ip, _) in self._starting.items():
+            pods[uid].status.podIP = ip
+        return [pod for pod in pods.values() if pod.status.podIP]
 
     async def _load(self, text: str) -> None:
         """Replace the table, or remove it if ``text`` is empty. Raises OSError."""

@@ -17,32 +17,31 @@ allow nothing, and their pods stay isolated.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from controlplane.kube.labels import Labels, compile_selector
+from controlplane.kube.labels import compile_selector
+from controlplane.kube.network_policies import PolicyRule, directions_of, groups_of, numbers_of_port
 from controlplane.network.plan import POD_LINKS, policy_table
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.k8s.meta_v1_pb2 import LabelSelector
 from controlplane.pb.k8s.networking_v1_pb2 import (
     IPBlock,
     NetworkPolicy,
     NetworkPolicyPeer,
     NetworkPolicyPort,
-    NetworkPolicySpec,
 )
 from node.proxy.nft_rules import remove_table
 from node.proxy.table import is_ipv4
 
-__all__ = ["Ruleset", "ruleset"]
+__all__ = ["PeerGroups", "Ruleset", "ruleset"]
 
-#: The budget of one namespace on one node. A byte of a rule costs 1, and so does a comparison with a label.
+#: The budget of one namespace on one node. A byte of a rule costs 1, and so does each member of a group.
 NAMESPACE_COST_MAX = 4_000_000
 #: The additional cost of each rule. ``nft`` loads many small rules much more slowly than one large set.
 _RULE_COST: Final = 1000
+_GROUP_COST: Final = 100
 _PROTOCOLS: Final = {"": "tcp", "TCP": "tcp", "UDP": "udp", "SCTP": "sctp"}
 #: For each direction, the address of the isolated pod and the address of its peer.
 _ADDRESSES: Final = {"Ingress": ("daddr", "saddr"), "Egress": ("saddr", "daddr")}
@@ -50,9 +49,8 @@ _HOOKS: Final = (("forward", "Egress"), ("forward", "Ingress"), ("input", "Ingre
 
 #: The first and the last address of a range.
 _Range = tuple[int, int]
-_Rule = tuple[Sequence[NetworkPolicyPeer], Sequence[NetworkPolicyPort]]
-#: For a protocol and the name of a port, the elements of a set of addresses and port numbers.
-_NamedPorts = Mapping[tuple[str, str], str]
+#: The members of each ``PeerGroup``, by its name.
+PeerGroups = Mapping[str, Collection[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +68,9 @@ class Ruleset:
     too_large: Sequence[str]
 
 
-def ruleset(
-    node: str, policies: Iterable[NetworkPolicy], pods: Iterable[Pod], namespaces: Mapping[str, Labels]
-) -> Ruleset:
-    """Return the rules for the pods of ``node``. ``pods`` are the unfinished pods of the whole cluster."""
-    peers = _Peers(pods, namespaces)
+def ruleset(node: str, policies: Iterable[NetworkPolicy], pods: Iterable[Pod], groups: PeerGroups) -> Ruleset:
+    """Return the rules for ``pods``, the unfinished pods of ``node``."""
+    pods = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
     chains: dict[str, list[str]] = {}
     jumps: dict[str, dict[str, list[str]]] = {direction: {} for direction in _ADDRESSES}
     isolated: dict[str, Pod] = {}
@@ -82,15 +78,11 @@ def ruleset(
     too_large = []
     for number, policy in enumerate(sorted(policies, key=lambda one: (one.metadata.namespace, one.metadata.name))):
         namespace, selects = policy.metadata.namespace, compile_selector(policy.spec.podSelector)
-        own = [pod for pod in peers.of(namespace) if pod.spec.nodeName == node and selects(pod.metadata.labels)]
-        for direction, rules in _directions(policy.spec) if own else ():
+        own = [pod for pod in pods if pod.metadata.namespace == namespace and selects(pod.metadata.labels)]
+        for direction, rules in directions_of(policy.spec) if own else ():
             name = f"{direction}/policy{number}"
-            ports = _named_ports(own) if direction == "Ingress" else peers.named_ports
             try:
-                _add_policy(
-                    chains, name, direction, rules, namespace=namespace, named=ports, peers=peers,
-                    budget=budgets[namespace],
-                )  # fmt: skip
+                _add_policy(chains, name, direction, rules, own=own, groups=groups, budget=budgets[namespace])
             except _OverBudgetError:
                 too_large.append(f"{namespace}/{policy.metadata.name}")
             for pod in own:
@@ -131,8 +123,10 @@ class _Budget:
     def pay_for_rule(self, text: str) -> None:
         self._spend(_RULE_COST + len(text))
 
-    def pay_for_selecting(self, selector: LabelSelector, candidates: int) -> None:
-        self._spend(candidates * max(1, len(selector.matchLabels) + len(selector.matchExpressions)))
+    def pay_for_group(self, members: Collection[str] | None) -> Collection[str]:
+        """A missing group has exceeded the budget of the control plane."""
+        self._spend(NAMESPACE_COST_MAX + 1 if members is None else _GROUP_COST + len(members))
+        return members or ()
 
     def _spend(self, cost: int) -> None:
         self._left -= cost
@@ -140,98 +134,57 @@ class _Budget:
             raise _OverBudgetError
 
 
-class _Peers:
-    """The pods that have an address of their own, and the labels of their namespaces."""
-
-    def __init__(self, pods: Iterable[Pod], namespaces: Mapping[str, Labels]) -> None:
-        self._namespaces = namespaces
-        self._pods: dict[str, list[Pod]] = {}
-        self._all = [pod for pod in pods if not pod.spec.hostNetwork and is_ipv4(pod.status.podIP)]
-        self._ranges = {pod.status.podIP: (int(IPv4Address(pod.status.podIP)),) * 2 for pod in self._all}
-        for pod in self._all:
-            self._pods.setdefault(pod.metadata.namespace, []).append(pod)
-
-    @cached_property
-    def named_ports(self) -> _NamedPorts:
-        return _named_ports(self._all)
-
-    def of(self, namespace: str) -> Sequence[Pod]:
-        return self._pods.get(namespace, ())
-
-    def ranges(self, peer: NetworkPolicyPeer, namespace: str, budget: _Budget) -> list[_Range]:
-        """Return the addresses of a peer in a policy of ``namespace``."""
-        if peer.HasField("ipBlock"):
-            return _block(peer.ipBlock)
-        names = [namespace] if peer.HasField("podSelector") else []
-        if peer.HasField("namespaceSelector"):
-            budget.pay_for_selecting(peer.namespaceSelector, len(self._namespaces))
-            selects = compile_selector(peer.namespaceSelector)
-            names = [name for name, labels in self._namespaces.items() if selects(labels)]
-        budget.pay_for_selecting(peer.podSelector, sum(len(self.of(name)) for name in names))
-        selects = compile_selector(peer.podSelector)
-        pods = (pod for name in names for pod in self.of(name) if selects(pod.metadata.labels))
-        return [self._ranges[pod.status.podIP] for pod in pods]
-
-
-def _directions(spec: NetworkPolicySpec) -> Iterator[tuple[str, list[_Rule]]]:
-    """Yield the directions in which a policy isolates pods, each with its rules."""
-    types = spec.policyTypes or (["Ingress", "Egress"] if spec.egress else ["Ingress"])
-    if "Ingress" in types:
-        yield "Ingress", [(getattr(rule, "from"), rule.ports) for rule in spec.ingress]
-    if "Egress" in types:
-        yield "Egress", [(rule.to, rule.ports) for rule in spec.egress]
-
-
 def _add_policy(
     chains: dict[str, list[str]],
     name: str,
     direction: str,
-    rules: Iterable[_Rule],
+    rules: Iterable[PolicyRule],
     *,
-    namespace: str,
-    named: _NamedPorts,
-    peers: _Peers,
+    own: Sequence[Pod],
+    groups: PeerGroups,
     budget: _Budget,
 ) -> None:
     """Add the chain ``name``, which matches peers, and a chain with the ports of each rule. Without rules that allow
     something, it adds no chain. Raises _OverBudgetError, and keeps the rules that it has added until then."""
-    for number, (rule_peers, ports) in enumerate(rules):
+
+    def members(peers: Sequence[NetworkPolicyPeer], port: NetworkPolicyPort | None = None) -> Iterator[str]:
+        for group in groups_of(peers, own[0].metadata.namespace, port):
+            yield from budget.pay_for_group(groups.get(group.name))
+
+    def servers(peers: Sequence[NetworkPolicyPeer], port: NetworkPolicyPort) -> Iterator[str]:
+        if direction == "Egress":
+            return members(peers, port)
+        return (f"{pod.status.podIP} {number}" for pod in own for number in numbers_of_port(pod, port))
+
+    for number, (peers, ports) in enumerate(rules):
         jump = f"jump {name}/{number}"
-        if rule_peers:
-            addresses = _merged(one for peer in rule_peers for one in peers.ranges(peer, namespace, budget))
-            if not addresses:
+        if peers:
+            ranges = [(int(IPv4Address(ip)),) * 2 for ip in members(peers) if is_ipv4(ip)]
+            ranges += (one for peer in peers if peer.HasField("ipBlock") for one in _block(peer.ipBlock))
+            if not (addresses := _merged(ranges)):
                 continue
             jump = f"ip {_ADDRESSES[direction][1]} {{ {addresses} }} {jump}"
         budget.pay_for_rule(jump)
         lines = [] if ports else ["accept"]
         for port in ports:
-            if match := _port(port, named):
+            if match := _port(port, servers(peers, port)):
                 budget.pay_for_rule(match)
                 lines.append(f"{match} accept")
         chains.setdefault(name, []).append(jump)
         chains[f"{name}/{number}"] = lines
 
 
-def _named_ports(servers: Iterable[Pod]) -> _NamedPorts:
-    """Return the ports that the servers declare. A name may have another number in each pod."""
-    found: dict[tuple[str, str], set[str]] = defaultdict(set)
-    for pod in servers:
-        for container in (*pod.spec.containers, *pod.spec.initContainers):
-            for port in container.ports:
-                if port.protocol in _PROTOCOLS and 0 < port.containerPort < 65_536:
-                    found[_PROTOCOLS[port.protocol], port.name].add(f"{pod.status.podIP} . {port.containerPort}")
-    return {key: ", ".join(sorted(elements)) for key, elements in found.items()}
-
-
-def _port(port: NetworkPolicyPort, named: _NamedPorts) -> str:
-    """Return the match for a port, or an empty string if nothing matches."""
+def _port(port: NetworkPolicyPort, servers: Iterable[str]) -> str:
+    """Return the match for a port, or an empty string if nothing matches. A named port may have another number in each
+    pod, so ``servers`` yields ``ADDRESS PORT`` for it."""
     protocol = _PROTOCOLS.get(port.protocol)
     if protocol is None:
         return ""
     if not port.HasField("port"):
         return f"meta l4proto {protocol}"
     if port.port.strVal:
-        found = named.get((protocol, port.port.strVal))
+        pairs = (one.rpartition(" ")[::2] for one in servers)
+        found = ", ".join(sorted({f"{ip} . {int(n)}" for ip, n in pairs if is_ipv4(ip) and 0 < int(n) < 65_536}))
         return f"meta l4proto {protocol} ip daddr . th dport {{ {found} }}" if found else ""
     first, last = port.port.intVal, port.endPort or port.port.intVal
     if not 0 < first <= last < 65_536:

@@ -17,7 +17,7 @@ from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.clock import Clock, wait_event
 from controlplane.base.rand import Rand
 from controlplane.client.informer import Informer
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.kube.objects import queue_key, split_key
 from controlplane.pb.k8s.core_v1_pb2 import Service
 from controlplane.pb.k8s.discovery_v1_pb2 import EndpointSlice
@@ -71,7 +71,7 @@ class ServiceProxy(ABC):
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         *,
         clock: Clock,
         rand: Rand,

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from controlplane.base.clock import Clock
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from controlplane.network.commands import load_rules_async
 from controlplane.network.drift import TableGuard
 from node.proxy import conntrack, metrics, nft_rules
@@ -62,7 +62,7 @@ class NftablesProxy(ServiceProxy):
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         *,
         clock: Clock,
         rand: Rand,

@@ -18,7 +18,7 @@ import logging
 from controlplane.base.clock import Clock
 from controlplane.base.low_ports import on_host
 from controlplane.base.rand import Rand
-from controlplane.client.interface import ApiClient
+from controlplane.client.interface import ObjectSource
 from node.proxy import metrics
 from node.proxy.balancer import Balancer, Endpoint
 from node.proxy.follower import Reporter, ServiceProxy
@@ -40,7 +40,7 @@ class UserspaceProxy(ServiceProxy):
 
     def __init__(
         self,
-        client: ApiClient,
+        client: ObjectSource,
         *,
         clock: Clock,
         rand: Rand,

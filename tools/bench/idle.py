@@ -68,7 +68,7 @@ async def idle_kubelets(context: BenchContext) -> None:
     for kind in context.turns(context.settings.own_sides):
         context.step(f"{what}: {kind}")
         async with control_plane(context, kind) as front, observed(front, PROCESS, *front.peer.endpoints) as observer:
-            start_kubelets(front.peer, nodes)
+            start_kubelets(front, nodes)
             await observer.until(lambda: len(observer.ready_nodes) == nodes, _JOIN_S)
             await observer.hold(_KUBELETS_SETTLE_S)
             before = usage_of(front.peer.cluster)

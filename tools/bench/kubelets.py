@@ -24,8 +24,8 @@ from chaos.flood.kube import KubeClient, RequestFailedError, kube_client
 from controlplane.local import programs
 from controlplane.local.cluster import LocalCluster
 from tools.bench.agents import PROCESS
+from tools.bench.apiserver import ApiFront
 from tools.bench.kwok import LEASE_S, LEASES, node_manifest
-from tools.bench.peers import BenchCluster
 
 __all__ = ["ready_status", "start_kubelets"]
 
@@ -39,10 +39,10 @@ _STARTING_PODS: Final = "/api/v1/pods?fieldSelector=spec.nodeName!%3D,status.pha
 _FIRST_ADDRESS: Final = IPv4Address("10.0.0.1")
 
 
-def start_kubelets(ours: BenchCluster, nodes: int) -> None:
+def start_kubelets(front: ApiFront, nodes: int) -> None:
     """Start the process that simulates this number of nodes."""
-    cluster = ours.cluster
-    argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(nodes)]
+    cluster = front.peer.cluster
+    argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(nodes), *front.urls]
     cluster.processes.start(PROCESS, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
 
 
@@ -87,7 +87,7 @@ async def _renew(client: KubeClient, name: str) -> None:
 
 
 async def _simulate(client: KubeClient, nodes: int) -> None:
-    names, addresses = (f"node-{number}" for number in range(nodes)), count()
+    names, addresses = (f"simulated-{number}" for number in range(nodes)), count()
     # This holds at most the pods of the run. A limit would stop the watch, and the replica would end it.
     starting: asyncio.Queue[Any] = asyncio.Queue()
 
@@ -105,18 +105,17 @@ async def _simulate(client: KubeClient, nodes: int) -> None:
         for work in (*[join] * _JOINING, *[report] * _REPORTING):
             tasks.create_task(work())
         async for event, pod in client.watch(_STARTING_PODS):
-            if event == "ADDED":
+            if event == "ADDED" and pod["spec"]["nodeName"].startswith("simulated-"):
                 starting.put_nowait(pod)
 
 
-async def _main(cluster: LocalCluster, nodes: int) -> None:
+async def _main(cluster: LocalCluster, nodes: int, urls: list[str]) -> None:
     credentials = cluster.credentials()
     assert credentials is not None
-    urls = [f"https://{endpoint}" for endpoint in cluster.spec.endpoints]
     # Kubelets and KWOK use HTTP/2, so they need no further connections while a server is slow.
     async with kube_client(urls, with_fast_curve(credentials.client), connects_gradually=True) as client:
         await _simulate(client, nodes)
 
 
 if __name__ == "__main__":
-    uvloop.run(_main(LocalCluster.open(Path(sys.argv[1])), int(sys.argv[2])))
+    uvloop.run(_main(LocalCluster.open(Path(sys.argv[1])), int(sys.argv[2]), sys.argv[3:]))

@@ -69,7 +69,7 @@ def start_kwok(program: str, front: ApiFront, url: str) -> None:
 
 async def add_nodes(client: KubeClient, numbers: Iterable[int]) -> None:
     """Create Nodes for KWOK."""
-    await client.create("/api/v1/nodes", (node_manifest(f"node-{number}") for number in numbers))
+    await client.create("/api/v1/nodes", (node_manifest(f"simulated-{number}") for number in numbers))
 
 
 async def oldest_heartbeat_s(client: KubeClient) -> float:

@@ -8,15 +8,20 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from contextlib import asynccontextmanager
+from itertools import cycle
 from typing import Any, Final
 
 from chaos.flood.kube import KubeClient, kube_client
 from tools.bench.apiserver import ApiFront
 
-__all__ = ["PODS", "ClusterObserver", "ReadyPods", "deployments", "is_ready", "observed"]
+__all__ = ["NAMESPACES", "PODS", "ClusterObserver", "ReadyPods", "deployments", "is_ready", "observed"]
 
 PODS: Final = "/api/v1/namespaces/default/pods"
-_DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/default/deployments"
+_DEPLOYMENTS: Final = "/apis/apps/v1/namespaces/{}/deployments"
+_SERVICES: Final = "/api/v1/namespaces/{}/services"
+_POLICIES: Final = "/apis/networking.k8s.io/v1/namespaces/{}/networkpolicies"
+NAMESPACES: Final = tuple(f"team-{number}" for number in range(10))
+_PORT: Final = 8080
 #: A Deployment has this number of pods, unless that would need more than the maximum number of Deployments.
 _REPLICAS: Final = 100
 _DEPLOYMENTS_MAX: Final = 50
@@ -63,7 +68,7 @@ class ReadyPods:
     def record(self, event: str, pod: Mapping[str, Any]) -> None:
         """Record a watch event of a pod."""
         meta = pod["metadata"]
-        name, app = meta["name"], meta["labels"]["app"]
+        name, app = meta["name"], meta.get("labels", {}).get("app")
         if app not in self._wanted:
             return
         living, ready, wanted = self._living[app], self._ready[app], self._wanted[app]
@@ -136,12 +141,31 @@ class ClusterObserver:
         """Keep observing for this time."""
         await self.until(lambda: False, seconds)
 
-    async def start_pods(self, pods: int, prefix: str = _PREFIX, *, pending_too: bool = False) -> ReadyPods:
-        """Create Deployments whose names have this prefix, and count their pods from now on. With ``pending_too`` the
-        count also finds surplus pods that never run, and needs three times as many events."""
+    async def start_pods(self, pods: int, prefix: str = _PREFIX) -> ReadyPods:
+        """Create Deployments whose names have this prefix, and count their running pods from now on."""
         counted = ReadyPods(pods, prefix)
-        self.spawn(self._count_pods(counted, PODS if pending_too else f"{PODS}?fieldSelector=status.phase%3DRunning"))
-        await self.client.create(_DEPLOYMENTS, deployments(pods, prefix))
+        self.spawn(self._count_pods(counted, f"{PODS}?fieldSelector=status.phase%3DRunning"))
+        await self.client.create(_DEPLOYMENTS.format("default"), deployments(pods, prefix))
+        return counted
+
+    async def start_applications(self, pods: int) -> ReadyPods:
+        """Create Deployments in :data:`NAMESPACES`, which must exist. Each gets a Service, and those of the first
+        namespace get a NetworkPolicy. The count also finds surplus pods that never run."""
+        counted = ReadyPods(pods)
+        self.spawn(self._count_pods(counted, "/api/v1/pods"))
+        placed = list(zip(cycle(NAMESPACES), deployments(pods, _PREFIX)))
+        for namespace, deployment in placed:
+            named, selector = {"metadata": deployment["metadata"]}, deployment["spec"]["selector"]
+            service = {"selector": selector["matchLabels"], "ports": [{"port": _PORT}]}
+            await self.client.request("POST", _SERVICES.format(namespace), {**named, "spec": service})
+            if namespace == NAMESPACES[0]:
+                policy = {
+                    "podSelector": selector,
+                    "ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": _PORT}]}],
+                }
+                await self.client.request("POST", _POLICIES.format(namespace), {**named, "spec": policy})
+        for namespace, deployment in placed:
+            await self.client.request("POST", _DEPLOYMENTS.format(namespace), deployment)
         return counted
 
     def node_changed(self, event: str, node: Mapping[str, Any]) -> None:

@@ -45,7 +45,7 @@ class BenchCluster(ClusterUnderTest):
     """One cluster of three members. ``kind`` is :data:`OURS`, :data:`PEER`, or :data:`RELEASE`, whose replicas run
     ``release``. With ``hosts``, each member runs in its own network namespace. ``tls`` enables TLS on all links.
     ``archive`` enables the backups of our store. `make cluster` enables both. With ``on_etcd``, our replicas keep
-    their state in three more processes of etcd."""
+    their state in three more processes of etcd. ``agents`` are only planned, and the caller starts them."""
 
     #: This is long because a member may first have to read a million keys.
     patience_s = 300.0
@@ -62,11 +62,15 @@ class BenchCluster(ClusterUnderTest):
         archive: bool = False,
         on_etcd: bool = False,
         release: Release | None = None,
+        agents: int = 0,
     ) -> None:
         self.kind = kind
         replicas = 3 if kind != PEER else 1  # a plan needs at least one replica; for etcd it is never started
         store = "embedded" if kind != PEER and not on_etcd else "etcd"
-        spec = plan(replicas=replicas, nodes=0, port_base=port_base, store=store, tls=tls, archive=ARCHIVE * archive)
+        folder_of_backups = ARCHIVE * archive
+        spec = plan(
+            replicas=replicas, nodes=agents, port_base=port_base, store=store, tls=tls, archive=folder_of_backups
+        )
         spec = dataclasses.replace(spec, extra_replica_args=replica_args)
         if hosts is not None:
             spec = _on_hosts(spec, hosts)
@@ -74,7 +78,7 @@ class BenchCluster(ClusterUnderTest):
         if kind == RELEASE:
             assert release is not None
             self.cluster.python = release.python
-            self.cluster.sources = {replica.name: release.sources for replica in spec.replicas}
+            self.cluster.sources = dict.fromkeys(self.cluster.names, release.sources)
         if hosts is not None:
             self.cluster.enter = hosts.enter
         self._etcd_below = [member.name for member in spec.store] if on_etcd else []
@@ -181,6 +185,7 @@ async def started(
     archive: bool = False,
     on_etcd: bool = False,
     release: Release | None = None,
+    agents: int = 0,
 ) -> AsyncIterator[BenchCluster]:
     """Start a new cluster, wait until every member serves, and delete the cluster at the end.
 
@@ -188,8 +193,9 @@ async def started(
         ConfigError: another program uses one of its ports.
     """
     peer = BenchCluster(
-        kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive, on_etcd=on_etcd, release=release
-    )
+        kind, folder, port_base, hosts, replica_args, tls=tls, archive=archive, on_etcd=on_etcd, release=release,
+        agents=agents,
+    )  # fmt: skip
     try:
         if hosts is None and (busy := [address for address in peer.clients if not ports.is_free(address)]):
             other = hints.options(port_base="N")

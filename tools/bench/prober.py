@@ -14,10 +14,10 @@ import gc
 import json
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from enum import StrEnum
-from itertools import count
+from itertools import count, cycle
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -38,6 +38,17 @@ CHANGES_PER_S: Final = 20
 _PODS: Final = f"/api/v1/namespaces/{NAMESPACE}/pods"
 _REPLICA_SETS: Final = f"/apis/apps/v1/namespaces/{NAMESPACE}/replicasets"
 _POD_SPEC: Final = {"containers": [{"name": "main", "image": "simulated"}]}
+_SERVICES: Final = f"/api/v1/namespaces/{NAMESPACE}/services"
+_PORT: Final = 8080
+#: A server that answers each connection with the name of its pod.
+_SERVER: Final = f"""
+import os, socket
+listener = socket.create_server((os.environ["POD_IP"], {_PORT}))
+while True:
+    with listener.accept()[0] as connection:
+        connection.send(os.environ["HOSTNAME"].encode())
+"""
+_ROUTE_PAUSE_S: Final = 2.0
 _WRITE_PAUSE_S: Final = 0.05
 _GET_PAUSE_S: Final = 0.02
 _TICK_S: Final = 0.05
@@ -55,6 +66,8 @@ class TimedKind(StrEnum):
     POD_START = "start of a pod"
     #: From the request that creates a ReplicaSet until a watch shows its pod on a node.
     CONTROL = "control"
+    #: From the moment at which a watch shows a pod of a real agent as ready until it answers through its Service.
+    ROUTE = "route to a pod"
     #: From the moment at which a timer of the prober was due until it ran.
     OWN_DELAY = "delay of the prober"
 
@@ -205,6 +218,36 @@ class _Probes:
         with _timed(TimedKind.DELETE, name):
             await self._client.request("DELETE", f"{_PODS}/{name}", query={"gracePeriodSeconds": "0"})
 
+    async def route(self, nodes: Sequence[str]) -> None:
+        """Run one pod after the other on the real agents, behind a Service."""
+        labels = {"role": "server"}
+        await self._client.request(
+            "POST",
+            _SERVICES,
+            _manifest("v1", "Service", "server", spec={"selector": labels, "ports": [{"port": _PORT}]}),
+        )
+        address = (await self._client.get(f"{_SERVICES}/server"))["spec"]["clusterIP"]
+        own_ip = {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}
+        container = {
+            "name": "main",
+            "image": "host",
+            "command": [sys.executable, "-IS", "-c", _SERVER],
+            "env": [own_ip],
+        }
+        probe = {"readinessProbe": {"tcpSocket": {"port": _PORT}, "periodSeconds": 1}}
+        for number, node in enumerate(cycle(nodes)):
+            name = f"server-{number}"
+            ready = self._starting[name] = asyncio.Event()
+            pod = _manifest("v1", "Pod", name, spec={"nodeName": node, "containers": [container | probe]})
+            pod["metadata"]["labels"] = labels
+            await self._client.request("POST", _PODS, pod)
+            await ready.wait()
+            with _timed(TimedKind.ROUTE, name):
+                while await _answer_at(address) != name:
+                    await asyncio.sleep(_GET_PAUSE_S)
+            await self._client.request("DELETE", f"{_PODS}/{name}", query={"gracePeriodSeconds": "0"})
+            await asyncio.sleep(_ROUTE_PAUSE_S)
+
     async def control(self, name: str) -> None:
         scheduled = self._scheduling[name] = asyncio.Event()
         labels = {"app": name}
@@ -213,6 +256,16 @@ class _Probes:
         with _timed(TimedKind.CONTROL, name):
             await self._client.request("POST", _REPLICA_SETS, _manifest("apps/v1", "ReplicaSet", name, spec=spec))
             await scheduled.wait()
+
+
+async def _answer_at(address: str) -> str:
+    try:
+        async with asyncio.timeout(1):
+            reader, writer = await asyncio.open_connection(address, _PORT)
+            with closing(writer):
+                return (await reader.read()).decode()
+    except OSError:
+        return ""
 
 
 def _manifest(version: str, kind: str, name: str, **rest: Mapping[str, Any]) -> dict[str, Any]:
@@ -236,6 +289,7 @@ async def _probe(cluster: LocalCluster) -> None:
         tasks = await stack.enter_async_context(asyncio.TaskGroup())
         probes, numbers = _Probes(client, tasks), count()
         gc.freeze()  # a collection of all imported modules would take tens of milliseconds
+        tasks.create_task(probes.route([node.name for node in cluster.spec.nodes]))
         for work in (probes.write(), probes.get(), probes.tick(), *map(probes.watch, replicas)):
             tasks.create_task(work)
         async for command in commands:

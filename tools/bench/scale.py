@@ -1,9 +1,12 @@
 """`make scale`: grow a cluster with simulated nodes, start pods on it, kill its leader twice, and judge it.
 
 The first kill comes when half of the pods are ready. When all are ready, pods are created and deleted at 20 changes a
-second, and the second kill comes. The run passes if nothing is lost, no pod is surplus, writes and GETs never stall for
-long, controllers and scheduler soon work again, and Kubernetes' objectives for requests, lists and starts of pods are
-met. It also prints the processor time, memory and disk of each replica.
+second, and the second kill comes. The run passes if nothing is lost, no pod is surplus, a kill pauses writes only
+briefly, controllers and scheduler soon work again, and Kubernetes' objectives for requests, lists and starts of pods
+are met. It also prints the processor time, memory and disk of each replica.
+
+The Deployments are in ten namespaces. Each has a Service, and those of one namespace have NetworkPolicies. Two real
+agents run pods that serve requests, and the run reports how soon the agents route to them.
 
 The cluster has three replicas with TLS and backups, as that of `make cluster`. It lives in a temporary folder and is
 removed at the end, also after Ctrl-C. With `--store etcd`, the replicas keep their state in three members of etcd 3.7,
@@ -23,7 +26,8 @@ import sys
 import tempfile
 import time
 from collections import deque
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -34,13 +38,15 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.local.programs import compiled
 from controlplane.local.spec import ARCHIVE, STORES
 from tools.bench import agents, kubelets, kwok
-from tools.bench.apiserver import ApiFront, of_replicas, working
+from tools.bench.apiserver import ApiFront, find_program, of_replicas, working
 from tools.bench.context import BenchContext
 from tools.bench.go_programs import current_etcd, put_on_path, version_of
-from tools.bench.observer import PODS, ClusterObserver, ReadyPods, observed
-from tools.bench.peers import OURS, PEER, BenchCluster, started
+from tools.bench.observer import NAMESPACES, ClusterObserver, ReadyPods, observed
+from tools.bench.peers import OURS, PEER, RELEASE, BenchCluster, started
 from tools.bench.prober import CHANGES_PER_S, NAMESPACE, WRITES, ProberProcess, TimedKind, probing
+from tools.bench.release import Release, prepare_release
 from tools.bench.scale_verdict import HEADER, STALL_S, ScaleOutcome, figures_line, judge, times_and_limits
+from tools.bench.stock import stock_on
 from tools.bench.usage import UsageRecord, disk_bytes, usage_of
 
 __all__ = ["ScalePlan", "large_cluster", "main"]
@@ -61,6 +67,8 @@ _DOWN_S: Final = 3.0
 _AFTER_KILL_S: Final = 22.0
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
+_REAL_AGENTS: Final = 2
+_AGENTS_START_S: Final = 60.0
 _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 
 
@@ -75,6 +83,7 @@ class ScalePlan:
     kill: bool
     timeout_s: float
     on_etcd: bool = False
+    release: Release | None = None
 
     @property
     def simulator(self) -> str:
@@ -87,14 +96,16 @@ class ScalePlan:
 @click.option("--pods", type=click.IntRange(1, _PODS_MAX), show_default="10 for each node", help="Pods (PODS).")
 @click.option("--kwok", "program", metavar="PATH", help="Let this KWOK program simulate the nodes.")
 @click.option(
-    "--agents", "with_agents", is_flag=True, help="Simulate our agents, whose heartbeats cost more, not kubelets."
+    "--agents", "with_agents", is_flag=True, help="Simulate our agents with all their requests, not kubelets."
 )
 @click.option("--store", type=click.Choice(STORES), default="embedded", help="Where the state is kept (STORE).")
 @click.option("--etcd", metavar="PATH", help="The program for --store etcd. Default: etcd 3.7 on PATH, or built.")
+@click.option("--release", metavar="REF", help="Run the replicas and real agents of this git ref or folder.")
+@click.option("--stock", metavar="PATH", help="Only start the pods, on this kube-apiserver and the programs beside it.")
 @click.option("--kill/--no-kill", default=True, help="Kill the leader twice.")
 @click.option("--timeout", type=click.FloatRange(1), default=_TIMEOUT_S, help="Seconds until all pods must be ready.")
 @click.option(
-    "--stall", type=click.FloatRange(0.01), default=STALL_S, help="Limit for write gaps and GETs, in seconds."
+    "--stall", type=click.FloatRange(0.01), default=STALL_S, help="Limit for the write gap at a kill, in seconds."
 )
 @click.option(
     "--slack", type=click.FloatRange(1, 100), default=1.0, help="Multiply all time limits, on a busy machine."
@@ -108,6 +119,8 @@ def main(
     with_agents: bool,
     store: str,
     etcd: str | None,
+    release: str | None,
+    stock: str | None,
     kill: bool,
     timeout: float,
     stall: float,
@@ -123,17 +136,22 @@ def main(
             raise ConfigError("KWOK cannot simulate agents; use either --kwok or --agents")
         if etcd and store != "etcd":
             raise ConfigError("--etcd needs --store etcd")
+        if stock and (with_agents or release or store == "etcd"):
+            raise ConfigError("--stock cannot be combined with --agents, --release or --store")
         if room * nodes - pods < _PROBER_PODS:
             nodes += 1
             click.echo("one node is added, because the others have no room for the pods of the measurement")
         program = kwok.find_kwok(program) if program else None
-        plan = ScalePlan(nodes, pods, program, with_agents, kill, timeout, on_etcd=store == "etcd")
-        _allow_open_files(nodes + _OTHER_FILES)
+        earlier = prepare_release(release, click.echo, compiled=compiled()) if release else None
+        plan = ScalePlan(nodes, pods, program, with_agents, kill, timeout, store == "etcd", earlier)
+        _allow_open_files((2 if with_agents else 1) * nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
-            if plan.on_etcd:
+            if plan.on_etcd or stock:
                 etcd = current_etcd(etcd, click.echo)
                 put_on_path(etcd, Path(folder) / "bin")
                 click.echo(f"the store is etcd {version_of(etcd)}")
+            if stock := stock and find_program(stock):
+                sys.exit(0 if uvloop.run(_run_stock(plan, Path(folder), port_base, stock)) else _FAILED)
             outcome = uvloop.run(_run(plan, Path(folder), port_base, logs))
     except (KeyboardInterrupt, asyncio.CancelledError):
         click.echo("interrupted; the cluster was removed", err=True)
@@ -178,23 +196,49 @@ def _allow_open_files(needed: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None) -> ScaleOutcome:
+def _cancel_at_signals() -> None:
     task = asyncio.current_task()
     assert task is not None
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # A second signal must not interrupt the removal of the cluster.
         asyncio.get_running_loop().add_signal_handler(signum, lambda: task.cancelling() or task.cancel())
+
+
+async def _run_stock(plan: ScalePlan, folder: Path, port_base: int, program: str) -> bool:
+    """Grow Kubernetes' own control plane, which has one API server, without a kill. Return whether all pods start."""
+    _cancel_at_signals()
+    click.echo(f"{plan.nodes:,} simulated nodes and {plan.pods:,} pods on the stock control plane")
+    async with (
+        started(PEER, folder, port_base, tls=True) as store,
+        stock_on(store, program, port_base) as front,
+        observed(front, plan.simulator) as observer,
+    ):
+        await _create_namespaces(front, observer, NAMESPACES)
+        _start_nodes(plan, front, front.urls[0])
+        return await _ScaleRun(replace(plan, kill=False), store, observer).grow_only()
+
+
+async def _create_namespaces(front: ApiFront, observer: ClusterObserver, names: Sequence[str]) -> None:
+    await observer.client.create("/api/v1/namespaces", ({"metadata": {"name": name}} for name in names))
+    for name in names:
+        await working(front, name)
+
+
+async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None) -> ScaleOutcome:
+    _cancel_at_signals()
     modules = "compiled modules" if compiled() else "interpreted modules; `make native` compiles them"
     click.echo(f"{plan.nodes:,} simulated nodes and {plan.pods:,} pods on three replicas with TLS ({modules})")
-    room = agents.room_for(plan.nodes) if plan.with_agents else ()
-    async with started(OURS, folder, port_base, None, room, tls=True, archive=True, on_etcd=plan.on_etcd) as ours:
+    async with started(
+        RELEASE if plan.release else OURS, folder, port_base, None, agents.room_for(plan.nodes + _REAL_AGENTS),
+        tls=True, archive=True, on_etcd=plan.on_etcd, release=plan.release, agents=_REAL_AGENTS,
+    ) as ours:  # fmt: skip
         try:
             front = of_replicas(ours)
             await working(front)
-            async with observed(front, plan.simulator) as observer:
-                namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}}
-                await observer.client.request("POST", "/api/v1/namespaces", namespace)
-                await working(front, NAMESPACE)
+            async with observed(front) as observer:
+                await _create_namespaces(front, observer, (NAMESPACE, *NAMESPACES))
+                await _start_real_agents(ours, observer)
+            async with observed(front, plan.simulator, *(node.name for node in ours.cluster.spec.nodes)) as observer:
                 async with probing(ours.cluster) as prober:
                     _start_nodes(plan, front, await front.follower_url())
                     return await _ScaleRun(plan, ours, observer, prober).play()
@@ -203,23 +247,36 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
                 shutil.copytree(ours.cluster.root / "logs", logs, dirs_exist_ok=True)
 
 
+async def _start_real_agents(ours: BenchCluster, observer: ClusterObserver) -> None:
+    """Start the real agents, and cordon them. They would try to run the simulated pods."""
+    for node in ours.cluster.spec.nodes:
+        await asyncio.to_thread(ours.cluster.start, node.name)
+    if not await observer.until(lambda: len(observer.ready_nodes) == _REAL_AGENTS, _AGENTS_START_S):
+        raise RuntimeError(f"the real agents are not ready after {_AGENTS_START_S:g} s; --logs keeps their logs")
+    for node in ours.cluster.spec.nodes:
+        await observer.client.request("PATCH", f"/api/v1/nodes/{node.name}", {"spec": {"unschedulable": True}})
+
+
 def _start_nodes(plan: ScalePlan, front: ApiFront, follower_url: str) -> None:
     if plan.with_agents:
         agents.start_agents(front.peer, range(plan.nodes))
     elif plan.kwok is None:
-        kubelets.start_kubelets(front.peer, plan.nodes)
+        kubelets.start_kubelets(front, plan.nodes)
     else:
         kwok.start_kwok(plan.kwok, front, follower_url)
 
 
 class _ScaleRun:
-    """The steps of a run, on a cluster that serves."""
+    """The steps of a run, on a cluster that serves. The stock control plane has no prober."""
 
-    def __init__(self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver, prober: ProberProcess) -> None:
+    def __init__(
+        self, plan: ScalePlan, ours: BenchCluster, observer: ClusterObserver, prober: ProberProcess | None = None
+    ) -> None:
         self._plan = plan
         self._ours = ours
         self._observer = observer
         self._prober = prober
+        self._nodes = plan.nodes + len(ours.cluster.spec.nodes)
         self._began_s = time.monotonic()
         self._pods = ReadyPods(plan.pods)
         self._usage = UsageRecord()
@@ -229,8 +286,23 @@ class _ScaleRun:
         self._changes_began_s: float | None = None
         self._lists_s: list[float] = []
 
+    async def grow_only(self) -> bool:
+        """Add the nodes and the pods, and say how far that got. Return whether all pods are ready."""
+        observer = self._observer
+        showing = observer.spawn(self._show())
+        if has_grown := await self._grow():
+            before = usage_of(self._ours.cluster)
+            await observer.hold(_BEFORE_KILL_S)
+            self._steady_cores = usage_of(self._ours.cluster).cores_since(before)
+        showing.cancel()
+        self._say(f"{len(observer.ready_nodes):,} nodes and {observer.ready_pods:,} pods are ready")
+        self._say(f"{len(observer.lost_nodes):,} nodes and {len(self._pods.lost):,} pods were lost")
+        self._show_usage()
+        return has_grown
+
     async def play(self) -> ScaleOutcome:
         plan, observer = self._plan, self._observer
+        assert self._prober is not None
         showing = observer.spawn(self._show())
         if await self._grow():
             await self._change()
@@ -243,12 +315,12 @@ class _ScaleRun:
         heartbeat_s = await kwok.oldest_heartbeat_s(observer.client) if has_leases else None
         self._say("reading all pods and all acknowledged writes")
         listed = ReadyPods(plan.pods)
-        async for pod in observer.client.items(PODS):
+        async for pod in observer.client.items("/api/v1/pods"):
             listed.record("ADDED", pod)
         stored = {item["metadata"]["name"] async for item in observer.client.items(WRITES)}
         self._show_usage()
         return ScaleOutcome(
-            nodes=plan.nodes, ready_nodes=len(observer.ready_nodes), lost_nodes=observer.lost_nodes,
+            nodes=self._nodes, ready_nodes=len(observer.ready_nodes), lost_nodes=observer.lost_nodes,
             pods=plan.pods, ready_pods=len(listed), lost_pods=self._pods.lost,
             surplus_pods=self._pods.surplus or listed.surplus, timings=self._prober.timings, stored=stored,
             began_s=self._began_s, kills_s=self._kills_s, changes_began_s=self._changes_began_s,
@@ -260,11 +332,11 @@ class _ScaleRun:
         plan, observer = self._plan, self._observer
         if plan.kwok is not None:
             observer.spawn(kwok.add_nodes(observer.client, range(plan.nodes)))
-        if not await observer.until(lambda: len(observer.ready_nodes) == plan.nodes, self._left_s()):
+        if not await observer.until(lambda: len(observer.ready_nodes) == self._nodes, self._left_s()):
             return False
         self._say(f"{plan.nodes:,} nodes are ready; creating the Deployments")
         began_s = time.monotonic()
-        self._pods = await observer.start_pods(plan.pods, pending_too=True)
+        self._pods = await observer.start_applications(plan.pods)
         fault = observer.spawn(self._kill_halfway()) if plan.kill else None
         if not await observer.until(lambda: observer.ready_pods >= plan.pods, self._left_s()):
             return False
@@ -280,6 +352,7 @@ class _ScaleRun:
         observer = self._observer
         self._say(f"creating and deleting pods, {CHANGES_PER_S} changes a second")
         self._changes_began_s = time.monotonic()
+        assert self._prober is not None
         self._prober.begin_changes()
         before = usage_of(self._ours.cluster)
         await observer.hold(_BEFORE_KILL_S)
@@ -305,7 +378,7 @@ class _ScaleRun:
         leader = await self._ours.leader()
         self._kills_s.append(time.monotonic())
         self._ours.signal(leader, signal.SIGKILL)
-        if time_control:
+        if time_control and self._prober is not None:
             self._prober.time_control()
         self._say(f"killed the leader {leader} with SIGKILL")
         await asyncio.sleep(_DOWN_S)
@@ -314,33 +387,35 @@ class _ScaleRun:
 
     async def _show(self) -> None:
         """Print the figures every second."""
-        observer, timings, shown = self._observer, self._prober.timings, 0
+        observer, timings, shown = self._observer, self._prober.timings if self._prober else [], 0
         recent = deque([(0.0, 0)], maxlen=_RATE_LINES)
         click.echo(HEADER)
         while True:
             await asyncio.sleep(1)
-            self._prober.check_alive()
-            usage = await asyncio.to_thread(usage_of, self._ours.cluster, without=[self._plan.simulator])
+            if self._prober is not None:
+                self._prober.check_alive()
+            usage = await asyncio.to_thread(usage_of, self._ours.cluster)
             self._usage.add(usage)
+            memory_bytes = usage.memory_bytes - usage.resident_bytes.get(self._plan.simulator, 0)
             at_s, ready = time.monotonic() - self._began_s, observer.ready_pods
             rate = max(0, ready - recent[0][1]) / (at_s - recent[0][0])
             recent.append((at_s, ready))
             gets_s, shown = [one.seconds for one in timings[shown:] if one.kind == TimedKind.GET], len(timings)
             pods = (ready, self._plan.pods)
-            click.echo(figures_line(at_s, len(observer.ready_nodes), pods, rate, gets_s, usage.memory_bytes))
+            click.echo(figures_line(at_s, len(observer.ready_nodes), pods, rate, gets_s, memory_bytes))
 
     def _show_usage(self) -> None:
         cluster = self._ours.cluster
         folders = {one.name: cluster.store_dir(one.name) for one in cluster.spec.store}
         folders = folders or {name: cluster.replica_dir(name) for name in self._ours.endpoints}
-        click.echo(f"  {'process':14} {'processor time':>14} {'at full size':>16} {'peak memory':>12} {'disk':>10}")
+        click.echo(f"  {'process':23} {'processor time':>14} {'at full size':>16} {'peak memory':>12} {'disk':>10}")
         for name, spent_s in sorted(self._usage.cpu_s.items()):
             steady = f"{self._steady_cores[name]:.0%} of a core" if name in self._steady_cores else "-"
             disk = _megabytes(disk_bytes(folders[name])) if name in folders else "-"
             memory = _megabytes(self._usage.peak_bytes[name])
-            click.echo(f"  {name:14} {spent_s:12,.0f} s {steady:>16} {memory:>12} {disk:>10}")
-        if not self._plan.on_etcd:
-            click.echo(f"  {'backups':59} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
+            click.echo(f"  {name:23} {spent_s:12,.0f} s {steady:>16} {memory:>12} {disk:>10}")
+        if not cluster.spec.store:
+            click.echo(f"  {'backups':68} {_megabytes(disk_bytes(cluster.root / ARCHIVE)):>10}")
 
     def _left_s(self) -> float:
         return self._began_s + self._plan.timeout_s - time.monotonic()

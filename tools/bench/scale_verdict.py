@@ -15,7 +15,7 @@ from tools.bench.prober import CHANGES_PER_S, ProbeTiming, TimedKind
 __all__ = ["HEADER", "STALL_S", "ScaleOutcome", "control_limit_s", "figures_line", "judge", "times_and_limits"]
 
 HEADER: Final = "  time   nodes  pods ready                pods/s   GET p50   slowest     memory"
-#: The limit for write gaps and GETs.
+#: The limit for the write gap at a kill.
 STALL_S: Final = 0.3
 #: Pairs of a number of pods, and the time after a kill in which controllers and scheduler must work again.
 _CONTROL_S: Final = ((0, 0.4), (10_000, 1.0), (100_000, 3.0))
@@ -26,6 +26,8 @@ _REQUESTS: Final = (TimedKind.GET, TimedKind.WRITE, TimedKind.CREATE, TimedKind.
 _AFTER_KILL_S: Final = 2.0
 #: A request that is unanswered for this time at the end of a run shows an outage, not a slow cluster.
 _HUNG_S: Final = 10.0
+#: The same for a pod that gets no traffic.
+_ROUTE_S: Final = 30.0
 _BAR: Final = 12
 _NAMES_SHOWN: Final = 3
 
@@ -98,10 +100,10 @@ def judge(outcome: ScaleOutcome, *, stall_s: float = STALL_S, slack: float = 1.0
     """Return whether the run has passed, and the lines of the verdict.
 
     Args:
-        stall_s: the limit for write gaps and GETs.
+        stall_s: the limit for the write gap at a kill.
         slack: the factor for all time limits.
     """
-    checks = [*_losses(outcome), *_stalls(outcome, stall_s * slack), *_objectives(outcome, slack)]
+    checks = [*_losses(outcome), *_stalls(outcome, stall_s * slack), *_objectives(outcome, slack), _routes(outcome)]
     if outcome.heartbeat_s is not None:
         # A node without heartbeats stays Ready for longer than a run may last.
         late_s = (LATE_S + stall_s) * slack
@@ -142,8 +144,8 @@ def times_and_limits(outcome: ScaleOutcome) -> dict[str, tuple[float, float]]:
     """Return the main times of a run with kills, each with its limit, in seconds. A missing time is infinite."""
     starts = [one.seconds for one in outcome.timed(TimedKind.POD_START, outcome.changes_began_s or math.inf)]
     return {
-        "longest write gap": (_longest_s(_write_gaps(outcome)), STALL_S),
-        "slowest GET": (_longest_s(outcome.timed(TimedKind.GET)), STALL_S),
+        "write gap at a kill": (max(_gaps_at_kills_s(outcome), default=math.inf), STALL_S),
+        "list of all pods: p99": (_p99(outcome.lists_s), _LIST_S),
         "controllers and scheduler work again": (_control_s(outcome), control_limit_s(outcome.pods)),
         "start of a pod: p99": (_p99(starts), _POD_START_S),
     }
@@ -160,17 +162,37 @@ def _write_gaps(outcome: ScaleOutcome) -> list[ProbeTiming]:
     return [*writes[:1], *(later._replace(began_s=earlier.ended_s) for earlier, later in pairwise(writes))]
 
 
+def _gaps_at_kills_s(outcome: ScaleOutcome) -> list[float]:
+    gaps = _write_gaps(outcome)
+    return [
+        _longest_s(gap for gap in gaps if gap.ended_s >= kill_s and gap.began_s <= kill_s + _AFTER_KILL_S)
+        for kill_s in outcome.kills_s
+    ]
+
+
 def _stalls(outcome: ScaleOutcome, limit_s: float) -> Iterator[_Check]:
+    """Away from a kill, a gap on full processors measures their run queue, so it is only reported."""
     for what, stalls in (("longest write gap", _write_gaps(outcome)), ("slowest GET", outcome.timed(TimedKind.GET))):
         if not stalls:
             yield _Check(False, f"{what}: the prober has measured nothing")
             continue
         worst = max(stalls, key=lambda stall: stall.seconds)
-        text = f"{what}: {worst.seconds:.2f} s (limit {limit_s:g} s), at {worst.began_s - outcome.began_s:.1f} s"
-        for kill_s in outcome.kills_s:
-            near = (stall for stall in stalls if stall.ended_s >= kill_s and stall.began_s <= kill_s + _AFTER_KILL_S)
-            text += f"; {_longest_s(near):.2f} s at the kill at {kill_s - outcome.began_s:.1f} s"
-        yield _Check(worst.seconds <= limit_s, text, is_speed=worst.finished or worst.seconds < _HUNG_S)
+        hangs = any(not one.finished and one.seconds >= _HUNG_S for one in stalls)
+        text = f"{what}: {worst.seconds:.2f} s, at {worst.began_s - outcome.began_s:.1f} s"
+        yield _Check(not hangs, f"{text}; the last request got no answer" if hangs else text)
+    for kill_s, gap_s in zip(outcome.kills_s, _gaps_at_kills_s(outcome), strict=True):
+        text = f"write gap at the kill at {kill_s - outcome.began_s:.1f} s: {gap_s:.2f} s (limit {limit_s:g} s)"
+        yield _Check(gap_s <= limit_s, text, is_speed=gap_s < math.inf)
+
+
+def _routes(outcome: ScaleOutcome) -> _Check:
+    what, routes = "a real agent routes to a ready pod", outcome.timed(TimedKind.ROUTE)
+    if not any(one.finished for one in routes) or any(not one.finished and one.seconds >= _ROUTE_S for one in routes):
+        return _Check(False, f"{what}: not until the end of the run")
+    seconds = [one.seconds for one in routes]
+    return _Check(
+        True, f"{what}: median {percentile(seconds, 0.5):.2f} s, at most {max(seconds):.2f} s, of {len(routes):,}"
+    )
 
 
 def _objectives(outcome: ScaleOutcome, slack: float) -> Iterator[_Check]:

@@ -15,9 +15,9 @@ from typing import Final
 from controlplane.local import etcd
 from tools.bench.apiserver import ACCOUNTS_KEY, PROGRAM, ApiFront, kube_apiserver, of_replicas, working
 from tools.bench.context import BenchContext
-from tools.bench.peers import PEER
+from tools.bench.peers import PEER, BenchCluster
 
-__all__ = ["control_plane", "control_planes"]
+__all__ = ["control_plane", "control_planes", "stock_on"]
 
 _MANAGER: Final = "kube-controller-manager"
 _SCHEDULER: Final = "kube-scheduler"
@@ -28,7 +28,7 @@ _PORT: Final = 900
 
 def control_planes(context: BenchContext) -> list[str]:
     """Return the kinds of control planes that this machine can run. The context records a missing program."""
-    missing = [name for name in (PROGRAM, _MANAGER, _SCHEDULER) if _program(context, name) is None]
+    missing = [name for name in (PROGRAM, _MANAGER, _SCHEDULER) if _program(context.kube_apiserver, name) is None]
     if not missing or PEER not in context.settings.sides:
         return list(context.settings.sides)
     context.skipped = (
@@ -46,17 +46,24 @@ async def control_plane(context: BenchContext, kind: str, *, on_etcd: bool = Fal
             yield front
             return
         assert context.kube_apiserver is not None
-        async with kube_apiserver(context.kube_apiserver, peer, context.port_base + _PORT) as front:
-            root, kubeconfig = peer.cluster.root.resolve(), front.kubeconfig(front.urls[0])
-            key = f"--service-account-private-key-file={root / PROGRAM / ACCOUNTS_KEY}"
-            for name, flags in ((_MANAGER, [key]), (_SCHEDULER, [])):
-                argv = [_program(context, name) or name, f"--kubeconfig={kubeconfig}", *_FLAGS, *flags]
-                peer.cluster.processes.start(name, argv, env=etcd.environment(), cwd=root)
-            await working(front)
+        async with stock_on(peer, context.kube_apiserver, context.port_base) as front:
             yield front
 
 
-def _program(context: BenchContext, name: str) -> str | None:
-    if context.kube_apiserver is None or name == PROGRAM:
-        return context.kube_apiserver
-    return shutil.which(name, path=Path(context.kube_apiserver).parent) or shutil.which(name)
+@asynccontextmanager
+async def stock_on(store: BenchCluster, apiserver: str, port_base: int) -> AsyncIterator[ApiFront]:
+    """Start Kubernetes' programs on an etcd cluster, and wait until its controllers work. They end with the cluster."""
+    async with kube_apiserver(apiserver, store, port_base + _PORT) as front:
+        root, kubeconfig = store.cluster.root.resolve(), front.kubeconfig(front.urls[0])
+        key = f"--service-account-private-key-file={root / PROGRAM / ACCOUNTS_KEY}"
+        for name, flags in ((_MANAGER, [key]), (_SCHEDULER, [])):
+            argv = [_program(apiserver, name) or name, f"--kubeconfig={kubeconfig}", *_FLAGS, *flags]
+            store.cluster.processes.start(name, argv, env=etcd.environment(), cwd=root)
+        await working(front)
+        yield front
+
+
+def _program(apiserver: str | None, name: str) -> str | None:
+    if apiserver is None or name == PROGRAM:
+        return apiserver
+    return shutil.which(name, path=Path(apiserver).parent) or shutil.which(name)

@@ -248,8 +248,8 @@ def _config_maps_of(spec: PodSpec) -> Iterator[str]:
             yield origin.configMapRef.localObjectReference.name
 
 
-def check_node_session(caller: Identity | None, node: str) -> None:
-    """Check that the caller may hold the session of ``node``.
+def check_node_session(caller: Identity | None, node: str, method: str = "/quarterdeck.v1.Nodes/Session") -> None:
+    """Check that the caller may hold the session or the view of ``node``.
 
     The node itself and administrators may. Without TLS, every caller may.
 
@@ -257,4 +257,4 @@ def check_node_session(caller: Identity | None, node: str) -> None:
         StatusError: PermissionDenied.
     """
     if caller is not None and not caller.is_admin and (caller.kind, caller.name) != (IdentityKind.NODE, node):
-        deny(caller, "/quarterdeck.v1.Nodes/Session", f"it is not node {node[:64]!r}")
+        deny(caller, method, f"it is not node {node[:64]!r}")

@@ -1,4 +1,5 @@
-"""The view of all pods that an agent needs to enforce network policies: names, labels, addresses and ports.
+"""The names, labels, addresses and ports of all pods, for agents that find the peers of network policies themselves.
+These are agents of 0.8.0, and those that start without a quorum.
 
 A node may list and watch pods only with the field selector ``UNFINISHED``, and always gets this reduced view. So it
 learns nothing about the commands, variables and volumes of other nodes' pods.
@@ -10,8 +11,8 @@ from typing import Any
 
 from controlplane.base.identity import Identity, IdentityKind
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.kube.network_policies import policy_part_of
 from controlplane.kube.objects import UNFINISHED
-from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1.api_pb2 import ListRequest, ListResponse, WatchEvent, WatchRequest
 
 __all__ = ["reads_peers", "reduced_event", "reduced_list"]
@@ -32,7 +33,7 @@ def reduced_list(data: bytes) -> ListResponse:
     """Return a serialized page of pods in the reduced view."""
     page = ListResponse.FromString(data)
     for item in page.items:
-        item.pod.CopyFrom(_reduced(item.pod))
+        item.pod.CopyFrom(policy_part_of(item.pod))
     return page
 
 
@@ -40,17 +41,5 @@ def reduced_event(data: bytes) -> bytes:
     """Return a serialized watch event of a pod in the reduced view."""
     event = WatchEvent.FromString(data)
     if event.HasField("object"):
-        event.object.pod.CopyFrom(_reduced(event.object.pod))
+        event.object.pod.CopyFrom(policy_part_of(event.object.pod))
     return event.SerializeToString()
-
-
-def _reduced(pod: Pod) -> Pod:
-    peer, meta = Pod(), pod.metadata
-    peer.metadata.name, peer.metadata.namespace = meta.name, meta.namespace
-    peer.metadata.uid, peer.metadata.resourceVersion = meta.uid, meta.resourceVersion
-    peer.metadata.labels.update(meta.labels)
-    peer.spec.nodeName, peer.spec.hostNetwork = pod.spec.nodeName, pod.spec.hostNetwork
-    peer.spec.containers.extend(type(one)(ports=one.ports) for one in pod.spec.containers)
-    peer.spec.initContainers.extend(type(one)(ports=one.ports) for one in pod.spec.initContainers)
-    peer.status.podIP = pod.status.podIP
-    return peer

@@ -44,7 +44,8 @@ Send = Callable[[node_pb2.ReplicaMessage], Awaitable[object]]
 
 
 class NodeSession:
-    """The session of one agent on this replica. ``pods_cached`` returns when the replica's pod cache is filled."""
+    """The session of one agent on this replica. ``pods_cached`` returns when the replica's pod cache is filled.
+    ``slack_s`` returns the time by which agents shall extend the interval of their heartbeats."""
 
     def __init__(
         self,
@@ -56,7 +57,11 @@ class NodeSession:
         pods_cached: Callable[[], Awaitable[None]],
         on_ready: Callable[[], None] = lambda: None,
         revocations: Callable[[], Revocations] = Revocations,
+        slack_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
+        self._wanted_slack_s = slack_s
+        #: The time by which this agent extends that interval.
+        self.slack_s = 0.0
         self._revocations = revocations
         self._sent_revocations = Revocations()
         self.node_name = hello.node_name
@@ -106,6 +111,12 @@ class NodeSession:
     def reporting(self, pod: Pod, phase: str | None) -> None:
         """Note that a report of the agent is about to be written, so that it is not sent back."""
         self._assignments.reporting(pod, phase)
+
+    def tell_slack(self) -> None:
+        """Tell the agent its interval now, and not in the answer to its next heartbeat."""
+        if self.slack_s and self._heartbeat is None:
+            self._heartbeat, self.last_heard_s = 0, min(self._clock.monotonic(), self.last_heard_s + self.slack_s)
+            self._to_send.set()
 
     def close(self, error: StatusError) -> None:
         """End the stream with this error."""
@@ -307,7 +318,9 @@ class NodeSession:
                 await send(node_pb2.ReplicaMessage(status_ack=node_pb2.StatusAck(sequence=self._acks.popleft())))
             if self._heartbeat is not None:
                 sequence, self._heartbeat = self._heartbeat, None
-                ack, revocations = node_pb2.HeartbeatAck(sequence=sequence), self._revocations()
+                self.slack_s = self._wanted_slack_s() if self._hello.adapts_heartbeats else 0.0
+                ack = node_pb2.HeartbeatAck(sequence=sequence, slack_ms=int(self.slack_s * 1000))
+                revocations = self._revocations()
                 if revocations and revocations is not self._sent_revocations:
                     ack.revoked.update(revocations.generations)
                     self._sent_revocations = revocations

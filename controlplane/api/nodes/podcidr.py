@@ -7,8 +7,10 @@ may try to claim the same range; the transaction lets only one succeed.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 from collections.abc import Awaitable, Callable, Iterator
+from itertools import takewhile
 from typing import Final
 
 from controlplane.base.errors import Code
@@ -20,6 +22,8 @@ __all__ = ["PODCIDR_PREFIX", "PodCIDRs"]
 
 PODCIDR_PREFIX: Final = "/quarterdeck/podcidrs/"
 _NODE_PREFIX_LEN: Final = 24
+#: After this many revisions, all claims are read again. A restore adds many more.
+_RECENT_REVISIONS: Final = 10_000
 
 #: Tells whether a node with this name still exists.
 NodeExists = Callable[[str], Awaitable[bool]]
@@ -35,6 +39,13 @@ class PodCIDRs:
         #: The ranges that these claims have tried to take, with their nodes. Without this, all nodes that join at the
         #: same time would compete for the first free range.
         self._tried: dict[str, str] = {}
+        #: The claims at a revision. Reading all of them for each new node would take minutes in a large cluster.
+        self._known: dict[str, kv_pb2.KeyValue] = {}
+        self._known_at = 0
+        self._range_of: dict[bytes, str] = {}
+        #: So many of the first ranges are among the known claims.
+        self._taken = 0
+        self._reading = asyncio.Lock()
 
     async def claim(self, node: str, exists: NodeExists) -> str:
         """The range of a node. If the node has none, it claims one.
@@ -55,12 +66,12 @@ class PodCIDRs:
 
     async def _try_claim(self, node: str, exists: NodeExists) -> str | None:
         """Read the claims, and take a range. Returns None if other nodes were faster."""
-        held, name = await self._held(), node.encode()
-        for cidr, entry in held.items():
-            if entry.value == name and _is_range(cidr):
-                return cidr
+        held = await self._held()
+        if (own := self._range_of.get(node.encode())) is not None:
+            return own
+        self._taken += sum(1 for _ in takewhile(held.__contains__, self._ranges(self._taken)))
         first_free = None
-        for cidr in self._ranges():
+        for cidr in self._ranges(self._taken):
             if cidr not in held:
                 first_free = first_free or cidr
                 if self._tried.setdefault(cidr, node) == node and await self._take(cidr, node, mod_revision=0):
@@ -99,8 +110,21 @@ class PodCIDRs:
         """The claims by range. Any client may write other keys here, so some of them may be no ranges."""
         prefix = PODCIDR_PREFIX.encode()
         end = prefix[:-1] + bytes([prefix[-1] + 1])
-        response = await self._kv.range(rpc_pb2.RangeRequest(key=prefix, range_end=end))
-        return {kv.key.decode(errors="replace").removeprefix(PODCIDR_PREFIX): kv for kv in response.kvs}
+        async with self._reading:
+            request = rpc_pb2.RangeRequest(key=prefix, range_end=end, min_mod_revision=self._known_at + 1)
+            response = await self._kv.range(request)
+            new = {_range_in(kv): kv for kv in response.kvs}
+            # Otherwise a claim was replaced or deleted, or the store was restored.
+            has_only_grown = self._known.keys().isdisjoint(new) and len(self._known) + len(new) == response.count
+            if not (has_only_grown and 0 <= response.header.revision - self._known_at < _RECENT_REVISIONS):
+                response = await self._kv.range(rpc_pb2.RangeRequest(key=prefix, range_end=end))
+                new = {_range_in(kv): kv for kv in response.kvs}
+                self._known, self._range_of, self._taken = {}, {}, 0
+            self._known.update(new)
+            self._known_at = response.header.revision
+            for cidr in filter(_is_range, new):
+                self._range_of.setdefault(new[cidr].value, cidr)
+        return self._known
 
     async def _take(self, cidr: str, node: str, *, mod_revision: int) -> bool:
         """Claim a range if its key has this mod revision. Returns whether the node has the range afterwards, which is
@@ -114,14 +138,18 @@ class PodCIDRs:
         response = await self._kv.txn(rpc_pb2.TxnRequest(compare=[compare], success=[put], failure=[get]))
         return response.succeeded or any(kv.value == node.encode() for kv in response.responses[0].response_range.kvs)
 
-    def _ranges(self) -> Iterator[str]:
+    def _ranges(self, skipped: int) -> Iterator[str]:
         if self._network.prefixlen >= _NODE_PREFIX_LEN:
-            yield str(self._network)
+            yield from [str(self._network)][skipped:]
             return
         first = int(self._network.network_address) >> 8
         # The first range is not used, because other programs often use addresses such as 127.128.0.1.
-        for number in range(first + 1, first + (self._network.num_addresses >> 8)):
+        for number in range(first + 1 + skipped, first + (self._network.num_addresses >> 8)):
             yield f"{number >> 16}.{number >> 8 & 255}.{number & 255}.0/{_NODE_PREFIX_LEN}"
+
+
+def _range_in(claim: kv_pb2.KeyValue) -> str:
+    return claim.key.decode(errors="replace").removeprefix(PODCIDR_PREFIX)
 
 
 def _is_range(text: str) -> bool:

@@ -49,6 +49,8 @@ class NodeContact:
     source_late_s: float | None = None
     #: Whether the session was already silent for too long. ``last_seen_s`` hides that, as it is never before ``arm``.
     is_idle: bool = False
+    #: The time by which agents extend the interval of their heartbeats in a large cluster.
+    slack_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -58,6 +60,7 @@ class _Replica:
     heard_s: float
     sessions: dict[str, str]  # node → boot id
     spares_pods: bool
+    slack_s: float
 
 
 @dataclass(slots=True)
@@ -82,6 +85,13 @@ class SessionTable:
         self._armed_s = 0.0
         #: When each replica last reported that it was late.
         self._late_s: dict[str, float] = {}
+        #: The slack that this replica gives its own agents, and the largest one in the last reports.
+        self.own_slack_s = self._reported_slack_s = 0.0
+
+    @property
+    def slack_s(self) -> float:
+        """The longest time by which an agent may extend the interval of its heartbeats."""
+        return max(self.own_slack_s, self._reported_slack_s)
 
     def arm(self, now_s: float) -> None:
         """Clear the table and start to listen now. Needed when this replica becomes the leader, or did not run for a
@@ -107,8 +117,9 @@ class SessionTable:
             return
         sessions = {session.node_name: session.boot_id for session in report.sessions}
         self._replicas[report.replica] = _Replica(
-            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods
+            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, report.slack_ms / 1000
         )
+        self._reported_slack_s = max(one.slack_s for one in self._replicas.values())
         if report.is_late:
             self._late_s[report.replica] = now_s
         for session in report.sessions:
@@ -142,6 +153,7 @@ class SessionTable:
             drained=state.drained,
             not_ready=state.not_ready,
             is_idle=state.is_idle,
+            slack_s=self.slack_s,
             source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
         )
 
@@ -150,7 +162,7 @@ class SessionTable:
         seen_s = max(now_s - session.idle_ms / 1000, self._armed_s)
         if state.last_seen_s is None or seen_s >= state.last_seen_s:
             state.last_seen_s = seen_s
-            state.is_idle = seen_s == self._armed_s and session.idle_ms / 1000 >= NODE_SUSPECT_S
+            state.is_idle = seen_s == self._armed_s and session.idle_ms / 1000 >= NODE_SUSPECT_S + self.slack_s
             state.holder = replica
             state.boot_id = session.boot_id
             state.not_ready = session.not_ready

@@ -6,6 +6,8 @@ about silent nodes.
 
 * Heartbeats change only memory. Each replica sends the leader one report for all its sessions, at regular intervals and
   whenever a session opens or closes. So the leader learns of a broken session within milliseconds.
+* In a large cluster, agents send their heartbeats less often. The additional time is the *slack*, and every limit for
+  their silence grows with it.
 * Sessions get their pods from the replica's pod cache, so a session needs no watch of its own.
 * If the Node object of an open session is deleted, or loses labels that the agent has set, the node is registered
   again.
@@ -39,6 +41,7 @@ from controlplane.api.nodes.session_table import SessionTable
 from controlplane.api.replica_group import ReplicaGroup
 from controlplane.base.clock import Clock, run_until_first, until_tick_s, wait_event
 from controlplane.base.errors import Code, StatusError
+from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.base.identity import Identity
 from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
@@ -66,6 +69,8 @@ _IDENTIFY_S: Final = 1.0
 _LATE_S: Final = 0.5
 #: For this long, a replica blames its own lateness for reports that do not reach the leader.
 _LATE_ISOLATION_S: Final = 10.0
+#: A report costs both replicas about a fiftieth of this time for each session.
+_GAP_S_PER_SESSION: Final = 0.0004
 
 
 class PodCache(Protocol):
@@ -86,8 +91,10 @@ class SessionConfig:
         cluster_cidr: the address range of pods; each node gets a /24 of it.
         service_cidr: the address range of Services, which agents need for their proxies.
         heartbeat_interval_ms: how often agents send heartbeats. Half the interval doubles the cost of idle agents.
+        adapts_heartbeats: whether that interval grows with the number of nodes.
         report_interval_ms: the longest time between two reports to the leader.
-        report_gap_ms: the shortest time between two reports. It limits the cost when many agents reconnect at once.
+        report_gap_ms: the shortest time between two reports. It limits the cost when many agents reconnect at once,
+            and grows with the number of sessions.
         isolation_ms: if no report was delivered for this long, agents are sent to other replicas. It must be longer
             than an election, and shorter than the time after which the leader gives up on a silent replica.
         idle_max_ms: a session that is silent for this long is closed: its connection is broken, but TCP has not
@@ -106,11 +113,13 @@ class SessionConfig:
     idle_max_ms: int = 10_000
     departure_ms: int = 10_000
     release_ms: int = 2_000
+    adapts_heartbeats: bool = True
 
 
 class Sessions(node_pb2_grpc.NodesServicer):
     """All node sessions of this replica. Register this object as the ``Nodes`` service, and keep :meth:`run`
-    running. ``unread_s`` returns how long messages of agents have been waiting in their sockets."""
+    running. ``unread_s`` returns how long messages of agents have been waiting in their sockets, and ``nodes`` the
+    number of nodes in the cluster."""
 
     def __init__(
         self,
@@ -126,7 +135,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
         unread_s: Callable[[], float] = lambda: 0.0,
         revocations: Callable[[], Revocations] = Revocations,
         agents: Agents | None = None,
+        nodes: Callable[[], int] = lambda: 0,
     ) -> None:
+        self._nodes = nodes
         self._revocations = revocations
         self._agents = agents
         self._unread_s = unread_s
@@ -197,6 +208,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             on_ready=self._reporter.at_once,
             pods_cached=self._pods.wait_synced,
             revocations=self._revocations,
+            slack_s=lambda: self.table.own_slack_s if self._reporter.allows_slack else 0.0,
         )
         self._open(session)
         reason = "closed"
@@ -290,7 +302,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         metrics.OPEN.set(len(self._sessions))
         now_s = self._clock.monotonic()
         if session.sent_away:
-            self._released[session.node_name] = (now_s + self._config.release_ms / 1000, session)
+            self._released[session.node_name] = (now_s + self._config.release_ms / 1000 + session.slack_s, session)
         elif session.goodbye is not None:
             self._note_departure(session.node_name, session.boot_id, drained=session.goodbye.drained)
         self._reporter.at_once()
@@ -353,7 +365,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
     async def _report_on(self) -> None:
         told = set(self._endpoints())
         while not self._closing:
-            stalled = await self._reporter.wait()
+            stalled = await self._reporter.wait(len(self._sessions))
+            if self._config.adapts_heartbeats:
+                self.table.own_slack_s = heartbeat_interval_s(self._nodes()) - NODE_HEARTBEAT_S
             # Agents are told about new replicas, but not about removed ones: each new welcome makes the agents report
             # all their pods again.
             if not told.issuperset(endpoints := self._endpoints()):
@@ -372,8 +386,10 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 self._close_idle(now_s)
             if self._closing:
                 return
-            if not await self._reporter.deliver(is_late=self._is_late):
+            if not await self._reporter.deliver(is_late=self._is_late, slack_s=self.table.own_slack_s):
                 self._close_all("this replica cannot reach a leader: try another")
+            for session in () if self._reporter.allows_slack else self._sessions.values():
+                session.tell_slack()
 
     def close(self) -> None:
         """Send all agents to other replicas and refuse new sessions, because this replica stops. No more reports are
@@ -394,7 +410,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
 
     def _close_idle(self, now_s: float) -> None:
         for session in list(self._sessions.values()):
-            if now_s - session.last_heard_s > self._config.idle_max_ms / 1000:
+            if now_s - session.last_heard_s > self._config.idle_max_ms / 1000 + session.slack_s:
                 session.close(
                     StatusError(Code.DEADLINE_EXCEEDED, f"no message for {self._config.idle_max_ms} ms: connect again")
                 )
@@ -420,6 +436,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
             is_late=self._is_late,
+            slack_ms=int(1000 * max((session.slack_s for session in self._sessions.values()), default=0.0)),
         )
 
     async def _take_report(self, peer: str, payload: bytes) -> bytes:
@@ -429,7 +446,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             raise StatusError(Code.INVALID_ARGUMENT, f"session report of {peer}: {error}") from error
         self.table.report(report, self._clock.monotonic())
         leading = self._group.status().role == "leader"
-        return sessions_pb2.SessionReportAck(leading=leading).SerializeToString()
+        return sessions_pb2.SessionReportAck(leading=leading, allows_slack=True).SerializeToString()
 
     def _leadership_changed(self, term: int, leading: bool) -> None:
         if leading:
@@ -453,16 +470,18 @@ class _Reporter:
         #: When the last report was delivered, and when this replica was last late.
         self._delivered_s = self._late_s = clock.monotonic()
         self._stalled = False
+        #: Whether the last leader that answered knows that agents may extend their intervals.
+        self.allows_slack = False
 
     def at_once(self) -> None:
         """Send the next report without waiting for the interval."""
         self._due.set()
 
-    async def wait(self) -> bool:
+    async def wait(self, sessions: int) -> bool:
         """Wait until the next report is due. Returns True if this process did not run for much longer than that."""
         started_s = self._clock.monotonic()
         due_s = started_s + min(self._interval_s, until_tick_s(self._clock, self._interval_s))
-        await self._clock.sleep(self._gap_s)
+        await self._clock.sleep(max(self._gap_s, min(self._interval_s, sessions * _GAP_S_PER_SESSION)))
         await wait_event(self._due, self._clock, due_s - self._clock.monotonic())
         self._due.clear()
         now_s = self._clock.monotonic()
@@ -472,7 +491,7 @@ class _Reporter:
             self._delivered_s = min(now_s, self._delivered_s + now_s - started_s)
         return stalled
 
-    async def deliver(self, *, is_late: bool) -> bool:
+    async def deliver(self, *, is_late: bool, slack_s: float) -> bool:
         """Send one report. Returns False if no report was delivered for so long that this replica must be considered
         isolated. That time is longer while the replica is late, because its lateness may be the cause."""
         leader = self._group.status().leader
@@ -482,16 +501,16 @@ class _Reporter:
             payload = self._report().SerializeToString()
             try:
                 answer = await self._group.call(
-                    leader, SESSIONS_CHANNEL, payload, timeout_ms=int(self._interval_s * 1000)
+                    leader, SESSIONS_CHANNEL, payload, timeout_ms=int((self._interval_s + slack_s / 4) * 1000)
                 )
-                leading = sessions_pb2.SessionReportAck.FromString(answer).leading
-                result = "delivered" if leading else "not_leading"
+                ack = sessions_pb2.SessionReportAck.FromString(answer)
+                result, self.allows_slack = "delivered" if ack.leading else "not_leading", ack.allows_slack
             except StatusError as error:
                 result = "failed"
                 log.debug("event=report_failed leader=%s reason=%s", leader, error)
         metrics.REPORTS.labels(result).inc()
         now_s = self._clock.monotonic()
-        self._stalled = now_s - started_s > self._interval_s + _LATE_S
+        self._stalled = now_s - started_s > self._interval_s + slack_s / 4 + _LATE_S
         if result == "delivered":
             self._delivered_s = now_s
             return True
@@ -501,4 +520,4 @@ class _Reporter:
             self._late_s = now_s
         self._due.set()  # try again after the gap
         extension_s = _LATE_ISOLATION_S if now_s - self._late_s <= self._isolation_s else 0.0
-        return now_s - self._delivered_s <= self._isolation_s + extension_s
+        return now_s - self._delivered_s <= self._isolation_s + slack_s + extension_s

@@ -151,8 +151,8 @@ class NodeLifecycle(Controller):
             await self._begin()
         now_s = self.env.clock.monotonic()
         nodes = self._nodes.list()
-        beat_s = min(_BEAT_S_MAX, max(_BEAT_S_MIN, len(nodes) * _BEAT_S_PER_NODE))
-        late = self._next_beat_s is not None and now_s > self._next_beat_s + _LATE_S
+        beat_s = max(_BEAT_S_MIN, min(_BEAT_S_MAX, len(nodes) * _BEAT_S_PER_NODE), self._table.slack_s / 4)
+        late = self._next_beat_s is not None and now_s > self._next_beat_s + _LATE_S + self._table.slack_s / 4
         self._next_beat_s = None
         if late:
             log.warning(

@@ -15,6 +15,9 @@ that, so they wait as long as in Kubernetes (``stays_s``). Three causes of missi
 * The leader may be new. It declares a node dead or alive only from what it has observed itself, so it does neither at
   once.
 
+In a large cluster, agents send heartbeats less often, and spread their moves to another replica. Each of these times
+then grows with the additional interval (``NodeContact.slack_s``).
+
 If a node is silent, the node may be dead, or the control plane may be disconnected from it. So the pods of a silent
 node are replaced only if **other nodes are heard at the same time**:
 
@@ -92,6 +95,8 @@ _NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
 _OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT, _NO_PODS_WHILE_UNREACHABLE} | _NOT_READY
 #: How long a node is alive after another program has renewed its Lease, as in Kubernetes.
 LEASE_GRACE_S: Final = failure_timings.KUBELET_LEASE_S
+#: An agent needs a slack and a half to notice a silent replica, and then waits for half of one before it connects.
+_MOVING_SLACKS: Final = 3
 #: The reason in the conditions of a node that has not been heard since a restore. It tells this to the next leader.
 _AWAITED: Final = "NotHeardSinceRestore"
 
@@ -264,7 +269,7 @@ def _excused_until(contact: NodeContact, config: LifecycleConfig) -> float:
     silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
     if contact.source_late_s is None or silent_since_s > contact.source_late_s + config.replica_stale_s:
         return 0.0
-    return min(contact.source_late_s + config.late_grace_s, silent_since_s + LEASE_GRACE_S)
+    return min(contact.source_late_s + config.late_grace_s + contact.slack_s, silent_since_s + LEASE_GRACE_S)
 
 
 def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> tuple[float, Cause]:
@@ -273,15 +278,16 @@ def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> 
         return contact.broken_since_s, Cause.DRAINED
     if contact.departed and contact.broken_since_s is not None:
         return contact.broken_since_s + config.goodbye_grace_s, Cause.GOODBYE
+    moving_s = _MOVING_SLACKS * contact.slack_s
     if contact.broken_since_s is not None:
-        return contact.broken_since_s + config.reopen_grace_s, Cause.SESSION_BROKE
+        return contact.broken_since_s + config.reopen_grace_s + contact.slack_s, Cause.SESSION_BROKE
     if contact.last_seen_s is None:
-        return contact.known_since_s + config.leader_grace_s, Cause.NEVER_HEARD
+        return contact.known_since_s + config.leader_grace_s + moving_s, Cause.NEVER_HEARD
     if not contact.open:
-        return contact.last_seen_s + config.replica_grace_s, Cause.NOT_RETURNED
+        return contact.last_seen_s + config.replica_grace_s + moving_s, Cause.NOT_RETURNED
     if contact.source_heard_s is not None and _source_is_silent(contact, now_s, config):
-        return contact.source_heard_s + config.replica_grace_s, Cause.REPLICA_GONE
-    return contact.last_seen_s + config.missed_s, Cause.SILENT
+        return contact.source_heard_s + config.replica_grace_s + moving_s, Cause.REPLICA_GONE
+    return contact.last_seen_s + config.missed_s + contact.slack_s, Cause.SILENT
 
 
 @dataclass(slots=True)
@@ -356,7 +362,8 @@ def decide(
     confirmed = max(down, unheard) + sum(1 for renewed_s in renewals if renewed_s < silent_s) <= most_of_all
     witnessed = unheard <= most or (confirmed and bool(renewals))
     cut_off = down > most and not confirmed
-    brake = cut_off or (cut_off_s is not None and now_s - cut_off_s < config.return_grace_s)
+    slack_s = next((case.contact.slack_s for case in cases if case.contact is not None), 0.0)
+    brake = cut_off or (cut_off_s is not None and now_s - cut_off_s < config.return_grace_s + _MOVING_SLACKS * slack_s)
     unable = sum(1 for case in open_cases if case.verdict.health is NodeHealth.NOT_READY)
     intents: list[Intent] = []
     for case in cases:

@@ -242,6 +242,7 @@ class Hello(_message.Message):
     PROJECTED_VOLUMES_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
     NETWORK_PROBLEM_FIELD_NUMBER: _builtins.int
+    ADAPTS_HEARTBEATS_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     boot_id: _builtins.str
     """16 random hex digits, new at each start of the agent."""
@@ -254,6 +255,8 @@ class Hello(_message.Message):
     """As in Heartbeat."""
     network_problem: _builtins.str
     """As in Heartbeat."""
+    adapts_heartbeats: _builtins.bool
+    """Whether the agent follows the interval in HeartbeatAck."""
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
         """Creates or updates the Node: its name, labels, annotations, capacity, allocatable, addresses, nodeInfo and
@@ -275,10 +278,11 @@ class Hello(_message.Message):
         projected_volumes: _builtins.bool = ...,
         not_ready: _builtins.str = ...,
         network_problem: _builtins.str = ...,
+        adapts_heartbeats: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_heartbeats", b"adapts_heartbeats", "boot_id", b"boot_id", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -571,7 +575,10 @@ class HeartbeatAck(_message.Message):
 
     SEQUENCE_FIELD_NUMBER: _builtins.int
     REVOKED_FIELD_NUMBER: _builtins.int
+    SLACK_MS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
+    slack_ms: _builtins.int
+    """The time by which the agent extends the interval of its heartbeats, because the cluster is large."""
     @_builtins.property
     def revoked(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The lowest valid generation of certificates, by common name. Sent first, and then after each change."""
@@ -581,10 +588,11 @@ class HeartbeatAck(_message.Message):
         *,
         sequence: _builtins.int = ...,
         revoked: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        slack_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revoked", b"revoked", "sequence", b"sequence", "slack_ms", b"slack_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -35,6 +35,7 @@ class SessionReport(_message.Message):
     DEPARTURES_FIELD_NUMBER: _builtins.int
     SPARES_PODS_FIELD_NUMBER: _builtins.int
     IS_LATE_FIELD_NUMBER: _builtins.int
+    SLACK_MS_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     replica_boot_id: _builtins.str
     """Random per process of the replica."""
@@ -44,6 +45,8 @@ class SessionReport(_message.Message):
     """Should it lead, pods stay for their time on a node that is not ready. Earlier releases evict them at once."""
     is_late: _builtins.bool
     """The replica is behind with its agents' messages, so their silence and their broken sessions prove nothing."""
+    slack_ms: _builtins.int
+    """The longest time by which one of these agents extends the interval of its heartbeats."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenSession]: ...
     @_builtins.property
@@ -60,10 +63,11 @@ class SessionReport(_message.Message):
         departures: _abc.Iterable[Global___Departure] | None = ...,
         spares_pods: _builtins.bool = ...,
         is_late: _builtins.bool = ...,
+        slack_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "spares_pods", b"spares_pods"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -129,16 +133,20 @@ class SessionReportAck(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LEADING_FIELD_NUMBER: _builtins.int
+    ALLOWS_SLACK_FIELD_NUMBER: _builtins.int
     leading: _builtins.bool
     """False: report to whoever leads."""
+    allows_slack: _builtins.bool
+    """The leader knows `slack_ms`. That of an earlier release would take slower heartbeats for silence."""
     def __init__(
         self,
         *,
         leading: _builtins.bool = ...,
+        allows_slack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["leading", b"leading"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_slack", b"allows_slack", "leading", b"leading"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

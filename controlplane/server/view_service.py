@@ -1,0 +1,51 @@
+"""The replica's side of ``quarterdeck.internal.v1.Views``, which sends each node its view (``controlplane.views``)."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Any, Final
+
+import grpc
+from prometheus_client import Counter, Gauge
+
+from controlplane.api.access.node_access import check_node_session
+from controlplane.base.clock import Clock
+from controlplane.client.shared import SharedInformers
+from controlplane.pb.etcd.rpc_pb2 import RangeRequest
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
+from controlplane.store.kv import KVStore
+from controlplane.transport.tls import caller_of
+from controlplane.views.publisher import ViewPublisher
+
+__all__ = ["ViewService"]
+
+_SERVICE: Final = "quarterdeck.internal.v1.Views"
+_OPEN: Final = Gauge("quarterdeck_node_views", "Nodes that get their view of the cluster from this replica.")
+_SENT: Final = Counter("quarterdeck_node_view_bytes_total", "Bytes of views that this replica has sent to nodes.")
+
+
+class ViewService:
+    """Serves the views from the replica's caches. Create it before the informers run, and keep :meth:`run` running."""
+
+    def __init__(self, informers: SharedInformers, kv: KVStore, clock: Clock) -> None:
+        self._kv = kv
+        informers.of(Namespace).defer()
+        self._publisher = ViewPublisher(informers.of, clock, informers.of(Node).__len__)
+        self.run = self._publisher.run
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Register the service. Its answers are encoded already."""
+        follow: Any = grpc.unary_stream_rpc_method_handler(self._follow, request_deserializer=ViewRequest.FromString)
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(_SERVICE, {"Follow": follow}),))
+
+    async def _follow(self, request: ViewRequest, context: Any) -> None:
+        check_node_session(caller_of(context), request.node_name, f"/{_SERVICE}/Follow")
+        newest = max(request.revisions.values(), default=0)
+        if newest > self._kv.revision and newest > (await self._kv.range(RangeRequest(key=b"\0"))).header.revision:
+            request.revisions.clear()  # etcd was restored to an older state, which would never catch up
+        with _OPEN.track_inprogress():
+            async with aclosing(self._publisher.follow(request)) as updates:
+                async for update in updates:
+                    _SENT.inc(len(update))
+                    await context.write(update)

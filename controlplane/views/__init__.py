@@ -1,0 +1,8 @@
+"""The views of nodes. A view has the objects that one node's network needs, and a replica sends it on one stream.
+
+A view consists of *topics*, such as all Services or the addresses that one selector of a NetworkPolicy matches. The
+changes of a topic are encoded once for all its nodes. A node that changes replicas gets only what it lacks.
+
+Start with ``topics``. ``contents`` says which parts of objects nodes get, and ``policies`` which policies and addresses
+each node needs. ``publisher`` runs in a replica, and ``node_view`` on a node.
+"""

@@ -1,0 +1,242 @@
+"""Sends views to nodes, from the caches of a replica.
+
+An idle publisher sends a change at once. Then it combines changes for a time that grows with the number of followers,
+so that they get 500 updates a second together. Only the pods of a node and their policies never wait, because the pods
+cannot start without them.
+
+Invariant: a node that comes from another replica gets nothing until this one has caught up, so no view goes back in
+time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.cooperative import CooperativeLoop, share_loop, wake_in_turn
+from controlplane.base.errors import Code, StatusError
+from controlplane.base.failure_timings import heartbeat_interval_s
+from controlplane.client.informer import Informer, version_of
+from controlplane.kube.kinds import info_of
+from controlplane.kube.network_policies import NETWORK_POLICIES
+from controlplane.kube.objects import queue_key
+from controlplane.pb.k8s.core_v1_pb2 import Namespace, Pod
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
+from controlplane.views.contents import KINDS, NODES, OWN_NODE, POLICIES, SHARED_PARTS, own_part_of_node
+from controlplane.views.policies import PolicyIndex
+from controlplane.views.topics import Subscription, Topic
+
+__all__ = ["ViewPublisher"]
+
+#: Changes are combined for this time for each follower, but at most for the second time.
+_DELAY_S_PER_FOLLOWER, _DELAY_S_MAX = 0.002, 5.0
+#: The time that a follower needs to send an update, in microseconds.
+_SEND_US: Final = 80
+#: Larger pieces of an update are sent as they are, and not copied for each follower.
+_JOINED_BYTES_MAX: Final = 64 * 1024
+_CATCH_UP_STEP_S: Final = 0.05
+
+
+class ViewPublisher:
+    """The views of all nodes that follow this process. Keep :meth:`run` running.
+
+    Args:
+        cache_of: returns the running informer of a kind. It is called only for the kinds that a follower needs.
+        nodes: returns the number of nodes in the cluster.
+        lists_pods: whether nodes get their pods even while the cluster has no NetworkPolicy.
+    """
+
+    def __init__(
+        self,
+        cache_of: Callable[[Any], Informer[Any]],
+        clock: Clock,
+        nodes: Callable[[], int] = lambda: 0,
+        *,
+        lists_pods: bool = True,
+    ) -> None:
+        self._cache_of = cache_of
+        self._clock = clock
+        self._nodes = nodes
+        self._lists_pods = lists_pods
+        #: By resource: the caches in use, the revisions of their last changes, and the topics that all nodes share.
+        self._caches: dict[str, Informer[Any]] = {}
+        self._revisions: dict[str, int] = {}
+        self._shared: dict[str, Topic] = {}
+        #: The objects that have changed since the last round, by resource and key. None: the object is gone.
+        self._changes: dict[tuple[str, str], Any] = {}
+        self._own_nodes: dict[str, set[Topic]] = {}
+        self._index: PolicyIndex | None = None
+        self._has_index, self._is_due = asyncio.Event(), asyncio.Event()
+        #: Set at the end of the next round that begins.
+        self._next_round = asyncio.Event()
+        self._ending = b""
+        self.followers = 0
+
+    async def run(self) -> None:
+        """Publish changes until cancelled."""
+        await run_until_first(self._publish_rounds(), self._follow_policies())
+
+    async def follow(self, request: ViewRequest) -> AsyncGenerator[bytes, None]:
+        """Yield the encoded ViewUpdates of a node. Resources that this release does not know are left out.
+
+        Raises:
+            StatusError: UNAVAILABLE, because the follower is too slow.
+        """
+        topics = [self._topic_of(resource) for resource in KINDS if resource in request.resources]
+        index = self._policy_index() if POLICIES in request.resources else None
+        await self._catch_up(request.revisions)
+        woken = asyncio.Event()
+        subscription = Subscription(dict(request.held), partial(wake_in_turn, self, woken.set, _SEND_US))
+        with ExitStack() as stack:
+            stack.enter_context(self._counting(subscription))
+            if index is not None:
+                await stack.enter_context(index.serving(request.node_name, subscription)).wait()
+            self._is_due.set()
+            await self._next_round.wait()
+            await share_loop()
+            for topic in topics:
+                subscription.add(topic)
+            if NODES in request.resources:
+                subscription.add(stack.enter_context(self._own_node(request.node_name)))
+            woken.set()
+            while not subscription.has_overflowed:
+                await woken.wait()
+                woken.clear()
+                pieces = subscription.take()
+                if sum(map(len, pieces)) > _JOINED_BYTES_MAX:
+                    for piece in (*pieces, self._end_of_update()):
+                        yield piece
+                elif pieces:
+                    yield b"".join((*pieces, self._end_of_update()))
+        raise StatusError(Code.UNAVAILABLE, f"node {request.node_name} reads its view too slowly: follow it again")
+
+    @property
+    def _delay_s(self) -> float:
+        return min(_DELAY_S_MAX, _DELAY_S_PER_FOLLOWER * self.followers)
+
+    def _end_of_update(self) -> bytes:
+        if not self._ending:
+            update = ViewUpdate(is_complete=True, revisions=self._revisions, delay_ms=round(1000 * self._delay_s))
+            update.heartbeat_ms = round(1000 * heartbeat_interval_s(self._nodes()))
+            self._ending = update.SerializeToString()
+        return self._ending
+
+    @contextmanager
+    def _counting(self, subscription: Subscription) -> Iterator[None]:
+        self.followers += 1
+        try:
+            yield
+        finally:
+            self.followers -= 1
+            subscription.close()
+
+    @contextmanager
+    def _own_node(self, name: str) -> Iterator[Topic]:
+        topic = Topic(OWN_NODE)
+        _put(topic, name, self._caches[NODES].get(name), own_part_of_node)
+        topic.publish()
+        self._own_nodes.setdefault(name, set()).add(topic)
+        try:
+            yield topic
+        finally:
+            self._own_nodes[name].remove(topic)
+            if not self._own_nodes[name]:
+                del self._own_nodes[name]
+
+    # -- the caches ----------------------------------------------------------------------------------------------------
+
+    def _cache(self, kind: Any) -> Informer[Any]:
+        resource = info_of(kind).resource
+        if resource not in self._caches:
+            cache = self._caches[resource] = self._cache_of(kind)
+
+            def note(old: Any, new: Any) -> None:
+                self._revisions[resource] = max(self._revisions[resource], version_of(new or old))
+                self._ending = b""
+
+            def start_again() -> None:  # after a restore, the versions may be lower
+                self._revisions[resource] = max(map(version_of, cache.list()), default=0)
+                self._ending = b""
+
+            self._revisions[resource] = 0
+            cache.on_change(note)
+            cache.on_relist(start_again)
+        return self._caches[resource]
+
+    def _topic_of(self, resource: str) -> Topic:
+        def note(old: Any, new: Any) -> None:
+            self._changes[resource, queue_key(new or old)] = new
+            self._is_due.set()
+
+        if resource not in self._shared:
+            self._shared[resource] = Topic(resource)
+            self._cache(KINDS[resource]).on_change(note)
+        return self._shared[resource]
+
+    def _policy_index(self) -> PolicyIndex:
+        if self._index is None:
+            policies, namespaces, pods = map(self._cache, (NETWORK_POLICIES, Namespace, Pod))
+            self._index = PolicyIndex(policies, namespaces, pods, self._clock)
+            self._has_index.set()
+        return self._index
+
+    async def _synced(self) -> None:
+        """Wait until all caches that are needed are filled."""
+        for resource in list(self._shared):
+            await self._caches[resource].wait_synced()
+        if self._index is not None:
+            await self._caches[POLICIES].wait_synced()
+            if self._lists_pods or len(self._caches[POLICIES]):
+                await self._cache(Namespace).wait_synced()
+                await self._cache(Pod).wait_synced()
+
+    async def _catch_up(self, revisions: Mapping[str, int]) -> None:
+        await self._synced()
+        for resource, cache in list(self._caches.items()):
+            while max(self._revisions[resource], cache.resource_version) < revisions.get(resource, 0):
+                await self._clock.sleep(_CATCH_UP_STEP_S)
+
+    # -- publishing ----------------------------------------------------------------------------------------------------
+
+    async def _publish_rounds(self) -> None:
+        while True:
+            await self._is_due.wait()
+            self._is_due.clear()
+            ended, self._next_round = self._next_round, asyncio.Event()
+            changes, self._changes = self._changes, {}
+            topics, turns = set(self._shared.values()), CooperativeLoop(self._clock)
+            for (resource, key), obj in changes.items():
+                await turns.give()
+                _put(self._shared[resource], key, obj, SHARED_PARTS[resource])
+                for topic in self._own_nodes.get(key, ()) if resource == NODES else ():
+                    _put(topic, key, self._caches[NODES].get(key), own_part_of_node)
+                    topics.add(topic)
+            if self._index is not None:
+                topics, self._index.unpublished = topics | self._index.unpublished, set()
+            has_sent = any([topic.publish() for topic in topics])  # noqa: C419 - all topics must be published
+            self._ending = b""
+            ended.set()
+            if has_sent:
+                await self._clock.sleep(self._delay_s)
+
+    async def _follow_policies(self) -> None:
+        await self._has_index.wait()
+        index = self._policy_index()
+        while True:
+            await index.changed.wait()
+            await self._synced()
+            await index.update()
+            if index.unpublished:
+                self._is_due.set()
+
+
+def _put(topic: Topic, key: str, obj: Any, part_of: Callable[[Any], Any]) -> None:
+    part = None if obj is None else part_of(obj)
+    if part is None:
+        topic.put(key, None)
+    else:
+        topic.put(key, part.SerializeToString(deterministic=True), version_of(obj))

@@ -1,0 +1,245 @@
+"""A simulated agent that sends the requests of a real one on a machine with a pod network and nftables.
+
+Beside its session, it follows its view, pings the replica, and reads and writes what each pod needs. It discards the
+answers. With replicas of 0.8.0, it opens the watches of that release's agent.
+``tests/e2e/test_agent_traffic.py`` compares it with a real agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import Coroutine, Sequence
+from contextlib import closing
+from itertools import cycle
+from typing import Any, Final
+
+from chaos.flood.h2client import CallFailedError, H2Client, connect
+from chaos.flood.simulated_agent import SimulatedAgent, hold_session
+from controlplane.base.failure_timings import ping_interval_s, refresh_interval_s
+from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.kube.objects import UNFINISHED
+from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
+from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.views.contents import KINDS, POLICIES
+from node.link.session import MOVE_JITTER_S
+
+__all__ = ["BusyAgent"]
+
+log = logging.getLogger(__name__)
+
+_API: Final = "/quarterdeck.v1.Resources/"
+_FOLLOW: Final = "/quarterdeck.internal.v1.Views/Follow"
+_UNIMPLEMENTED, _UNAVAILABLE = "12:", "14:"
+#: The time for which an agent remembers the Service of the API, and the Services of a namespace.
+_API_SERVICE_S, _SERVICES_S = 10.0, 1.0
+_OLD_WATCHES: Final[tuple[dict[str, Any], ...]] = (
+    *({"resource": resource} for resource in (*KINDS.keys() - {"namespaces"}, POLICIES)),
+    {"resource": "namespaces", "field_selector": "metadata.name=kube-system"},
+    {"resource": "endpointslices", "namespace": "default", "label_selector": "kubernetes.io/service-name=kubernetes"},
+)
+_OLD_PEER_WATCHES: Final = ({"resource": "pods", "field_selector": UNFINISHED}, {"resource": "namespaces"})
+
+
+class BusyAgent(SimulatedAgent):
+    """One agent. :meth:`run` keeps its two connections open.
+
+    Attributes:
+        has_view: is set when it has received the objects of the cluster.
+    """
+
+    def __init__(self, name: str, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
+        super().__init__(name)
+        self.has_view = asyncio.Event()
+        self._endpoints = endpoints
+        self._tls = tls
+        self._tasks = asyncio.TaskGroup()
+        self._client: H2Client | None = None
+        self._connected = asyncio.Event()
+        self._view = ViewRequest(node_name=name, resources=[*KINDS, POLICIES])
+        self._heard_s = 0.0
+        #: The last event of each watch of 0.8.0, and whether one of them was of a policy.
+        self._positions: dict[str, bytes] = {}
+        self._has_policy = asyncio.Event()
+        self._read_s: dict[str, float] = {}
+        #: The request for the ConfigMaps of each running pod, by its uid.
+        self._sources: dict[str, list[api_pb2.GetRequest]] = {}
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with self._tasks:
+            for work in (self._keep_session(), self._keep_view(), self._ping(), self._refresh_volumes()):
+                self._tasks.create_task(work)
+
+    def _pause_s(self) -> float:
+        return random.random() * MOVE_JITTER_S + random.random() * self.slack_s / 2  # noqa: S311
+
+    async def _keep_session(self) -> None:
+        for endpoint in cycle(random.sample(self._endpoints, len(self._endpoints))):
+            try:
+                await hold_session(self, endpoint, self._tls)
+            except OSError as error:
+                log.warning("%s cannot reach %s: %s", self.name, endpoint, error)
+                await asyncio.sleep(MOVE_JITTER_S / 4)
+            else:
+                await asyncio.sleep(self._pause_s())
+
+    # -- the view ------------------------------------------------------------------------------------------------------
+
+    async def _keep_view(self) -> None:
+        for endpoint in cycle(random.sample(self._endpoints, len(self._endpoints))):
+            try:
+                self._client = await connect(endpoint, self._tls)
+            except OSError:
+                await asyncio.sleep(MOVE_JITTER_S / 4)
+                continue
+            with closing(self._client) as client:
+                self._connected.set()
+                why = await client.stream(_FOLLOW, self._view.SerializeToString(), self._updated)
+                if why.startswith(_UNIMPLEMENTED):
+                    why = await self._watch_as_before(client)
+                self._connected.clear()
+            log.warning("the view of %s from %s ended: %s", self.name, endpoint, why)
+            await asyncio.sleep(self._pause_s())
+
+    def _updated(self, data: bytes) -> None:
+        self._heard_s = time.monotonic()
+        update, view = ViewUpdate.FromString(data), self._view
+        for topic in update.topics:
+            if topic.is_dropped:
+                del view.held[topic.name]
+            else:
+                held = view.held[topic.name]
+                held.checksum, held.version = topic.checksum, view.revisions.get(topic.name, 0)
+        if update.is_complete:
+            view.revisions.MergeFrom(update.revisions)
+            self.has_view.set()
+
+    async def _ping(self) -> None:
+        while True:
+            interval_s = ping_interval_s(self.heartbeat_s + self.slack_s)
+            if time.monotonic() >= self._heard_s + interval_s:
+                self._heard_s = time.monotonic()
+                if self._client is not None:
+                    self._client.ping()
+            await asyncio.sleep(self._heard_s + interval_s - time.monotonic())
+
+    async def _watch_as_before(self, client: H2Client) -> str:
+        """Keep the watches of 0.8.0 open, and return why the first one has ended."""
+
+        async def watch(names: dict[str, Any]) -> str:
+            def received(data: bytes) -> None:
+                self._heard_s, self._positions[str(names)] = time.monotonic(), data
+                if names["resource"] == POLICIES and api_pb2.WatchEvent.FromString(data).HasField("object"):
+                    self._has_policy.set()
+
+            if names in _OLD_PEER_WATCHES:
+                await self._has_policy.wait()
+            page = api_pb2.ListResponse()
+            while str(names) not in self._positions:
+                request = api_pb2.ListRequest(**names, limit=LIST_PAGE_MAX, continue_token=page.continue_token)
+                page.ParseFromString(await self._call("List", request))
+                if page.items and names["resource"] == POLICIES:
+                    self._has_policy.set()
+                if not page.continue_token:
+                    received(api_pb2.WatchEvent(resource_version=page.resource_version).SerializeToString())
+            del page
+            if len(self._positions) >= len(_OLD_WATCHES):
+                self.has_view.set()
+            version = api_pb2.WatchEvent.FromString(self._positions[str(names)]).resource_version
+            asked = api_pb2.WatchRequest(**names, resource_version=version, bookmarks=True)
+            return await client.stream(f"{_API}Watch", asked.SerializeToString(), received)
+
+        watches = [asyncio.create_task(watch(names)) for names in (*_OLD_WATCHES, *_OLD_PEER_WATCHES)]
+        try:
+            waited: list[asyncio.Future[Any]] = [*watches, client.closed]
+            ended, _ = await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
+            return str(ended.pop().result())
+        finally:
+            for one in watches:
+                one.cancel()
+
+    # -- the requests of pods ------------------------------------------------------------------------------------------
+
+    def start(self, pod: Pod) -> None:
+        self.report(pod, "Pending")
+        self._spawn(self._start(pod))
+
+    def stop(self, pod: Pod) -> None:
+        if self._sources.pop(pod.metadata.uid, None) is not None:
+            self._spawn(self._record(pod, "Killing"))
+        super().stop(pod)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks.create_task(work)
+
+    async def _start(self, pod: Pod) -> None:
+        meta, sources = pod.metadata, []
+        for source in (one for volume in pod.spec.volumes for one in volume.volumeSource.projected.sources):
+            if source.HasField("serviceAccountToken"):
+                token = api_pb2.CreateTokenRequest(namespace=meta.namespace, for_pod=meta.name, pod_uid=meta.uid)
+                token.service_account = pod.spec.serviceAccountName
+                token.expiration_seconds = source.serviceAccountToken.expirationSeconds
+                await self._call("CreateToken", token)
+            elif name := source.configMap.localObjectReference.name:
+                sources.append(api_pb2.GetRequest(resource="configmaps", namespace=meta.namespace, name=name))
+                sources[-1].for_pod, sources[-1].serializable = meta.name, True
+                await self._call("Get", sources[-1])
+        if self._is_due("", _API_SERVICE_S):
+            api = api_pb2.GetRequest(resource="services", namespace="default", name="kubernetes", serializable=True)
+            await self._call("Get", api)
+        if self._is_due(meta.namespace, _SERVICES_S):
+            await self._call(
+                "List", api_pb2.ListRequest(resource="services", namespace=meta.namespace, serializable=True)
+            )
+        if self.runs(meta.uid):
+            self._sources[meta.uid] = sources
+            self.report(pod, "Running")
+            await self._record(pod, "Started")
+
+    def _is_due(self, key: str, fresh_s: float) -> bool:
+        if is_due := time.monotonic() >= self._read_s.get(key, -fresh_s) + fresh_s:
+            self._read_s[key] = time.monotonic()
+        return is_due
+
+    async def _record(self, pod: Pod, reason: str) -> None:
+        request, meta = api_pb2.CreateRequest(), pod.metadata
+        request.options.request_id, request.options.field_manager = random.randbytes(16), "kubelet"  # noqa: S311
+        event = request.object.event
+        event.metadata.namespace, event.metadata.name = meta.namespace, f"{meta.name}.{reason.lower()}"
+        about = event.involvedObject
+        about.apiVersion, about.kind, about.namespace, about.name, about.uid = (
+            "v1",
+            "Pod",
+            meta.namespace,
+            meta.name,
+            meta.uid,
+        )
+        event.type, event.reason, event.message, event.count = "Normal", reason, f"{reason} container main", 1
+        event.source.component, event.source.host = "kubelet", self.name
+        event.firstTimestamp.seconds = event.lastTimestamp.seconds = int(time.time())
+        await self._call("Create", request)
+
+    async def _refresh_volumes(self) -> None:
+        while True:
+            await asyncio.sleep(refresh_interval_s(self.slack_s))
+            self._sources = {uid: sources for uid, sources in self._sources.items() if self.runs(uid)}
+            for request in {(one.namespace, one.name): one for some in self._sources.values() for one in some}.values():
+                await self._call("Get", request)
+
+    async def _call(self, method: str, request: Any) -> bytes:
+        """Send a request until a replica answers. Return nothing if it refuses, as it does for a pod that is gone."""
+        while True:
+            await self._connected.wait()
+            assert self._client is not None
+            try:
+                return await self._client.unary(_API + method, request.SerializeToString())
+            except CallFailedError as error:
+                if str(error)[0].isdigit() and not str(error).startswith(_UNAVAILABLE):
+                    log.warning("%s of %s was refused: %s", method, self.name, error)
+                    return b""
+            await asyncio.sleep(1 + random.random())  # noqa: S311
