@@ -39,6 +39,7 @@ _PACKAGE = "controlplane"
 #: Patterns below the package, in the order in which a write uses the modules.
 _COMPILED = (
     "kube/encoding/jsonpb.py",
+    "kube/encoding/answer_texts.py",
     "kube/quantity.py",
     "base/encoding.py",
     "base/plain_metrics.py",

@@ -7,6 +7,7 @@ no I/O and reads no clock.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -15,6 +16,8 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
+from controlplane.base.cooperative import let_others_run
+from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.kube.encoding.envelope import wire_message_of
@@ -35,6 +38,7 @@ __all__ = [
     "DocumentError",
     "as_answered",
     "as_answered_message",
+    "as_answered_text",
     "decode",
     "dump_yaml",
     "filled",
@@ -51,6 +55,7 @@ __all__ = [
 #: The API versions of the kinds that are answered and never stored.
 _OF_REVIEWS: Final = ("authentication.k8s.io/v1", "authorization.k8s.io/v1")
 _TYPE_META: Final = ("apiVersion", "kind")
+_JSON: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +106,18 @@ def as_answered(obj: Any) -> dict[str, Any]:
         if not reader.faults:  # otherwise the client sees the stored values, so that it can repair them
             return {**head, **answer_json(message)}
     return {**head, "metadata": answer_json(obj.metadata), **fields}
+
+
+def as_answered_text(obj: Any) -> bytes:
+    """Serialize an object as JSON, with the same content as in :func:`as_answered`. This changes ``obj``."""
+    if isinstance(obj := _inner(obj), Unstructured) or ((kind := kind_of(obj)).is_json and not fits(obj)):
+        values = as_answered(obj)
+        let_others_run()
+        return _JSON.encode(values).encode()
+    if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
+        obj.spec.enableServiceLinks = True
+    text = answer_text(filled(kind, obj))
+    return b'{"apiVersion":"%b","kind":"%b",%b' % (kind.api_version.encode(), kind.kind.encode(), text[1:])
 
 
 def as_answered_message(obj: Any) -> bytes:

@@ -9,20 +9,18 @@ from functools import partial
 from typing import Any, Final
 
 from controlplane.api import tables
-from controlplane.api.codec import as_answered, as_answered_message, message_class
+from controlplane.api.codec import as_answered, as_answered_message, as_answered_text, message_class
 from controlplane.api.columns import AgeCell, age
 from controlplane.api.registry import Kind
 from controlplane.api.stored.versions import Encoder, Stored
-from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import CooperativeLoop, call_cooperatively, let_others_run
+from controlplane.base.cooperative import CooperativeLoop, call_cooperatively
 from controlplane.base.encoding import varint
-from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.envelope import envelope_head, packed
 from controlplane.kube.encoding.unstructured import COMPARED_AS_BYTES, go_json
 from controlplane.pb.k8s.meta_v1_pb2 import (
     ListMeta,
-    ManagedFieldsEntry,
     PartialObjectMetadata,
     PartialObjectMetadataList,
 )
@@ -33,8 +31,6 @@ __all__ = ["ObjectTexts", "Pieces"]
 #: The protobuf tag of each item in a list.
 _ITEM: Final = b"\x12"
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
-#: The JSON of entries of managed fields. All versions of an object, and all pods of a template, have equal ones.
-_ENTRIES: Final = ByteLimitedCache[bytes](4 << 20, "managed_fields_json")
 #: An answer in pieces. A long list is not joined, because new memory for a copy costs more than sending it.
 Pieces = Sequence[bytes | memoryview]
 #: Encloses a time in the text of a row. The time is in seconds since 1970, and is replaced by the age.
@@ -45,24 +41,11 @@ _KNOWN_AT_ONCE: Final = 128
 
 
 def _whole(kind: Kind, obj: Any) -> bytes:
-    """The JSON of an object. This removes its managed fields."""
+    """The JSON of an object. This may change the object."""
     if (kind.api_version, kind.kind) == COMPARED_AS_BYTES:
         values = as_answered(obj)
         return _type_meta(kind) + go_json({name: values[name] for name in values.keys() - {"apiVersion", "kind"}})[1:]
-    entries = [_entry_text(entry) for entry in obj.metadata.managedFields[:]]
-    obj.metadata.ClearField("managedFields")
-    values = as_answered(obj)
-    let_others_run()
-    if not entries:
-        return _json(values)
-    values["metadata"]["managedFields"] = 0  # the metadata comes first, and has no other number with this name
-    return _json(values).replace(b'"managedFields":0', b'"managedFields":[%b]' % b",".join(entries), 1)
-
-
-def _entry_text(entry: ManagedFieldsEntry) -> bytes:
-    encoded = entry.SerializeToString()
-    known = _ENTRIES.get(encoded)
-    return known or _ENTRIES.keep(encoded, _json(answer_json(entry)), 2 * len(encoded))
+    return as_answered_text(obj)
 
 
 def _type_meta(kind: Kind) -> bytes:
@@ -75,7 +58,11 @@ def _whole_message(_kind: Kind, obj: Any) -> bytes:
 
 
 def _metadata(api_version: str, _kind: Kind, obj: Any) -> bytes:
-    return _json({"kind": METADATA, "apiVersion": api_version, "metadata": answer_json(obj.metadata)})
+    return b'{"kind":"%b","apiVersion":"%b","metadata":%b}' % (
+        METADATA.encode(),
+        api_version.encode(),
+        answer_text(obj.metadata),
+    )
 
 
 def _metadata_message(_kind: Kind, obj: Any) -> bytes:
@@ -88,14 +75,14 @@ _METADATA: Final = {version: partial(_metadata, version) for version in ("meta.k
 
 def _row(kind: Kind, obj: Any) -> bytes:
     """A row of a Table, up to its object."""
-    return b'{"cells":[%b],"object":' % b",".join([_cell(cell) for cell in tables.row(kind, obj)])
+    return b'{"cells":[%b],"object":' % ",".join([_cell(cell) for cell in tables.row(kind, obj)]).encode()
 
 
-def _cell(cell: Any) -> bytes:
+def _cell(cell: Any) -> str:
     if not isinstance(cell, AgeCell):
-        return _json(cell)
-    parts = [_json(part)[1:-1] if isinstance(part, str) else b"%b%a%b" % (_TIME, part, _TIME) for part in cell]
-    return b'"%b"' % b"".join(parts)
+        return _ENCODER.encode(cell)
+    parts = [_ENCODER.encode(part)[1:-1] if isinstance(part, str) else f"\0{part}\0" for part in cell]
+    return f'"{"".join(parts)}"'
 
 
 class ObjectTexts:

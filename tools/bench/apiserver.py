@@ -64,6 +64,15 @@ class ApiFront:
         """The URL of each server."""
         return [etcd.client_url(endpoint, tls=self.tls is not None) for endpoint in self.endpoints]
 
+    def only(self, url: str) -> ApiFront:
+        """Return the server at a URL."""
+        return replace(self, endpoints=(self.endpoints[self.urls.index(url)],))
+
+    def without(self, url: str) -> ApiFront:
+        """Return the servers at other URLs, or the only server."""
+        others = tuple(endpoint for endpoint, own in zip(self.endpoints, self.urls, strict=True) if own != url)
+        return replace(self, endpoints=others or self.endpoints)
+
     async def follower_url(self) -> str:
         """Return the URL of a server that is not the leader of the store."""
         leader = self.peer.endpoints[await self.peer.leader()]

@@ -13,6 +13,7 @@ from tools.bench import kwok
 from tools.bench.apiserver import ApiFront
 from tools.bench.context import BenchContext
 from tools.bench.figures import percentile
+from tools.bench.first_lists import note_lists
 from tools.bench.observer import ClusterObserver, observed
 from tools.bench.peers import OURS, PEER
 from tools.bench.stock import control_plane, control_planes
@@ -59,7 +60,8 @@ class NodeStep:
 
 
 async def pods(context: BenchContext, *, on_etcd: bool = False) -> None:
-    """Measure the time from the creation of Deployments until their pods are ready, on a new cluster in each run.
+    """Measure the time from the creation of Deployments until their pods are ready, and then lists of these pods. Each
+    run has a new cluster.
 
     Raises:
         RuntimeError: the nodes or the pods do not become ready.
@@ -82,6 +84,8 @@ async def pods(context: BenchContext, *, on_etcd: bool = False) -> None:
             per_pod_ms = 1000 * sum(after.spent_since(before).values()) / ready
             context.note(front.peer, "processor time of the control plane for each pod", per_pod_ms, "ms")
             context.note(front.peer, "memory of the control plane at the end", after.memory_bytes / 1e6, "MB")
+            if not on_etcd:
+                await note_lists(context, front)
 
 
 async def _last_ready_s(observer: ClusterObserver, wanted: int) -> float:
@@ -191,8 +195,9 @@ def _kinds(context: BenchContext) -> list[str]:
 async def _simulated(
     context: BenchContext, kind: str, *, on_etcd: bool = False
 ) -> AsyncIterator[tuple[ApiFront, ClusterObserver]]:
-    """Start a control plane with KWOK, and observe it."""
+    """Start a control plane with KWOK, and observe it. Both use one server. The yielded front has the others, which
+    have not encoded any pod for a client yet."""
     async with control_plane(context, kind, on_etcd=on_etcd) as front:
-        kwok.start_kwok(kwok.find_kwok(context.kwok), front, await front.follower_url())
-        async with observed(front, *front.peer.cluster.processes.names()) as observer:
-            yield front, observer
+        kwok.start_kwok(kwok.find_kwok(context.kwok), front, url := await front.follower_url())
+        async with observed(front.only(url), *front.peer.cluster.processes.names()) as observer:
+            yield front.without(url), observer

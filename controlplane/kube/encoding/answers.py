@@ -20,7 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from controlplane.kube.encoding.jsonpb import EMBEDDED_KIND, scalar_to_json, special_writer
 from controlplane.kube.encoding.presence import has_presence, implied, is_inlined, is_written_empty
 
-__all__ = ["answer_json"]
+__all__ = ["absent_fields", "answer_json", "present_fields"]
 
 #: The only struct that Go leaves out if it is empty.
 _CREATION_TIMESTAMP: Final = "k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta.creationTimestamp"
@@ -45,6 +45,24 @@ class _Form:
 def answer_json(message: Any) -> dict[str, Any]:
     """Return the plain values that Kubernetes writes for a message. The result shares nothing with other results."""
     form = _form(message.DESCRIPTOR)
+    values = _present(message, form)
+    for name, make in form.absent:
+        if name not in values:
+            values[name] = make()
+    return values
+
+
+def present_fields(message: Any) -> dict[str, Any]:
+    """Return the part of :func:`answer_json` for the fields that the message has."""
+    return _present(message, _form(message.DESCRIPTOR))
+
+
+def absent_fields(descriptor: Descriptor) -> dict[str, Any]:
+    """Return the values that :func:`answer_json` adds if the message lacks them."""
+    return {name: make() for name, make in _form(descriptor).absent}
+
+
+def _present(message: Any, form: _Form) -> dict[str, Any]:
     fields, values = form.fields, {}
     for field, value in message.ListFields():
         name, convert, writes_empty = fields[field]
@@ -55,9 +73,6 @@ def answer_json(message: Any) -> dict[str, Any]:
             values.update(convert(value))
         elif (plain := convert(value)) is not None:
             values[name] = plain
-    for name, make in form.absent:
-        if name not in values:
-            values[name] = make()
     return values
 
 

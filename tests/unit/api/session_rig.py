@@ -37,6 +37,7 @@ class Agent:
         self._beats = 0
         #: The reason why its node cannot run pods.
         self.not_ready = ""
+        self.adapts_heartbeats = False
 
     async def _requests(self) -> AsyncIterator[node_pb2.AgentMessage]:
         while (message := await self._to_send.get()) is not None:
@@ -62,6 +63,7 @@ class Agent:
         hello = node_pb2.Hello(
             node_name=self.name, boot_id=self.boot_id, node=node, protocol_version=1, not_ready=self.not_ready
         )
+        hello.adapts_heartbeats = self.adapts_heartbeats
         await self.send(node_pb2.AgentMessage(hello=hello))
 
     async def heartbeat(self, *pressures: str) -> None:
@@ -117,6 +119,7 @@ class Replica:
         self.pod_cache = Informer(self.client, Pod, clock=clock, rand=SeededRand(f"cache {name}"))
         #: How long the messages of agents wait in their sockets.
         self.unread_s = 0.0
+        self.nodes = 0
         self.sessions = Sessions(
             self.api,
             kv,
@@ -126,6 +129,7 @@ class Replica:
             clock=clock,
             rand=SeededRand(f"sessions {name}"),
             unread_s=lambda: self.unread_s,
+            nodes=lambda: self.nodes,
         )
 
 

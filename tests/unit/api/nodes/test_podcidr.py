@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from controlplane.api.nodes.podcidr import PodCIDRs
+from controlplane.api.nodes.podcidr import PODCIDR_PREFIX, PodCIDRs
 from controlplane.base.errors import Code
 from controlplane.etcd.kv import LocalKV
 from controlplane.kube.errors import ApiError
+from controlplane.pb.etcd.rpc_pb2 import DeleteRangeRequest
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
@@ -88,3 +89,20 @@ async def test_more_nodes_than_ranges_that_join_together_use_up_all_ranges() -> 
 
 async def test_a_cluster_range_with_room_for_one_node_is_given_to_that_node() -> None:
     assert await cidrs("127.128.7.0/24").claim("n1", everybody) == "127.128.7.0/24"
+
+
+async def test_a_claim_reads_only_the_claims_that_are_new_to_its_replica(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: each claim read all others, so thousands of agents needed minutes to register."""
+    pool, read = cidrs("127.128.0.0/16"), []
+    other, plain = PodCIDRs(pool._kv, "127.128.0.0/16"), pool._kv.range
+
+    async def counted(request: Any) -> Any:
+        read.extend((response := await plain(request)).kvs)
+        return response
+
+    monkeypatch.setattr(pool._kv, "range", counted)
+    ranges = [await one.claim(f"n{number}", everybody) for number, one in enumerate([pool, other] * 50)]
+    assert (len(set(ranges)), await pool.claim("n99", everybody)) == (100, ranges[99])
+    assert len(read) <= 200
+    await pool._kv.delete_range(DeleteRangeRequest(key=f"{PODCIDR_PREFIX}{ranges[3]}".encode()))
+    assert [await pool.claim(name, everybody) for name in ("new", "n3")] == [ranges[3], "127.128.101.0/24"]

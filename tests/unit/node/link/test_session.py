@@ -166,3 +166,30 @@ async def test_statuses_wait_for_the_first_assignments(monkeypatch: pytest.Monke
         inbox.put_nowait(ReplicaMessage(assignments=Assignments(full=True)))
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
+
+
+async def test_an_agent_extends_its_interval_by_the_slack_of_the_last_answer() -> None:
+    class Answering(Stream):
+        slack_ms = 9_500
+
+        async def write(self, message: AgentMessage) -> None:
+            await super().write(message)
+            answers.put_nowait(message.heartbeat.sequence)
+
+        async def read(self) -> ReplicaMessage:
+            return ReplicaMessage(heartbeat_ack={"sequence": await answers.get(), "slack_ms": self.slack_ms})
+
+    clock, stream, answers = VirtualClock(), Answering(), asyncio.Queue[int]()
+    agent = SimpleNamespace(pressures=tuple, not_ready=str, network_problem=str)
+    session = AgentSession(["r1:1"], cast(Any, agent), clock=clock, rand=SeededRand(1))
+    running = asyncio.create_task(_OpenSession(session, cast(Any, stream), 0.5).run())
+    await clock.run_for(25)
+    assert (len(stream.told), session.overdue_s) == (3, 0)
+    agent.pressures = lambda: ["MemoryPressure"]
+    await clock.run_for(0.6)
+    assert len(stream.told) == 4
+    stream.slack_ms = 0
+    answers.put_nowait(0)
+    await clock.run_for(2.1)
+    assert len(stream.told) >= 8
+    running.cancel()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from controlplane.api.codec import decode
 from controlplane.api.kinds import ServedKinds
-from controlplane.kube.network_policies import as_network_policy
+from controlplane.kube.labels import Labels, selector_matches_labels
+from controlplane.kube.network_policies import PeerGroup, as_network_policy, peer_groups
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
+from node.policy.rules import Ruleset, ruleset
 from tests.unit.api.support import pod
 
 
@@ -31,3 +34,21 @@ def manifest(selected: str, **spec: Any) -> dict[str, Any]:
 
 def policy(selected: str, **spec: Any) -> NetworkPolicy:
     return as_network_policy(decode(manifest(selected, **spec), ServedKinds().of_manifest).message)
+
+
+def rules_of(
+    policies: Sequence[NetworkPolicy], pods: Sequence[Pod], namespaces: Mapping[str, Labels], node: str = "node"
+) -> Ruleset:
+    """Return the rules of a node. The groups of peers are computed from scratch, without the index of the replicas."""
+
+    def is_in(group: PeerGroup, pod: Pod) -> bool:
+        namespace, labels = pod.metadata.namespace, pod.metadata.labels
+        if group.namespaces is None:
+            return namespace == group.namespace and selector_matches_labels(group.pods, labels)
+        return selector_matches_labels(group.namespaces, namespaces[namespace]) and selector_matches_labels(
+            group.pods, labels
+        )
+
+    groups = (group for one in policies for group in peer_groups(one))
+    members = {one.name: {key for pod in pods if is_in(one, pod) for key in one.keys_of(pod)} for one in groups}
+    return ruleset(node, policies, [pod for pod in pods if pod.spec.nodeName == node], members)

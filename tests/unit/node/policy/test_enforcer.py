@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from controlplane.base.clock import run_until_first
 from controlplane.kube.network_policies import NETWORK_POLICIES
 from controlplane.pb.k8s.core_v1_pb2 import Pod
+from controlplane.views.node_view import NodeView
 from node.policy.enforcer import PolicyEnforcer
 from tests.unit.api.support import Cluster
 from tests.unit.node.ingress.support import Api
@@ -26,15 +28,18 @@ class Rig(Api):
         self.reports: list[str] = []
         self.removed: set[str] = set()
         self.code = 0
-        self.enforcer = self.new_enforcer()
+        self.view = self.new_view()
+        self.enforcer = self.new_enforcer(self.view)
 
-    def new_enforcer(self) -> PolicyEnforcer:
+    def new_view(self) -> NodeView:
+        return NodeView(self.client, "node", [NETWORK_POLICIES], clock=self.clock, rand=self.rand)
+
+    def new_enforcer(self, view: NodeView | None = None) -> PolicyEnforcer:
         return PolicyEnforcer(
-            self.client,
+            view or self.new_view(),
             "node",
             self.folder,
             clock=self.clock,
-            rand=self.rand,
             report=lambda pod, why: self.reports.append(f"{pod.metadata.name}: {why}"),
             limitation=lambda: "",
             is_routed=lambda uid: uid not in self.removed,
@@ -63,19 +68,18 @@ async def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
     rig = Rig(await Cluster().start(), tmp_path)
     monkeypatch.setattr("controlplane.network.commands.run_program", rig.nft)
     await rig.start_pod(running("db", "10.0.0.1"))
-    task = asyncio.create_task(rig.enforcer.run())
+    task = asyncio.create_task(run_until_first(rig.view.run(), rig.enforcer.run()))
     yield rig
     assert not task.done()
     task.cancel()
     await asyncio.wait([task])
 
 
-async def test_without_policies_no_pods_are_read_and_nft_is_not_run(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    informers: list[object] = []
-    monkeypatch.setattr("node.policy.enforcer.Informer", lambda *args, **_: informers.append(args))
+async def test_without_policies_no_pods_are_read_and_nft_is_not_run(rig: Rig) -> None:
     await rig.pass_time(1, 60, 60)
     await rig.enforcer.stop()
-    assert (informers, rig.loaded) == ([], [])
+    assert (rig.view.topics["own pods"].entries, rig.loaded) == ({}, [])
+    assert await rig.isolate(rig.enforcer, running("db", "10.0.0.1"))
 
 
 async def test_the_table_follows_policies_pods_and_namespaces(rig: Rig) -> None:
@@ -104,12 +108,20 @@ async def test_a_new_pod_is_isolated_before_the_api_has_its_address(rig: Rig) ->
     await rig.client.apply(manifest("db"))
     await rig.client.apply(manifest("job", policyTypes=["Egress"]))
     await rig.until(lambda: rig.has("drop"))
-    job = running("job", "10.0.0.2")
-    job.metadata.uid = "job"
+    job = await rig.client.create(running("job", ""))
+    job.status.podIP = "10.0.0.2"
     assert await rig.isolate(rig.enforcer, job)
     assert rig.has("chain Egress/10.0.0.2")
-    rig.removed.add("job")
+    rig.removed.add(job.metadata.uid)
     await rig.until(lambda: not rig.has("10.0.0.2"), step_s=10)
+
+
+async def test_a_pod_that_the_view_lacks_does_not_start(rig: Rig) -> None:
+    await rig.client.apply(manifest("job"))
+    await rig.pass_time(1, 1)
+    job = running("job", "10.0.0.2")
+    job.metadata.uid = "unknown"
+    assert not await rig.isolate(rig.enforcer, job, step_s=10)
 
 
 async def test_without_a_replica_pods_wait_only_on_a_node_that_had_isolated_pods(rig: Rig) -> None:

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from controlplane.local.hosts import Hosts
-from node.policy.rules import ruleset
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
-from tests.unit.node.policy.support import app, policy, running
+from tests.unit.node.policy.support import app, policy, rules_of, running
 
 pytestmark = [pytest.mark.hosts, pytest.mark.slow]
 
@@ -60,7 +59,7 @@ def enforce(hosts: Hosts, selected: str, **spec: Any) -> None:
     """Load the rules of a policy. They answer instead of dropping, so that no test has to wait for silence."""
     pods = [running("db", DB), running("process", PROCESS), running("web", WEB, "kubelet")]
     pods.append(running("impostor", hosts.address("node")))
-    text = ruleset("node", [policy(selected, **spec)], pods, {"default": {}}).text
+    text = rules_of([policy(selected, **spec)], pods, {"default": {}}).text
     run(hosts, "node", "nft", "-f", "-", text=text.replace(" drop\n", " reject with icmp type admin-prohibited\n"))
 
 

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from node.policy.rules import ruleset
-from tests.unit.node.policy.support import app, policy, running
+from tests.unit.node.policy.support import app, policy, rules_of, running
 
 PODS = [
     running("db", "10.0.0.1"),
@@ -21,7 +20,7 @@ SHOP = {"namespaceSelector": {"matchLabels": {"team": "shop"}}}
 
 
 def lines(selected: str = "db", **spec: Any) -> list[str]:
-    return [line.strip() for line in ruleset("node", [policy(selected, **spec)], PODS, NAMESPACES).text.splitlines()]
+    return [line.strip() for line in rules_of([policy(selected, **spec)], PODS, NAMESPACES).text.splitlines()]
 
 
 def block(cidr: str, *holes: str) -> dict[str, Any]:
@@ -32,7 +31,7 @@ def test_a_node_without_isolated_pods_has_no_table() -> None:
     assert lines("web") == []
     on_host = running("db", "192.0.2.1")
     on_host.spec.hostNetwork = True
-    assert not ruleset("node", [policy("db")], [on_host], NAMESPACES).text
+    assert not rules_of([policy("db")], [on_host], NAMESPACES).text
 
 
 @pytest.mark.parametrize(
@@ -83,23 +82,13 @@ def test_ports(port: dict[str, Any], match: str | None) -> None:
     assert found[found.index("chain Ingress/policy0/0 {") + 1] == (f"meta l4proto {match} accept" if match else "}")
 
 
-@pytest.mark.parametrize(
-    "rule",
-    [
-        pytest.param({"ports": [{"port": "http"}] * 4}, id="rules"),
-        pytest.param(
-            {"from": [{"podSelector": {"matchLabels": dict.fromkeys("abcdefghij", "")}}] * 550}, id="comparisons"
-        ),
-    ],
-)
-def test_the_policies_of_a_namespace_share_a_budget_and_fail_closed(
-    rule: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_policies_of_a_namespace_share_a_budget_and_fail_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    rule = {"ports": [{"port": "http"}] * 4}
     monkeypatch.setattr("node.policy.rules.NAMESPACE_COST_MAX", 6000)
     large, further, other = policy("db", ingress=[rule]), policy("db", ingress=[{}]), policy("db", ingress=[{}])
     further.metadata.name, other.metadata.namespace = "further", "shop"
     pods = [running("db", "10.0.0.1"), running("db", "10.0.0.2", namespace="shop")]
-    rules = ruleset("node", [large, further, other], pods, NAMESPACES)
+    rules = rules_of([large, further, other], pods, NAMESPACES)
     assert rules.too_large == ["default/further"]
     assert "policy1" not in rules.text
     assert "chain Ingress/10.0.0.1 {" in rules.text

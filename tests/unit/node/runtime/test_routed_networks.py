@@ -22,14 +22,13 @@ from controlplane.network.plan import POD_LINKS, NetworkPlan, Uplink, filter_rul
 from controlplane.pb.k8s.core_v1_pb2 import Container, Pod, PodSpec, Sysctl
 from node.images.store import ImageStore
 from node.layout import Layout
-from node.policy.rules import ruleset
 from node.proxy import nft_rules
 from node.proxy.table import Frontend, ServicePort
 from node.runtime.base import ContainerConfig, ContainerInfo, ContainerRuntimeError, ContainerState, SandboxConfig
 from node.runtime.process import ProcessRuntime
 from node.runtime.routed_networks import Routing
 from tests.unit.node.images.support import Made, save
-from tests.unit.node.policy.support import app, policy, running
+from tests.unit.node.policy.support import app, policy, rules_of, running
 from tests.unit.node.runtime.image_containers_support import AS_ROOT, image_layer
 from tests.unit.node.runtime.pod_networks_support import echo, serves
 from tests.waiting import eventually
@@ -130,7 +129,7 @@ async def test_a_policy_sees_the_pod_in_both_directions(machine: Machine) -> Non
         policy("db", ingress=[{"from": [app("web")]}]),
         policy("web", policyTypes=["Egress"], egress=[{"to": [app("db")]}]),
     )
-    shell("nft -f -", ruleset("node", policies, [running(*one) for one in PODS.items()], {"default": {}}).text)
+    shell("nft -f -", rules_of(policies, [running(*one) for one in PODS.items()], {"default": {}}).text)
     expected = {
         (web, PODS["db"]): True,
         (web, SERVICE): True,

@@ -29,6 +29,7 @@ CALM = [
     ProbeTiming(TimedKind.CONTROL, "set-0", 10.0, 10.4),
     *(ProbeTiming(kind, "", 10.0, 10.1) for kind in (TimedKind.GET, TimedKind.CREATE, TimedKind.DELETE)),
     ProbeTiming(TimedKind.POD_START, "pod-0", 10.0, 14.0),
+    ProbeTiming(TimedKind.ROUTE, "server-0", 10.0, 13.0),
 ]
 GOOD = ScaleOutcome(
     nodes=10, ready_nodes=10, lost_nodes=(), pods=1_000, ready_pods=1_000, lost_pods=(), surplus_pods=(), timings=CALM,
@@ -51,12 +52,13 @@ LOSSES = [
     ({"surplus_pods": {"app-0-y"}}, "surplus pods: 1, such as app-0-y"),
     ({"stored": ("a", "c")}, "acknowledged writes lost: 1 of 2, such as b"),
     ({"changes_began_s": None}, "did not reach its size"),
+    (instead(TimedKind.ROUTE, 10, 11, finished=False), "routes to a ready pod: not until the end"),
     ({"lists_s": []}, "lists of all pods: inf"),
     (instead(TimedKind.CONTROL, 10, 10.1, finished=False), "work again after the last kill: not until the end"),
 ]
 DELAYS = [
-    (instead(TimedKind.WRITE, 10.25, 10.6), "longest write gap: 0.40 s (limit 0.3 s), at 10.2 s"),
-    (instead(TimedKind.GET, 10, 10.4), "slowest GET: 0.40 s (limit 0.3 s), at 10.0 s; 0.40 s at the kill at 10.0 s"),
+    (instead(TimedKind.WRITE, 10.25, 10.6), "write gap at the kill at 10.0 s: 0.40 s (limit 0.3 s)"),
+    (instead(TimedKind.GET, 10, 11.4), "(GET): 1.40 s of 1 (limit 1 s)"),
     (instead(TimedKind.CONTROL, 10.1, 10.5), "work again after the last kill: 0.50 s (limit 0.46 s"),
     (instead(TimedKind.DELETE, 10, 11.5), "(delete of a pod): 1.50 s of 1 (limit 1 s)"),
     (instead(TimedKind.POD_START, 10, 16, finished=False), "starts of pods: 6.00 s of 1 (limit 5 s)"),
@@ -86,6 +88,12 @@ def test_delays_miss_only_the_speed_goals_but_losses_and_hangs_fail_safety() -> 
     assert judge(GOOD)[1][-2] == "safety PASS, speed PASS"
     assert {judge(replace(GOOD, **change))[1][-2] for change in delays} == {"safety PASS, speed FAIL"}
     assert all(judge(replace(GOOD, **change))[1][-2].startswith("safety FAIL") for change in broken)
+
+
+def test_a_write_gap_away_from_the_kills_is_only_reported() -> None:
+    passed, lines = judge(replace(GOOD, timings=[ProbeTiming(TimedKind.WRITE, "a", 1.0, 9.8), *CALM]))
+    assert passed
+    assert "  ok    longest write gap: 8.80 s, at 1.0 s" in lines
 
 
 def test_slack_excuses_delays_but_not_losses() -> None:

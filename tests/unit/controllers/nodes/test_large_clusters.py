@@ -1,0 +1,80 @@
+"""In a large cluster, agents send fewer heartbeats, and no healthy node is taken for dead because of that."""
+
+from __future__ import annotations
+
+import pytest
+
+from controlplane.base.failure_timings import VOLUME_FENCE_S, heartbeat_interval_s
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReportAck
+from tests.unit.api.session_rig import Agent
+from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
+
+SLACK_S = 2.0
+
+
+async def grown(s: Ship, *, adapts: bool = True) -> list[Agent]:
+    """Return three agents of a cluster with 500 nodes, after their first answered heartbeat."""
+    for replica in s.rig.replicas:
+        replica.nodes = 500
+    agents = [s.rig.agent(f"n{i}", replica=i) for i in range(3)]
+    for agent in agents:
+        agent.adapts_heartbeats = adapts
+        await agent.hello()
+    await s.pass_time(1.5, *agents)
+    return agents
+
+
+async def beat_slowly(s: Ship, times: int, *agents: Agent) -> None:
+    for _ in range(times):
+        await s.pass_time(0.1, *agents)
+        await s.pass_time(SLACK_S + 0.4)
+
+
+def test_the_cluster_sends_200_heartbeats_a_second_until_agents_are_as_slow_as_kubelets() -> None:
+    assert [heartbeat_interval_s(nodes) for nodes in (1, 100, 500, 2_000, 5_000)] == [0.5, 0.5, 2.5, 10, 10]
+    assert 2 * heartbeat_interval_s(10**6) < VOLUME_FENCE_S
+
+
+@pytest.mark.parametrize(("adapts", "slack_ms"), [(True, 2_000), (False, 0)])
+async def test_only_agents_that_can_adapt_get_a_slack(adapts: bool, slack_ms: int) -> None:
+    async with ship() as s:
+        assert {agent.all("heartbeat_ack")[-1].slack_ms for agent in await grown(s, adapts=adapts)} == {slack_ms}
+
+
+async def test_slow_agents_stay_alive_and_a_silent_one_loses_its_pods_later() -> None:
+    async with ship() as s:
+        silent, *living = await grown(s)
+        await s.rig.bound_pod("p", "n0")
+        await beat_slowly(s, 3, silent, *living)
+        await s.pass_time(1.5)
+        assert s.events.reasons == []
+        await beat_slowly(s, 2, *living)
+        assert (await s.pods(), await s.node("n1")) == (set(), ALIVE)
+
+
+async def test_no_pod_is_evicted_while_slow_agents_fall_silent_one_after_the_other() -> None:
+    async with ship() as s:
+        agents = await grown(s)
+        await s.rig.bound_pod("p", "n0")
+        for first in (1, 2):
+            await s.pass_time(1.2, *agents[first:])
+        await s.pass_time(10)
+        assert await s.pods() == {"p"}
+
+
+async def test_the_agents_of_a_dead_leader_have_time_to_move_one_after_the_other() -> None:
+    async with ship() as s:
+        _, *living = await grown(s)
+        await s.rig.kill(0)
+        await s.lead(1)
+        await beat_slowly(s, 3, *living)
+        assert s.events.reasons == []
+
+
+async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ship() as s:
+        agents = await grown(s)
+        earlier = SessionReportAck(leading=True)
+        monkeypatch.setattr(SessionReportAck, "FromString", lambda _data: earlier)
+        await s.pass_time(0.6)
+        assert [agent.all("heartbeat_ack")[-1].slack_ms for agent in agents] == [0, 0, 0]
