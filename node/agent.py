@@ -242,7 +242,7 @@ class Agent:
             self.runtime,
             pauses,
             pod_of=lambda uid: worker.pod if (worker := self.pods.workers.get(uid)) else None,
-            silent_s=lambda: 0.0 if self.session.connected else self.session.silent_s,
+            silent_s=lambda: 0.0 if self.session.connected else self.session.overdue_s,
             clock=clock,
             rand=rand,
         )

@@ -21,7 +21,7 @@ from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.kube.encoding.envelope import wire_message_of
-from controlplane.kube.encoding.jsonpb import MessageReader, fields_v1_values, to_json
+from controlplane.kube.encoding.jsonpb import EMBEDDED_KIND, MessageReader, fields_v1_values, to_json
 from controlplane.kube.encoding.originals import copy_of, fits, with_empty_lists
 from controlplane.kube.encoding.presence import fill_implied
 from controlplane.kube.encoding.structural import with_defaults
@@ -117,6 +117,8 @@ def as_answered_text(obj: Any) -> bytes:
     if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
         obj.spec.enableServiceLinks = True
     text = answer_text(filled(kind, obj))
+    if obj.DESCRIPTOR.full_name == EMBEDDED_KIND:  # its text names the kind already
+        return text
     return b'{"apiVersion":"%b","kind":"%b",%b' % (kind.api_version.encode(), kind.kind.encode(), text[1:])
 
 

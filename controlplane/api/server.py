@@ -25,6 +25,7 @@ from controlplane.api.binding import bind
 from controlplane.api.eviction import take_from_budget
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.kinds import ServedKinds
+from controlplane.api.nodes.renewals import renewed_by_patch, renewed_by_update
 from controlplane.api.nodes.running import AgentCalls, RunningPods
 from controlplane.api.ownership.managers import API_SERVER, CONTROLLER_MANAGER, check_manager, manager_of
 from controlplane.api.ownership.recording import FieldWriter, copy_entries, record_update
@@ -308,7 +309,9 @@ class ApiServer:
 
         def change(old: Any) -> Any:
             if not is_scale and not is_apply:
-                return _updated(kind, part, writer, origin, patched(kind, old, request, origin.warnings), old)
+                return renewed_by_patch(old, request, writer) or _updated(
+                    kind, part, writer, origin, patched(kind, old, request, origin.warnings), old
+                )
             sent = (scaled if is_scale else server_side_applied)(kind, old, request, writer, origin.warnings)
             new = _next(kind, part, origin, sent, old)
             copy_entries(new, sent)
@@ -537,6 +540,8 @@ def _next(kind: Kind, subresource: str, origin: Request, sent: Any, old: Any) ->
 
 def _updated(kind: Kind, subresource: str, writer: FieldWriter, origin: Request, sent: Any, old: Any) -> Any:
     """The state of :func:`_next`, in which the writer owns the fields that it has changed."""
+    if (renewed := renewed_by_update(old, sent, writer)) is not None:
+        return renewed
     new = _next(kind, subresource, origin, sent, old)
     record_update(kind, new, sent, old, writer)
     return new

@@ -26,6 +26,7 @@ from controlplane.api.admission.chain import AdmissionChain
 from controlplane.api.admission.reviews import Admission
 from controlplane.api.admission.step import Write
 from controlplane.api.contention import ContendedObjects, WriterTurn
+from controlplane.api.nodes.renewals import RenewalRounds
 from controlplane.api.ownership.recording import FieldWriter, keep_times, record_create
 from controlplane.api.ownership.upgrade import new_uid
 from controlplane.api.patches.other_versions import take_from_other_versions
@@ -58,6 +59,7 @@ from controlplane.kube.errors import (
     bad_request,
 )
 from controlplane.kube.field_errors import FieldErrors
+from controlplane.pb.k8s.coordination_v1_pb2 import Lease
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.store.kv import PatientCaller
 
@@ -139,6 +141,7 @@ class Writes:
         self._clock = clock
         self._rand = rand
         self._contended = ContendedObjects()
+        self._renewals = RenewalRounds(clock)
         #: Functions to call with the request and the object after a committed write, by verb and resource.
         self.on_write: dict[tuple[str, str], Callable[[Request, Any], None]] = {}
 
@@ -195,7 +198,7 @@ class Writes:
                     first_attempt_index=options.born_index,
                     fence=options.fence,
                     unless_changed=layout,
-                    patient=_patient(request, kind, meta.namespace, "create", value),
+                    patient=_patient(write, value),
                 )
             if isinstance(result, Committed):
                 record(request, kind, meta.namespace, meta.name, "create", result.revision)
@@ -321,13 +324,18 @@ class Writes:
                     fresh = True
                     continue
                 request.begin_step("commit")
+                patient = _patient(write, step.value)
+                if patient and isinstance(old, Lease) and (wait_s := self._renewals.wait_s(old, write.new)):
+                    patient.on_wait()
+                    await self._clock.sleep(wait_s)
+                    patient = PatientCaller((name,), patient.on_wait)  # one program may renew for many nodes
                 announced = None if step.gone else versions.announce(kind, key, step.value, step.raw)
                 result = await self._store.commit(
                     {key: expected, **step.plan.compare},
                     [delete_op(key) if step.gone else put_op(key, step.value), *step.plan.ops],
                     request_id=id_of_commit(commits),
                     first_attempt_index=options.born_index,
-                    patient=_patient(request, kind, namespace, verb, step.value),
+                    patient=patient,
                     fence=options.fence,
                 )
                 if isinstance(result, Committed):
@@ -540,11 +548,12 @@ def _check_size(kind: Kind, obj: Any, value: bytes) -> None:
         )
 
 
-def _patient(request: Request, kind: Kind, namespace: str, verb: str, value: bytes) -> PatientCaller | None:
+def _patient(write: Write, value: bytes) -> PatientCaller | None:
     """Return the caller if the write may wait for other writes: an Event, or the renewal of a node's Lease."""
+    request, kind, meta = write.request, write.kind, write.new.metadata
     resource = (kind.stored_kind or kind).qualified
-    is_renewal = resource == _RENEWAL[1] and namespace == lifecycle.NODE_LEASE_NAMESPACE and verb != "create"
-    if verb == "delete" or not (is_renewal or resource == "events") or len(value) >= _PATIENT_BYTES_MAX:
+    is_renewal = resource == _RENEWAL[1] and meta.namespace == lifecycle.NODE_LEASE_NAMESPACE and write.old is not None
+    if write.operation == "DELETE" or not (is_renewal or resource == "events") or len(value) >= _PATIENT_BYTES_MAX:
         return None
     name = f"{resource} {request.caller.user.name}"  # several programs may share a user, so the address counts too
     return PatientCaller((name, f"{name} {request.address}"), request.free_seats)

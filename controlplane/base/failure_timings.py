@@ -65,22 +65,26 @@ LEASE_RENEWAL_S: Final = 10.0
 
 # -- large clusters ----------------------------------------------------------------------------------------------------
 
+# The *slack* is the time by which an agent extends the interval of its heartbeats.
 _HEARTBEATS_PER_S: Final = 200
+#: A move to another replica may take this many slacks. The agent needs one and a half to notice a silent replica, waits
+#: for up to half of one so that not all agents move at once, and may need one for its welcome.
+MOVING_SLACKS: Final = 3
 
 
 def heartbeat_interval_s(nodes: int) -> float:
-    """Return the interval at which all agents together send 200 heartbeats a second, but at most that of kubelets. With
-    a longer one, an agent that changes replicas could reach :data:`VOLUME_FENCE_S`."""
+    """Return the interval at which all agents together send 200 heartbeats a second, but at most 10 s, as for kubelets.
+    So a move to another replica takes less than :data:`KUBELET_LEASE_S`."""
     return min(LEASE_RENEWAL_S, max(NODE_HEARTBEAT_S, nodes / _HEARTBEATS_PER_S))
 
 
 def ping_interval_s(heartbeat_s: float) -> float:
-    """Return the interval of the pings on a node's other connection. It has few values, because each needs a new
-    connection."""
+    """Return the interval of the pings on the connection of a node's view. It has few values, because each change needs
+    a new connection."""
     return next((one for one in (REPLICA_SILENT_S, 4.0) if heartbeat_s <= one), LEASE_RENEWAL_S)
 
 
 def refresh_interval_s(slack_s: float) -> float:
-    """Return the interval at which an agent reads the ConfigMaps and Secrets of its pods again, if that of its
-    heartbeats is extended by ``slack_s``. The longest interval is that of a kubelet."""
+    """Return the interval at which an agent reads the ConfigMaps and Secrets of its pods again. The longest
+    interval is that of a kubelet."""
     return min(90.0, 10 * (NODE_HEARTBEAT_S + slack_s))

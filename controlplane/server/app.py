@@ -241,7 +241,7 @@ class App:
         self._make_api(agents)
         self._make_caches()
         self._make_sessions(self.agents if agents is None else None)
-        self._views = ViewService(self.informers, self.kv, self._clock)
+        self._views = ViewService(self.informers, self.kv, self._clock, adapts_pings=config.node_heartbeat_ms is None)
         self._make_reports()
         self._make_client_port()
         self._leader = LeaderWork(config.name, self.backend, self.kv, self.api, stand_in, clock)

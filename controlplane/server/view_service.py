@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import aclosing
 from typing import Any, Final
 
@@ -9,7 +10,8 @@ import grpc
 from prometheus_client import Counter, Gauge
 
 from controlplane.api.access.node_access import check_node_session
-from controlplane.base.clock import Clock
+from controlplane.base.clock import Clock, run_until_first
+from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.shared import SharedInformers
 from controlplane.pb.etcd.rpc_pb2 import RangeRequest
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node
@@ -26,13 +28,35 @@ _SENT: Final = Counter("quarterdeck_node_view_bytes_total", "Bytes of views that
 
 
 class ViewService:
-    """Serves the views from the replica's caches. Create it before the informers run, and keep :meth:`run` running."""
+    """Serves the views from the replica's caches. Create it before the informers run, and keep :meth:`run` running.
 
-    def __init__(self, informers: SharedInformers, kv: KVStore, clock: Clock) -> None:
+    Args:
+        adapts_pings: whether the nodes of a large cluster ping their replica less often.
+    """
+
+    def __init__(self, informers: SharedInformers, kv: KVStore, clock: Clock, *, adapts_pings: bool) -> None:
         self._kv = kv
         informers.of(Namespace).defer()
-        self._publisher = ViewPublisher(informers.of, clock, informers.of(Node).__len__)
-        self.run = self._publisher.run
+        self._nodes = informers.of(Node)
+        self._publisher = ViewPublisher(informers.of, clock, lambda: len(self._nodes) if adapts_pings else 0)
+        self._has_many_agents = asyncio.Event()
+        self._nodes.on_change(self._note_node)
+
+    async def run(self) -> None:
+        """Publish the views until cancelled."""
+        await run_until_first(self._publisher.run(), self._prepare_for_moves())
+
+    def _note_node(self, old: Node | None, new: Node | None) -> None:
+        if new is None or self._has_many_agents.is_set() or heartbeat_interval_s(len(self._nodes)) <= NODE_HEARTBEAT_S:
+            return
+        if any(condition.reason == "SessionOpen" for condition in new.status.conditions):
+            self._has_many_agents.set()
+
+    async def _prepare_for_moves(self) -> None:
+        """Fill the caches of a large cluster, for which the agents of a failed replica would wait many seconds."""
+        await self._has_many_agents.wait()
+        await self._publisher.prepare()
+        await asyncio.Event().wait()
 
     def add_to(self, server: grpc.aio.Server) -> None:
         """Register the service. Its answers are encoded already."""

@@ -80,8 +80,10 @@ class NodeView:
         self._watches: dict[str, dict[asyncio.Queue[WatchEvent[Any]], _Matches]] = {one: {} for one in self._objects}
         #: Whether the replica has answered the latest request.
         self._has_answer = False
-        #: The first starts the node's own publisher, and the second stops it.
-        self._needs_publisher, self._is_served = asyncio.Event(), asyncio.Event()
+        #: Starts the node's own publisher.
+        self._needs_publisher = asyncio.Event()
+        #: Stops it, because a replica serves the view.
+        self._is_served = asyncio.Event()
         self._own_policies: Informer[Any] | None = None
 
     def has_policies_of(self, uid: str) -> bool:
@@ -172,9 +174,9 @@ class NodeView:
             if is_first:
                 unnamed = self.topics.keys() - {part.name for part in parts}
                 parts += (TopicUpdate(name=name, is_dropped=True) for name in unnamed)
+            self.revisions = dict(message.revisions)  # listeners pass them on
             self._apply(parts)
-            parts, is_first = [], False
-            self.revisions, self._trusts_versions = dict(message.revisions), True
+            parts, is_first, self._trusts_versions = [], False, True
             self.delay_s, self._heartbeat_s = message.delay_ms / 1000, message.heartbeat_ms / 1000
             ping_ms = round(1000 * ping_interval_s(self._heartbeat_s))
             if pool is not None and pool.options.keepalive_time_ms != ping_ms:
@@ -216,7 +218,7 @@ class NodeView:
     # -- replicas ------------------------------------------------------------------------------------------------------
 
     async def _follow_replicas(self, pool: EndpointPool) -> None:
-        backoff, failures, is_unknown = Backoff(self._rand, base_s=0.05, cap_s=1.0), 0, False
+        backoff, failures, has_old_replica = Backoff(self._rand, base_s=0.05, cap_s=1.0), 0, False
         while True:
             endpoint, pause_s, self._has_answer = pool.current, 0.0, False
             call = ViewsStub(pool.channel(endpoint)).Follow(self._request())
@@ -230,16 +232,16 @@ class NodeView:
                 if self._has_answer:  # in a large cluster, the followers of a replica must not all move at once
                     pause_s = self._rand.random() * (self._heartbeat_s - NODE_HEARTBEAT_S) / 2
                 failures += 1
-                is_unknown |= error.code() is grpc.StatusCode.UNIMPLEMENTED
+                has_old_replica |= error.code() is grpc.StatusCode.UNIMPLEMENTED
                 is_expected = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED)
                 level = logging.DEBUG if is_expected else logging.WARNING
                 log.log(level, "event=view_interrupted endpoint=%s reason=%r", endpoint, error.details())
             finally:
                 call.cancel()
             if self._has_answer:
-                failures, is_unknown = 0, False
+                failures, has_old_replica = 0, False
                 backoff.reset()
-            elif is_unknown and failures >= len(pool.endpoints):
+            elif has_old_replica and failures >= len(pool.endpoints):
                 self._needs_publisher.set()
             await self._clock.sleep(max(pause_s, backoff.next_s()))
 

@@ -50,8 +50,8 @@ class _Policy:
 
 
 @dataclass(eq=False, slots=True)
-class _Member:
-    """A follower on a node."""
+class _Subscriber:
+    """A process that follows the view of a node."""
 
     subscription: Subscription
     pods: Topic = field(default_factory=lambda: Topic(OWN_PODS))
@@ -110,7 +110,7 @@ class PolicyIndex:
         self._pods_on: defaultdict[str, dict[str, Pod]] = defaultdict(dict)
         self._groups: dict[str, _Group] = {}
         self._groups_in: defaultdict[str, set[_Group]] = defaultdict(set)
-        self._members: dict[str, set[_Member]] = {}
+        self._subscribers: dict[str, set[_Subscriber]] = {}
         policies.on_change(self._policy_changed)
         namespaces.on_change(self._namespace_changed)
         pods.on_change(self._pod_changed)
@@ -118,17 +118,17 @@ class PolicyIndex:
     @contextmanager
     def serving(self, node: str, subscription: Subscription) -> Iterator[asyncio.Event]:
         """Keep the topics of a node in a subscription. Yield an event that is set when it has them."""
-        member = _Member(subscription)
-        subscription.add(member.pods)
-        self._members.setdefault(node, set()).add(member)
+        subscriber = _Subscriber(subscription)
+        subscription.add(subscriber.pods)
+        self._subscribers.setdefault(node, set()).add(subscriber)
         self._due_nodes.add(node)
         self.changed.set()
         try:
-            yield member.is_served
+            yield subscriber.is_served
         finally:
-            self._members[node].remove(member)
-            if not self._members[node]:
-                del self._members[node]
+            self._subscribers[node].remove(subscriber)
+            if not self._subscribers[node]:
+                del self._subscribers[node]
             self._has_unused_groups = True
 
     def _policy_changed(self, old: Unstructured | None, new: Unstructured | None) -> None:
@@ -152,10 +152,11 @@ class PolicyIndex:
         self.changed.clear()
         policies, labels, pods, due = self._new_policies, self._new_labels, self._new_pods, self._due_nodes
         self._new_policies, self._new_labels, self._new_pods, self._due_nodes = {}, {}, {}, set()
-        turns = CooperativeLoop(self._clock)
+        turns, changed = CooperativeLoop(self._clock), dict[str, set[str]]()
         for (namespace, uid), pod in pods.items():
             await turns.give()
-            due.update(self._place(namespace, uid, pod))
+            for node in self._place(namespace, uid, pod):
+                changed.setdefault(node, set()).add(uid)
             for group in self._groups_in.get(namespace, ()):
                 await turns.give()
                 self._update_group(group, uid, pod)
@@ -170,9 +171,9 @@ class PolicyIndex:
                 del self._policies[namespace]
         for namespace in {namespace for namespace, _ in policies}:
             due.update(pod.spec.nodeName for pod in self._pods.get(namespace, {}).values())
-        for node in due & self._members.keys():
+        for node in (due | changed.keys()) & self._subscribers.keys():
             await turns.give()
-            await self._serve(node, turns)
+            await self._serve(node, changed.get(node, set()), turns)
         if self._has_unused_groups:
             self._forget_unused_groups()
 
@@ -181,7 +182,7 @@ class PolicyIndex:
         nodes = set()
         if (old := self._pods[namespace].pop(uid, None)) is not None:
             nodes.add(node := old.spec.nodeName)
-            del self._pods_on[node][uid]
+            self._pods_on[node].pop(uid, None)  # a client of the etcd API can give two pods the same uid
             if not self._pods_on[node]:
                 del self._pods_on[node]
         if pod is not None:
@@ -216,7 +217,8 @@ class PolicyIndex:
             await turns.give()
             self._update_group(group, uid, pod if is_in else None)
 
-    async def _serve(self, node: str, turns: CooperativeLoop) -> None:
+    async def _serve(self, node: str, changed: set[str], turns: CooperativeLoop) -> None:
+        """Update the followers of a node. ``changed`` has the uids of its changed pods."""
         pods = self._pods_on.get(node, {})
         topics: set[Topic] = set()
         for namespace in {pod.metadata.namespace for pod in pods.values()} & self._policies.keys():
@@ -234,17 +236,20 @@ class PolicyIndex:
                     if group is None or left < 0:
                         break
                     topics.add(group.topic)
-        for member in self._members.get(node, ()):
-            for topic in topics - member.topics:
-                member.subscription.add(topic)
-            for topic in member.topics - topics:
-                member.subscription.drop(topic)
+        for subscriber in self._subscribers.get(node, ()):
+            for topic in topics - subscriber.topics:
+                subscriber.subscription.add(topic)
+            for topic in subscriber.topics - topics:
+                subscriber.subscription.drop(topic)
                 self._has_unused_groups = True
-            member.topics = topics
-            for uid in member.pods.entries.keys() | pods.keys():
-                member.pods.put(uid, _own_part(pods[uid]) if uid in pods else None)
-            member.pods.publish()
-            member.is_served.set()
+            subscriber.topics = topics
+            for uid in subscriber.pods.entries.keys() - pods.keys():
+                subscriber.pods.put(uid, None)
+            for uid in pods.keys() - (subscriber.pods.entries.keys() - changed):
+                subscriber.pods.put(uid, _own_part(pods[uid]))
+            subscriber.pods.publish()
+            if node not in self._due_nodes:  # a newcomer may know changes that only the next update applies
+                subscriber.is_served.set()
 
     async def _new_group(self, peer: PeerGroup, cost_max: int, turns: CooperativeLoop) -> _Group | None:
         """Compute a group. Return None if that would cost too much."""

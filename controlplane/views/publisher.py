@@ -32,9 +32,10 @@ from controlplane.views.topics import Subscription, Topic
 
 __all__ = ["ViewPublisher"]
 
-#: Changes are combined for this time for each follower, but at most for the second time.
-_DELAY_S_PER_FOLLOWER, _DELAY_S_MAX = 0.002, 5.0
-#: The time that a follower needs to send an update, in microseconds.
+#: Each follower adds this to the time for which changes are combined.
+_DELAY_S_PER_FOLLOWER: Final = 0.002
+_DELAY_S_MAX: Final = 5.0
+#: The time that the replica needs to send an update to one follower, in microseconds.
 _SEND_US: Final = 80
 #: Larger pieces of an update are sent as they are, and not copied for each follower.
 _JOINED_BYTES_MAX: Final = 64 * 1024
@@ -46,7 +47,7 @@ class ViewPublisher:
 
     Args:
         cache_of: returns the running informer of a kind. It is called only for the kinds that a follower needs.
-        nodes: returns the number of nodes in the cluster.
+        nodes: returns the number of nodes that sets the interval of pings.
         lists_pods: whether nodes get their pods even while the cluster has no NetworkPolicy.
     """
 
@@ -79,6 +80,13 @@ class ViewPublisher:
     async def run(self) -> None:
         """Publish changes until cancelled."""
         await run_until_first(self._publish_rounds(), self._follow_policies())
+
+    async def prepare(self) -> None:
+        """Fill the caches and keep all topics up to date, even while no node follows."""
+        for resource in KINDS:
+            self._topic_of(resource)
+        self._policy_index()
+        await self._synced()
 
     async def follow(self, request: ViewRequest) -> AsyncGenerator[bytes, None]:
         """Yield the encoded ViewUpdates of a node. Resources that this release does not know are left out.

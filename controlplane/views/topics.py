@@ -163,6 +163,8 @@ class Subscription:
         self._topics: set[Topic] = set()
         self._unsent: list[bytes] = []
         self._changed_bytes = 0
+        #: The first update may have any size, because it has the whole view.
+        self._is_first = True
         #: Whether updates were dropped, because the follower is too slow.
         self.has_overflowed = False
 
@@ -186,11 +188,12 @@ class Subscription:
         if not self._unsent:
             self._wake()
         self._unsent.append(piece)
-        self._changed_bytes += len(piece) if is_change else 0
+        self._changed_bytes += len(piece) if is_change or not self._is_first else 0
 
     def take(self) -> list[bytes]:
         """Remove and return the unsent updates. The follower must apply them together."""
         unsent, self._unsent, self._changed_bytes = self._unsent, [], 0
+        self._is_first = False
         self._held = {}  # the follower drops the topics that its first update does not name
         return unsent
 

@@ -47,7 +47,7 @@ class EndpointRemoval:
 
     Args:
         services: returns all Services, or None if they are not known yet.
-        silent_s: returns the time for which a message from a replica is overdue.
+        overdue_s: returns the time for which a message from a replica is overdue.
         delay_s: returns the time for which replicas combine changes. The margin and the longest wait grow with it.
     """
 
@@ -55,7 +55,7 @@ class EndpointRemoval:
         self,
         client: ObjectSource,
         services: Callable[[], Sequence[Service] | None],
-        silent_s: Callable[[], float],
+        overdue_s: Callable[[], float],
         *,
         clock: Clock,
         rand: Rand,
@@ -64,7 +64,7 @@ class EndpointRemoval:
         self._delay_s = delay_s
         self._client = client
         self._services = services
-        self._silent_s = silent_s
+        self._overdue_s = overdue_s
         self._clock = clock
         self._rand = rand
         self._watches: dict[str, tuple[Informer[EndpointSlice], asyncio.Task[None]]] = {}
@@ -81,7 +81,7 @@ class EndpointRemoval:
         async with AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(self._watching(key)) for key in keys]
             while any(not slices.synced.is_set() or slices.by_index(_READY, pod.metadata.uid) for slices in watches):
-                if self._silent_s() >= _SILENT_S or not await self._pause(deadline_s):
+                if self._overdue_s() >= _SILENT_S or not await self._pause(deadline_s):
                     log.info("event=endpoint_removal_not_seen pod=%s services=%s", queue_key(pod), ",".join(keys))
                     return
             unused_s = clock.monotonic()

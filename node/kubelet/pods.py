@@ -42,7 +42,7 @@ __all__ = ["NodePods"]
 log = logging.getLogger("quarterdeck.pods")
 
 _RETRY_S: Final = 1.0
-#: The pause between two updates of all pods' volumes, and the pause between two pods of one update.
+#: The pause between two pods in an update of all volumes.
 _REFRESH_NEXT_S: Final = 0.05
 #: The unmount of a slow disk continues in its thread after this time, so that it does not delay the other pods.
 _UNMOUNT_S: Final = 1.0
@@ -318,7 +318,7 @@ class NodePods:
 
     async def refresh_volumes(self, slack_s: Callable[[], float] = lambda: 0.0) -> None:
         """Update ConfigMaps, Secrets and tokens in the volumes of running pods, until this call is cancelled.
-        ``slack_s`` returns that of the agent's heartbeats."""
+        ``slack_s`` returns the slack of the agent's heartbeats."""
         while True:
             await self._deps.clock.sleep(refresh_interval_s(slack_s()))
             sources = self._deps.configs.new_round()

@@ -12,10 +12,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from enum import StrEnum
 from itertools import count, cycle
 from pathlib import Path
@@ -259,11 +260,13 @@ class _Probes:
 
 
 async def _answer_at(address: str) -> str:
+    loop = asyncio.get_running_loop()
     try:
-        async with asyncio.timeout(1):
-            reader, writer = await asyncio.open_connection(address, _PORT)
-            with closing(writer):
-                return (await reader.read()).decode()
+        with socket.socket() as connection:
+            connection.setblocking(False)
+            async with asyncio.timeout(1):
+                await loop.sock_connect(connection, (address, _PORT))
+                return (await loop.sock_recv(connection, 1024)).decode()
     except OSError:
         return ""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -16,6 +17,7 @@ __all__ = ["DUMPS", "DUMP_PREFIX", "CallerLoad", "CallerLoads", "dump"]
 DUMP_PREFIX: Final = "/debug/api_priority_and_fairness/"
 #: The loads of callers are summed over this many periods.
 _PERIOD_S, _PERIODS = 5.0, 6
+_CLASSES_MAX: Final = 200
 
 
 @dataclass(slots=True)
@@ -45,7 +47,7 @@ class CallerLoads:
         """Begin a new period from time to time, until cancelled."""
         while True:
             await self._clock.sleep(_PERIOD_S)
-            self._periods.append((self._began_s, list(self._counted())))
+            self._periods.append((self._began_s, self._counted()))
             self._began_s = self._clock.monotonic()
             for one in self._control.classes():
                 one.started = one.refused = 0
@@ -62,11 +64,16 @@ class CallerLoads:
             total.load += part.load / seconds
         return sorted(sums.values(), key=lambda one: (-one.refused, -one.load))[:count]
 
-    def _counted(self) -> Iterator[CallerLoad]:
-        for one in self._control.classes():
-            if one.started or one.refused:
-                names = one.caller, one.operation, one.flow.schema, one.flow.level.name
-                yield CallerLoad(*names, one.started, one.refused, one.started * one.cost_s)
+    def _counted(self) -> list[CallerLoad]:
+        """Return the noisiest classes of the present period. Thousands of nodes each have several quiet ones."""
+        active = [one for one in self._control.classes() if one.started or one.refused]
+        return [
+            CallerLoad(
+                one.caller, one.operation, one.flow.schema, one.flow.level.name, one.started, one.refused,
+                one.started * one.cost_s,
+            )
+            for one in heapq.nlargest(_CLASSES_MAX, active, key=lambda one: (one.refused, one.started * one.cost_s))
+        ]  # fmt: skip
 
 
 _Rows = Iterator[Sequence[object]]

@@ -112,8 +112,9 @@ class NodeSession:
         """Note that a report of the agent is about to be written, so that it is not sent back."""
         self._assignments.reporting(pod, phase)
 
-    def tell_slack(self) -> None:
-        """Tell the agent its interval now, and not in the answer to its next heartbeat."""
+    def withdraw_slack(self) -> None:
+        """Tell the agent its shorter interval now, and not in the answer to its next heartbeat. The silence that it was
+        allowed so far does not count."""
         if self.slack_s and self._heartbeat is None:
             self._heartbeat, self.last_heard_s = 0, min(self._clock.monotonic(), self.last_heard_s + self.slack_s)
             self._to_send.set()

@@ -60,7 +60,8 @@ class _Replica:
     heard_s: float
     sessions: dict[str, str]  # node → boot id
     spares_pods: bool
-    slack_s: float
+    #: None: the replica belongs to an earlier release.
+    slack_s: float | None
 
 
 @dataclass(slots=True)
@@ -116,10 +117,11 @@ class SessionTable:
         if before is not None and before.boot_id == report.replica_boot_id and report.sequence <= before.sequence:
             return
         sessions = {session.node_name: session.boot_id for session in report.sessions}
+        slack_s = report.slack_ms / 1000 if report.knows_slack else None
         self._replicas[report.replica] = _Replica(
-            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, report.slack_ms / 1000
+            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s
         )
-        self._reported_slack_s = max(one.slack_s for one in self._replicas.values())
+        self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
         if report.is_late:
             self._late_s[report.replica] = now_s
         for session in report.sessions:
@@ -135,7 +137,14 @@ class SessionTable:
     def is_upgrade(self, now_s: float) -> bool:
         """Whether the next leader may be a replica of an earlier release, which evicts the pods of a node immediately
         when the node is not ready."""
-        return any(not one.spares_pods and now_s - one.heard_s < _RETURNS_S for one in self._replicas.values())
+        return any(not one.spares_pods for one in self._recent(now_s))
+
+    def allows_slack(self, now_s: float) -> bool:
+        """Whether agents may extend their intervals. A leader of an earlier release would take that for silence."""
+        return all(one.slack_s is not None for one in self._recent(now_s))
+
+    def _recent(self, now_s: float) -> list[_Replica]:
+        return [one for one in self._replicas.values() if now_s - one.heard_s < _RETURNS_S]
 
     def contact(self, node: str) -> NodeContact | None:
         """The contact with a node. None if the node was neither expected nor reported."""

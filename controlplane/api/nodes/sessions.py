@@ -208,7 +208,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             on_ready=self._reporter.at_once,
             pods_cached=self._pods.wait_synced,
             revocations=self._revocations,
-            slack_s=lambda: self.table.own_slack_s if self._reporter.allows_slack else 0.0,
+            slack_s=self._granted_slack_s,
         )
         self._open(session)
         reason = "closed"
@@ -386,10 +386,13 @@ class Sessions(node_pb2_grpc.NodesServicer):
                 self._close_idle(now_s)
             if self._closing:
                 return
-            if not await self._reporter.deliver(is_late=self._is_late, slack_s=self.table.own_slack_s):
+            if not await self._reporter.deliver(is_late=self._is_late, slack_s=self._granted_slack_s()):
                 self._close_all("this replica cannot reach a leader: try another")
             for session in () if self._reporter.allows_slack else self._sessions.values():
-                session.tell_slack()
+                session.withdraw_slack()
+
+    def _granted_slack_s(self) -> float:
+        return self.table.own_slack_s if self._reporter.allows_slack else 0.0
 
     def close(self) -> None:
         """Send all agents to other replicas and refuse new sessions, because this replica stops. No more reports are
@@ -435,6 +438,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             ],
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
+            knows_slack=True,
             is_late=self._is_late,
             slack_ms=int(1000 * max((session.slack_s for session in self._sessions.values()), default=0.0)),
         )
@@ -444,9 +448,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
             report = sessions_pb2.SessionReport.FromString(payload)
         except DecodeError as error:
             raise StatusError(Code.INVALID_ARGUMENT, f"session report of {peer}: {error}") from error
-        self.table.report(report, self._clock.monotonic())
-        leading = self._group.status().role == "leader"
-        return sessions_pb2.SessionReportAck(leading=leading, allows_slack=True).SerializeToString()
+        self.table.report(report, now_s := self._clock.monotonic())
+        leading, allows_slack = self._group.status().role == "leader", self.table.allows_slack(now_s)
+        return sessions_pb2.SessionReportAck(leading=leading, allows_slack=allows_slack).SerializeToString()
 
     def _leadership_changed(self, term: int, leading: bool) -> None:
         if leading:
@@ -470,7 +474,7 @@ class _Reporter:
         #: When the last report was delivered, and when this replica was last late.
         self._delivered_s = self._late_s = clock.monotonic()
         self._stalled = False
-        #: Whether the last leader that answered knows that agents may extend their intervals.
+        #: Whether the last leader that answered lets agents extend their intervals.
         self.allows_slack = False
 
     def at_once(self) -> None:

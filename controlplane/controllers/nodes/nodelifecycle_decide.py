@@ -95,8 +95,6 @@ _NO_PODS_WHILE_UNREACHABLE: Final = (UNREACHABLE_TAINT[0], "NoSchedule")
 _OURS: Final = {SUSPECT_TAINT, UNREACHABLE_TAINT, _NO_PODS_WHILE_UNREACHABLE} | _NOT_READY
 #: How long a node is alive after another program has renewed its Lease, as in Kubernetes.
 LEASE_GRACE_S: Final = failure_timings.KUBELET_LEASE_S
-#: An agent needs a slack and a half to notice a silent replica, and then waits for half of one before it connects.
-_MOVING_SLACKS: Final = 3
 #: The reason in the conditions of a node that has not been heard since a restore. It tells this to the next leader.
 _AWAITED: Final = "NotHeardSinceRestore"
 
@@ -278,9 +276,10 @@ def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> 
         return contact.broken_since_s, Cause.DRAINED
     if contact.departed and contact.broken_since_s is not None:
         return contact.broken_since_s + config.goodbye_grace_s, Cause.GOODBYE
-    moving_s = _MOVING_SLACKS * contact.slack_s
+    moving_s = failure_timings.MOVING_SLACKS * contact.slack_s
     if contact.broken_since_s is not None:
-        return contact.broken_since_s + config.reopen_grace_s + contact.slack_s, Cause.SESSION_BROKE
+        # The agent has noticed the failure already, which takes a slack.
+        return contact.broken_since_s + config.reopen_grace_s + moving_s - contact.slack_s, Cause.SESSION_BROKE
     if contact.last_seen_s is None:
         return contact.known_since_s + config.leader_grace_s + moving_s, Cause.NEVER_HEARD
     if not contact.open:
@@ -363,7 +362,9 @@ def decide(
     witnessed = unheard <= most or (confirmed and bool(renewals))
     cut_off = down > most and not confirmed
     slack_s = next((case.contact.slack_s for case in cases if case.contact is not None), 0.0)
-    brake = cut_off or (cut_off_s is not None and now_s - cut_off_s < config.return_grace_s + _MOVING_SLACKS * slack_s)
+    brake = cut_off or (
+        cut_off_s is not None and now_s - cut_off_s < config.return_grace_s + failure_timings.MOVING_SLACKS * slack_s
+    )
     unable = sum(1 for case in open_cases if case.verdict.health is NodeHealth.NOT_READY)
     intents: list[Intent] = []
     for case in cases:

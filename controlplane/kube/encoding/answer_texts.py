@@ -20,8 +20,9 @@ from controlplane.kube.encoding.presence import is_inlined
 __all__ = ["answer_text"]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
-#: All texts are forgotten when they need more memory than this. Each one needs the second number besides its bytes.
+#: All texts are forgotten when they need more memory than this.
 _REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
+#: The memory that a text needs besides its bytes.
 _ENTRY_BYTES: Final = 200
 _FIELD_BYTES_MAX: Final = 8 * 1024
 _VARINT: Final = 0

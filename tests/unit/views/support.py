@@ -38,7 +38,10 @@ class ViewReplica:
         informers = SharedInformers(InProcessClient(self._cluster.api, clock=clock, rand=rand), clock=clock, rand=rand)
         for kind in (*KINDS.values(), Pod):
             informers.of(kind)
-        views, self._server = ViewService(informers, self._cluster.kv, clock), grpc_server.new_server()
+        views, self._server = (
+            ViewService(informers, self._cluster.kv, clock, adapts_pings=True),
+            grpc_server.new_server(),
+        )
         service.add_services(self._server, self._cluster.api)
         if self.serves_views:
             views.add_to(self._server)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
 
 from controlplane.base.clock import SystemClock
+from controlplane.base.cooperative import CooperativeLoop
 from controlplane.base.rand import SeededRand
 from controlplane.client.informer import Informer
 from controlplane.client.interface import NotFoundError
@@ -21,8 +22,9 @@ from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod, Service
 from controlplane.pb.k8s.networking_v1_pb2 import NetworkPolicy
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest
 from controlplane.views.node_view import NodeView
-from controlplane.views.policies import OWN_PODS, POLICY_PREFIX
+from controlplane.views.policies import OWN_PODS, POLICY_PREFIX, PolicyIndex
 from controlplane.views.publisher import ViewPublisher
+from controlplane.views.topics import Subscription
 from node.policy.rules import Ruleset, ruleset
 from tests.unit.api.support import node, service
 from tests.unit.node.policy.support import app, manifest, rules_of, running
@@ -275,3 +277,25 @@ async def test_a_node_of_a_large_cluster_pings_less_often(rig: ViewRig, monkeypa
     for name in ("large", "still"):
         await pass_marker(rig, view, name)
     assert rig.clients[0].pool.options.keepalive_time_ms == 10_000
+
+
+async def test_a_node_that_arrives_during_an_update_waits_for_the_policies_that_it_may_know(rig: ViewRig) -> None:
+    clock = SystemClock()
+    caches = [
+        Informer(rig.client, kind, clock=clock, rand=SeededRand(1)) for kind in (NETWORK_POLICIES, Namespace, Pod)
+    ]
+    index, arrived = PolicyIndex(*caches, clock), []
+    await rig.client.create(running("p", "10.0.0.1", node="node"))
+    await caches[2].relist()
+    with ExitStack() as stack:
+
+        async def arrive() -> None:
+            arrived.append(stack.enter_context(index.serving("node", Subscription({}, lambda: None))))
+
+        with pytest.MonkeyPatch.context() as patches:
+            patches.setattr(CooperativeLoop, "give", lambda _turns: arrive())
+            await index.update()
+        assert arrived
+        assert not any(one.is_set() for one in arrived)
+        await index.update()
+        assert all(one.is_set() for one in arrived)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controlplane.base.failure_timings import VOLUME_FENCE_S, heartbeat_interval_s
+from controlplane.base.failure_timings import KUBELET_LEASE_S, MOVING_SLACKS, VOLUME_FENCE_S, heartbeat_interval_s
 from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReportAck
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
@@ -32,7 +32,7 @@ async def beat_slowly(s: Ship, times: int, *agents: Agent) -> None:
 
 def test_the_cluster_sends_200_heartbeats_a_second_until_agents_are_as_slow_as_kubelets() -> None:
     assert [heartbeat_interval_s(nodes) for nodes in (1, 100, 500, 2_000, 5_000)] == [0.5, 0.5, 2.5, 10, 10]
-    assert 2 * heartbeat_interval_s(10**6) < VOLUME_FENCE_S
+    assert MOVING_SLACKS * heartbeat_interval_s(10**6) <= VOLUME_FENCE_S < KUBELET_LEASE_S
 
 
 @pytest.mark.parametrize(("adapts", "slack_ms"), [(True, 2_000), (False, 0)])

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
 
-from controlplane.api.codec import message_class
+from controlplane.api.codec import as_answered, as_answered_text, message_class
 from controlplane.api.registry import built_in
 from controlplane.kube.encoding import answer_texts
 from controlplane.kube.encoding.answer_texts import answer_text
@@ -64,6 +64,13 @@ def test_random_objects_of_all_kinds_have_the_text_of_their_values(seed: int) ->
     for kind in [message_class(built_in(*names)) for names in built_in_kinds()] * 3:
         message = fill(kind(), rand)
         assert answer_text(message) == expected(message)
+
+
+def test_an_answer_has_the_values_of_the_object_and_no_key_twice() -> None:
+    for kind in [one.message for names in built_in_kinds() if (one := built_in(*names)).is_typed]:
+        values = json.dumps(as_answered(kind(metadata={"name": "a"})))
+        text = as_answered_text(kind(metadata={"name": "a"}))
+        assert sorted(json.loads(text, object_pairs_hook=sorted)) == json.loads(values, object_pairs_hook=sorted)
 
 
 def test_unknown_fields_and_text_that_is_not_utf8_are_written_as_before() -> None:

@@ -36,6 +36,7 @@ class SessionReport(_message.Message):
     SPARES_PODS_FIELD_NUMBER: _builtins.int
     IS_LATE_FIELD_NUMBER: _builtins.int
     SLACK_MS_FIELD_NUMBER: _builtins.int
+    KNOWS_SLACK_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     replica_boot_id: _builtins.str
     """Random per process of the replica."""
@@ -47,6 +48,8 @@ class SessionReport(_message.Message):
     """The replica is behind with its agents' messages, so their silence and their broken sessions prove nothing."""
     slack_ms: _builtins.int
     """The longest time by which one of these agents extends the interval of its heartbeats."""
+    knows_slack: _builtins.bool
+    """Should it lead, it knows `slack_ms`. An earlier release would take slower heartbeats for silence."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenSession]: ...
     @_builtins.property
@@ -64,10 +67,11 @@ class SessionReport(_message.Message):
         spares_pods: _builtins.bool = ...,
         is_late: _builtins.bool = ...,
         slack_ms: _builtins.int = ...,
+        knows_slack: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "knows_slack", b"knows_slack", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -137,7 +141,7 @@ class SessionReportAck(_message.Message):
     leading: _builtins.bool
     """False: report to whoever leads."""
     allows_slack: _builtins.bool
-    """The leader knows `slack_ms`. That of an earlier release would take slower heartbeats for silence."""
+    """Every replica that may lead has reported `knows_slack`."""
     def __init__(
         self,
         *,
