@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     rules = [{"level": "Metadata", "userGroups": ["system:nodes"]}]
     policy = {"apiVersion": "audit.k8s.io/v1", "kind": "Policy", "rules": rules}
     (tmp_path / "audit.json").write_text(json.dumps(policy))
-    with subnets(("m1",), network=347) as hosts:
+    with subnets(("m1",), (), network=347) as hosts:
         machines = Machines(tmp_path, hosts)
         try:
             made = Cluster(machines, hosts)
@@ -116,9 +116,7 @@ def received_bytes(cluster: Cluster, agent: psutil.Process) -> int:
     return sum(int(re.search(r"bytes_received:(\d+)", one)[1]) for one in sockets if f"pid={agent.pid}," in one)
 
 
-async def test_ten_times_the_pods_elsewhere_cost_an_agent_no_traffic_and_no_memory(
-    cluster: Cluster, record_property: Any
-) -> None:
+async def test_ten_times_the_pods_elsewhere_cost_an_agent_no_traffic_and_no_memory(cluster: Cluster) -> None:
     async with with_twin(cluster) as client:
         await client.request("POST", POLICIES, manifest("web", ingress=[{"from": [app("web")]}]))
         await client.request("POST", PODS, network_pod("web", "m1", "host", "sleep", "600"))
@@ -139,5 +137,5 @@ async def test_ten_times_the_pods_elsewhere_cost_an_agent_no_traffic_and_no_memo
             costs.append(
                 ((received_bytes(cluster, agent) - before) / (time.monotonic() - began_s), agent.memory_info().rss)
             )
-    record_property("bytes a second and memory", costs)
+    print(f"bytes a second and bytes of memory, at 200 and 2,000 pods: {costs}")  # noqa: T201
     assert all(many <= 1.5 * few for few, many in zip(*costs, strict=True))

@@ -27,6 +27,8 @@ from controlplane.store import txn
 from controlplane.transport.h2 import server as h2_server
 from controlplane.transport.h2 import shares
 from controlplane.transport.server import ServerOptions
+from controlplane.views import policies as view_policies
+from controlplane.views import topics
 from node.dns import dns_server
 from node.images import archive, store, unpack
 from node.ingress import connections as ingress_connections
@@ -154,6 +156,10 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
     "Nodes": {
         "revoked names and join tokens; a machine has two names": revocations.REVOKED_NAMES_MAX,
         "bytes of a record in `/var/log/pods`; longer lines are split": terminal_helper._LINE_BYTES_MAX,
+        "comparisons of labels for one namespace's policies on a node; further peers allow nothing": (
+            view_policies.SELECTING_COST_MAX
+        ),
+        "unread changes of a node's view, before the node must ask for it again": _size(topics._UNSENT_BYTES_MAX),
         "`exec` and `attach`": node_exec._OPEN_MAX,
         "`port-forward` connections": node_forward._CONNECTIONS_MAX,
         "waiting DNS queries": dns_server._QUERIES_MAX,

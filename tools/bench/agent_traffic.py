@@ -12,9 +12,8 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing
-from itertools import cycle
 from typing import Any, Final
 
 from chaos.flood.h2client import CallFailedError, H2Client, connect
@@ -75,11 +74,17 @@ class BusyAgent(SimulatedAgent):
             for work in (self._keep_session(), self._keep_view(), self._ping(), self._refresh_volumes()):
                 self._tasks.create_task(work)
 
+    def _replicas(self) -> Iterator[str]:
+        """Yield the replicas to try. Each one is a random other than the last."""
+        last = ""
+        while True:
+            yield (last := random.choice([one for one in self._endpoints if one != last] or self._endpoints))  # noqa: S311
+
     def _pause_s(self) -> float:
         return random.random() * MOVE_JITTER_S + random.random() * self.slack_s / 2  # noqa: S311
 
     async def _keep_session(self) -> None:
-        for endpoint in cycle(random.sample(self._endpoints, len(self._endpoints))):
+        for endpoint in self._replicas():
             try:
                 await hold_session(self, endpoint, self._tls)
             except OSError as error:
@@ -91,7 +96,7 @@ class BusyAgent(SimulatedAgent):
     # -- the view ------------------------------------------------------------------------------------------------------
 
     async def _keep_view(self) -> None:
-        for endpoint in cycle(random.sample(self._endpoints, len(self._endpoints))):
+        for endpoint in self._replicas():
             try:
                 self._client = await connect(endpoint, self._tls)
             except OSError:
