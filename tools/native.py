@@ -39,7 +39,9 @@ _PACKAGE = "controlplane"
 #: Patterns below the package, in the order in which a write uses the modules.
 _COMPILED = (
     "kube/encoding/jsonpb.py",
+    "kube/encoding/answer_messages.py",
     "kube/encoding/answer_texts.py",
+    "kube/encoding/wire.py",
     "kube/quantity.py",
     "base/encoding.py",
     "base/plain_metrics.py",

@@ -221,11 +221,15 @@ def _running_status(pod: core.Pod) -> str:
 
 def _sidecars(pod: core.Pod) -> list[core.ContainerStatus]:
     """The statuses of sidecars: init containers that keep running, and count like regular containers."""
+    if not pod.spec.initContainers:
+        return []
     names = {container.name for container in pod.spec.initContainers if container.restartPolicy == "Always"}
     return [status for status in pod.status.initContainerStatuses if status.name in names]
 
 
 def _init_status(pod: core.Pod) -> str:
+    if not pod.status.initContainerStatuses:
+        return ""
     if any(c.type == "Initialized" and c.status == "True" for c in pod.status.conditions):
         return ""
     total = len(pod.spec.initContainers)

@@ -17,10 +17,10 @@ from aiohttp import web
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.base.errors import Code
+from controlplane.kube.encoding.answer_messages import answer_bytes
 from controlplane.kube.encoding.documents import dump_yaml
 from controlplane.kube.encoding.envelope import packed, wire_message_of
 from controlplane.kube.encoding.jsonpb import MessageReader
-from controlplane.kube.encoding.presence import fill_implied
 from controlplane.kube.errors import ApiError, bad_request
 from controlplane.rest.bodies import JSON, PROTOBUF, YAML
 
@@ -127,8 +127,7 @@ def _as_protobuf(body: bytes) -> bytes | None:
         return None
     message = GetMessageClass(descriptor)()
     MessageReader(unknown=[]).read(values, message)
-    fill_implied(message)
-    return packed(values["apiVersion"], values["kind"], message.SerializeToString())
+    return packed(values["apiVersion"], values["kind"], answer_bytes(message))
 
 
 def _not_acceptable(message: str) -> ApiError:

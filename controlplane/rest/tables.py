@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from functools import partial
+from json.encoder import encode_basestring_ascii
 from typing import Any, Final
 
 from controlplane.api import tables
@@ -79,6 +80,8 @@ def _row(kind: Kind, obj: Any) -> bytes:
 
 
 def _cell(cell: Any) -> str:
+    if isinstance(cell, str):
+        return encode_basestring_ascii(cell)
     if not isinstance(cell, AgeCell):
         return _ENCODER.encode(cell)
     parts = [_ENCODER.encode(part)[1:-1] if isinstance(part, str) else f"\0{part}\0" for part in cell]

@@ -16,6 +16,7 @@ from google.protobuf.message_factory import GetMessageClass
 from controlplane.kube.encoding.answers import absent_fields, answer_json, present_fields
 from controlplane.kube.encoding.jsonpb import special_writer
 from controlplane.kube.encoding.presence import is_inlined
+from controlplane.kube.encoding.wire import DELIMITED, FIXED_64, VARINT, after_field, after_varint, varint_at
 
 __all__ = ["answer_text"]
 
@@ -25,9 +26,6 @@ _REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The memory that a text needs besides its bytes.
 _ENTRY_BYTES: Final = 200
 _FIELD_BYTES_MAX: Final = 8 * 1024
-_VARINT: Final = 0
-_FIXED_64: Final = 1
-_DELIMITED: Final = 2
 
 
 class _FieldText:
@@ -49,11 +47,11 @@ class _Field:
         self.is_repeated: bool = bool(field.is_repeated)
         self.is_string: bool = field.type == FieldDescriptor.TYPE_STRING and not field.is_repeated
         self.nested: Descriptor | None = message if is_plain else None
-        self.wire_type: int = _VARINT
+        self.wire_type: int = VARINT
         if field.cpp_type in (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_MESSAGE):
-            self.wire_type = _DELIMITED
+            self.wire_type = DELIMITED
         elif field.cpp_type == FieldDescriptor.CPPTYPE_DOUBLE:
-            self.wire_type = _FIXED_64
+            self.wire_type = FIXED_64
 
 
 class _Writer:
@@ -72,13 +70,13 @@ class _Writer:
         parts: list[bytes] = []
         replaced = 0
         while at < end:
-            tag = _varint(data, at)
+            tag = varint_at(data, at)
             field = self._by_tag.get(tag)
             if field is None:  # protobuf writes unknown fields last
                 break
-            start, at = at, _after_field(data, at, tag)
-            while field.is_repeated and at < end and _varint(data, at) == tag:
-                at = _after_field(data, at, tag)
+            start, at = at, after_field(data, at, tag)
+            while field.is_repeated and at < end and varint_at(data, at) == tag:
+                at = after_field(data, at, tag)
             encoded = data[start:at]
             known = self.remembered.get(encoded)
             if known is None:
@@ -99,13 +97,13 @@ class _Writer:
             writer, at = _writer_of(field.nested), 0
             items: list[bytes] = []
             while at < len(encoded):
-                start, at = _after_varint(encoded, _after_varint(encoded, at)), _after_field(encoded, at, _DELIMITED)
+                start, at = after_varint(encoded, after_varint(encoded, at)), after_field(encoded, at, DELIMITED)
                 items.append(writer.write(encoded, start, at))
             return _FieldText(
                 field.head + (b"[" + b",".join(items) + b"]" if field.is_repeated else items[0]), field.bit
             )
         if field.is_string:
-            value = encoded[_after_varint(encoded, _after_varint(encoded, 0)) :]
+            value = encoded[after_varint(encoded, after_varint(encoded, 0)) :]
             if value and value.isascii():
                 return _FieldText(field.head + encode_basestring_ascii(value.decode()).encode(), field.bit)
         values = present_fields(self._message.FromString(encoded))
@@ -145,24 +143,3 @@ def _writer_of(descriptor: Descriptor) -> _Writer:
 
 def _members(values: dict[str, Any]) -> bytes:
     return _ENCODER.encode(values)[1:-1].encode()
-
-
-def _varint(data: bytes, at: int) -> int:
-    number = shift = 0
-    while data[at] >= 0x80:
-        number |= (data[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-    return number | data[at] << shift
-
-
-def _after_varint(data: bytes, at: int) -> int:
-    while data[at] >= 0x80:
-        at += 1
-    return at + 1
-
-
-def _after_field(data: bytes, at: int, tag: int) -> int:
-    at = _after_varint(data, at)
-    if tag & 7 == _DELIMITED:
-        return _after_varint(data, at) + _varint(data, at)
-    return at + 8 if tag & 7 == _FIXED_64 else _after_varint(data, at)

@@ -14,25 +14,20 @@ lead during an upgrade. Therefore a new version of an object takes over the old 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final
+from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from controlplane.kube.quantity import QuantityError, to_nano
 from controlplane.pb.k8s import go_pb2
-from controlplane.pb.k8s.meta_v1_pb2 import MicroTime, Time
 from controlplane.pb.k8s.resource_pb2 import Quantity
 
 __all__ = [
-    "fill_implied", "has_presence", "implied", "is_inlined", "is_kept_empty", "is_written_empty", "keep_form",
+    "has_presence", "implied", "is_inlined", "is_kept_empty", "is_written_empty", "keep_form",
     "leave_out_empty", "same", "set_absent",
 ]  # fmt: skip
-
-#: Pointers that Kubernetes' defaults always set. Programs written in Go use them without a check.
-_NEVER_NIL: Final = frozenset({"k8s.io.api.core.v1.PodSpec.securityContext"})
 
 
 def same(one: Message, other: Message) -> bool:
@@ -128,72 +123,6 @@ def _ways(field: FieldDescriptor) -> tuple[Callable[[Any], Iterable[Any]], bool]
     if field.message_type.fields_by_name["value"].message_type is None:
         return (lambda _value: ()), is_kept
     return (lambda value: value.values()), is_kept
-
-
-def fill_implied(message: Any) -> None:
-    """Change a message in place, so that Go clients decode the same values from it as from its JSON. This sets the
-    defaults that are not stored, writes 0 for an empty quantity, and removes times that are zero."""
-    if (plan := _implied_plan(message.DESCRIPTOR)) is not None:
-        _fill(message, plan)
-
-
-@dataclass(frozen=True, slots=True)
-class _ImpliedPlan:
-    """The places of implied values in a message, by field name.
-
-    Attributes:
-        defaults: the values of absent fields.
-        times: the fields that hold a time.
-        never_nil: the messages that are present even if they are empty.
-        single, lists, maps: the plans of the messages in these kinds of fields.
-    """
-
-    defaults: dict[str, str]
-    times: list[str]
-    never_nil: list[str]
-    single: dict[str, _ImpliedPlan]
-    lists: dict[str, _ImpliedPlan]
-    maps: dict[str, _ImpliedPlan]
-
-
-def _fill(message: Any, plan: _ImpliedPlan) -> None:
-    for name, default in plan.defaults.items():
-        if not getattr(message, name):
-            setattr(message, name, default)
-    for name in plan.times:
-        if message.HasField(name) and not (time := getattr(message, name)).seconds and not time.nanos:
-            message.ClearField(name)
-    for name in plan.never_nil:
-        getattr(message, name).SetInParent()
-    for name, inner in plan.single.items():
-        if message.HasField(name):
-            _fill(getattr(message, name), inner)
-    for name, inner in plan.lists.items():
-        for item in getattr(message, name)[:]:
-            _fill(item, inner)
-    for name, inner in plan.maps.items():
-        items = getattr(message, name)
-        for key in items:
-            _fill(items[key], inner)
-
-
-@cache
-def _implied_plan(descriptor: Descriptor) -> _ImpliedPlan | None:
-    """Return None if the message implies no values. Only a schema contains its own type, and it implies none."""
-    plan = _ImpliedPlan({"string": "0"} if descriptor is Quantity.DESCRIPTOR else {}, [], [], {}, {}, {})
-    for field in () if descriptor.name == "JSONSchemaProps" else descriptor.fields:
-        if field.full_name in _NEVER_NIL:
-            plan.never_nil.append(field.name)
-        kind, plans = field.message_type, plan.lists if field.is_repeated else plan.single
-        if kind is not None and kind.GetOptions().map_entry:
-            kind, plans = kind.fields_by_name["value"].message_type, plan.maps
-        if kind in (Time.DESCRIPTOR, MicroTime.DESCRIPTOR) and plans is plan.single:
-            plan.times.append(field.name)
-        elif kind is not None and (inner := _implied_plan(kind)) is not None:
-            plans[field.name] = inner
-        elif (default := implied(field)) is not None:
-            plan.defaults[field.name] = default
-    return plan if any((plan.defaults, plan.times, plan.never_nil, plan.single, plan.lists, plan.maps)) else None
 
 
 def _keep_items(kind: Descriptor, new: Any, old: Any) -> None:

@@ -1,4 +1,4 @@
-"""The text that is written from an encoded message equals that of its plain values."""
+"""Answers that are written from an encoded message equal those that are computed field by field."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from typing import Any
 
 import pytest
 from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
 
 from controlplane.api.codec import as_answered, as_answered_text, message_class
 from controlplane.api.registry import built_in
 from controlplane.kube.encoding import answer_texts
+from controlplane.kube.encoding.answer_messages import answer_bytes
 from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.answers import answer_json
+from controlplane.kube.encoding.presence import implied
 from controlplane.kube.kinds import built_in_kinds
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
@@ -64,6 +67,35 @@ def test_random_objects_of_all_kinds_have_the_text_of_their_values(seed: int) ->
     for kind in [message_class(built_in(*names)) for names in built_in_kinds()] * 3:
         message = fill(kind(), rand)
         assert answer_text(message) == expected(message)
+
+
+def with_implied_values(message: Any) -> Any:
+    if message.DESCRIPTOR.name == "Quantity":
+        message.string = message.string or "0"
+    if message.DESCRIPTOR.name == "PodSpec":
+        message.securityContext.SetInParent()
+    for field in () if message.DESCRIPTOR.name == "JSONSchemaProps" else message.DESCRIPTOR.fields:
+        value, kind = getattr(message, field.name), field.message_type
+        if implied(field) is not None and not value:
+            setattr(message, field.name, implied(field))
+        elif kind is not None and field.is_repeated:
+            for item in value.values() if kind.GetOptions().map_entry else value:
+                if isinstance(item, Message):
+                    with_implied_values(item)
+        elif kind is not None and message.HasField(field.name):
+            if kind.name in ("Time", "MicroTime") and not value.seconds and not value.nanos:
+                message.ClearField(field.name)
+            else:
+                with_implied_values(value)
+    return message
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_objects_of_all_kinds_get_their_implied_values_in_protobuf(seed: int) -> None:
+    rand = random.Random(seed)
+    for kind in [message_class(built_in(*names)) for names in built_in_kinds()] * 3:
+        message = fill(kind(), rand)
+        assert answer_bytes(message) == with_implied_values(message).SerializeToString(deterministic=True)
 
 
 def test_an_answer_has_the_values_of_the_object_and_no_key_twice() -> None:
