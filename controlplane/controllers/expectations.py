@@ -35,6 +35,12 @@ class Expectations:
         """Register that ``name`` is about to be deleted for ``key``."""
         self._deletions.setdefault(key, {})[name] = self._clock.monotonic() + self._timeout_s
 
+    def restart_timeout(self, key: str, name: str) -> None:
+        """Count the timeout from now on, because the write has ended. It may have waited long for its turn."""
+        for pending in (self._creations, self._deletions):
+            if name in pending.get(key, ()):
+                pending[key][name] = self._clock.monotonic() + self._timeout_s
+
     def creation_observed(self, key: str, name: str) -> None:
         """Remove the expectation, because the cache shows ``name`` or its creation has certainly failed."""
         self._note_observed(self._creations, key, name)

@@ -88,6 +88,8 @@ _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
 @click.option("--seconds", type=click.FloatRange(1.0), help=f"Duration of each load. Default: {_FULL.seconds:g}.")
 @click.option("--keys", multiple=True, type=click.IntRange(1),
               help=f"Keys of the case sizes; repeatable. Default: {' and '.join(map(str, _FULL.sizes))}.")  # fmt: skip
+@click.option("--kubelets", type=click.IntRange(1, 10_000),
+              help=f"Nodes of the cases kubelets and scale. Default: {_FULL.kubelets}.")  # fmt: skip
 @click.option("--database-gb", multiple=True, type=click.FloatRange(0.02),
               help="A size for the case database-pause; repeatable. Default: 1 and 10.")  # fmt: skip
 @click.option("--file-system", multiple=True, type=click.Choice(_FULL.file_systems),
@@ -115,6 +117,7 @@ def main(
     trials: int | None,
     seconds: float | None,
     keys: tuple[int, ...],
+    kubelets: int | None,
     database_gb: tuple[float, ...],
     file_system: tuple[str, ...],
     budget: float | None,
@@ -132,7 +135,7 @@ def main(
     settings = replace(
         base, rounds=rounds or base.rounds, trials=trials or base.trials, seconds=seconds or base.seconds,
         sizes=keys or base.sizes, database_gb=database_gb or base.database_gb,
-        file_systems=file_system or base.file_systems, sides=sides,
+        file_systems=file_system or base.file_systems, kubelets=kubelets or base.kubelets, sides=sides,
     )  # fmt: skip
     out = None if quick or PEER not in sides else out
     try:

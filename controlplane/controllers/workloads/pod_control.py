@@ -158,6 +158,8 @@ class PodControl:
             if not error.unknown_outcome:
                 self.expectations.creation_observed(key, name)
             return error
+        finally:
+            self.expectations.restart_timeout(key, name)
         self._env.events.event(owner, "Normal", "SuccessfulCreate", f"Created pod: {name}")
         return None
 
@@ -184,3 +186,5 @@ class PodControl:
             raise
         else:
             self._env.events.event(owner, "Normal", "SuccessfulDelete", f"Deleted pod: {name}")
+        finally:
+            self.expectations.restart_timeout(key, name)
