@@ -14,7 +14,7 @@ from typing import Final
 from controlplane.api import lifecycle
 from controlplane.api.ownership.recording import FieldWriter, record_create
 from controlplane.api.registry import kind_of_resource
-from controlplane.api.stored import storage
+from controlplane.api.stored import storage, versions
 from controlplane.api.stored.objects import ObjectStore, Stale, kv_errors, put_op, read_or_skip
 from controlplane.base.clock import Clock
 from controlplane.base.cooperative import CooperativeLoop
@@ -133,7 +133,9 @@ class NodeLeases:
             await turns.give()
             seen = self._seen.get(node.metadata.name) or SeenLease(0)
             key = storage.storage_key(_LEASE, lifecycle.NODE_LEASE_NAMESPACE, node.metadata.name)
-            writes[key] = seen.mod_revision, storage.encode(_LEASE, self._renewed(node, seen))[0]
+            value, raw = storage.encode(_LEASE, self._renewed(node, seen))
+            versions.announce(_LEASE, key, value, raw)  # the next read need not decode it
+            writes[key] = seen.mod_revision, value
         while writes:
             result = await self._store.commit(
                 {key: revision for key, (revision, _) in writes.items()},
