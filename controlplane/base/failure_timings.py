@@ -70,6 +70,8 @@ _HEARTBEATS_PER_S: Final = 200
 #: A move to another replica may take this many slacks. The agent needs one and a half to notice a silent replica, waits
 #: for up to half of one so that not all agents move at once, and may need one for its welcome.
 MOVING_SLACKS: Final = 3
+#: While many agents still arrive at busy replicas, a move may take this long instead.
+CROWDED_MOVE_S: Final = 120.0
 
 
 def heartbeat_interval_s(nodes: int) -> float:

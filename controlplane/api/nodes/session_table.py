@@ -22,6 +22,8 @@ __all__ = ["NodeContact", "SessionTable"]
 
 #: A replica of an earlier release that sent a report within this time may come back with the same release.
 _RETURNS_S: Final = 60.0
+#: A report with this many new sessions shows that many agents connect.
+_CROWD: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class NodeContact:
     is_idle: bool = False
     #: The time by which agents extend the interval of their heartbeats in a large cluster.
     slack_s: float = 0.0
+    #: When a replica last reported many new sessions. Other agents may still wait for their handshakes then.
+    crowded_s: float | None = None
 
 
 @dataclass(slots=True)
@@ -84,6 +88,7 @@ class SessionTable:
         self._replicas: dict[str, _Replica] = {}
         self._nodes: dict[str, _Node] = {}
         self._armed_s = 0.0
+        self._crowded_s: float | None = None
         #: When each replica last reported that it was late.
         self._late_s: dict[str, float] = {}
         #: The slack that this replica gives its own agents, and the largest one in the last reports.
@@ -122,6 +127,8 @@ class SessionTable:
             report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s
         )
         self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
+        if before is not None and len(sessions.keys() - before.sessions.keys()) >= _CROWD:
+            self._crowded_s = now_s
         if report.is_late:
             self._late_s[report.replica] = now_s
         for session in report.sessions:
@@ -163,6 +170,7 @@ class SessionTable:
             not_ready=state.not_ready,
             is_idle=state.is_idle,
             slack_s=self.slack_s,
+            crowded_s=self._crowded_s,
             source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
         )
 

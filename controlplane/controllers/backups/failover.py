@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from controlplane.base.failure_timings import MOVING_SLACKS, NODE_HEARTBEAT_S, heartbeat_interval_s
+from controlplane.base.failure_timings import CROWDED_MOVE_S, NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.base.limits import RESTORE_REVISIONS
 from controlplane.controllers.backups.inventory import version_of
 from controlplane.controllers.backups.term import BackupTerm, VolumeGroup
@@ -40,7 +40,7 @@ __all__ = ["ARMED", "VolumeFailovers", "silent_since_ms"]
 
 #: An annotation of a PersistentVolume. Its value is the version of the Node, by which a rewound mark is recognized.
 ARMED: Final = f"{GROUP}/failover-armed"
-#: A control plane that has just started finds a node silent within this time, and the time for its agent's move.
+#: A control plane that has just started finds a node silent within this time. A large one waits longer for agents.
 _NOTICE_S: Final = 20.0
 
 
@@ -166,7 +166,8 @@ class VolumeFailovers:
 
     def _is_witnessed(self, node: str, failed_ms: int) -> bool:
         agents, clock = self._term.agents, self._term.env.clock
-        moving_s = MOVING_SLACKS * (heartbeat_interval_s(len(self._term.inventory.nodes.list())) - NODE_HEARTBEAT_S)
+        is_large = heartbeat_interval_s(len(self._term.inventory.nodes.list())) > NODE_HEARTBEAT_S
+        moving_s = CROWDED_MOVE_S if is_large else 0.0
         before_s = clock.monotonic() - (clock.wall_ms() - failed_ms) / 1000 - _NOTICE_S - moving_s
         return node in self._seen_alive or any(since_s <= before_s for since_s in agents.connected_since_s.values())
 

@@ -228,7 +228,7 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
         return NodeVerdict(NodeHealth.UNSURE)
     suspect_s, cause = _suspect_at(contact, now_s, config)
     if not contact.departed:
-        suspect_s = max(suspect_s, _excused_until(contact, config))
+        suspect_s = max(suspect_s, _excused_until(contact, config), _queued_until(contact, cause))
     dead_s = suspect_s if contact.drained else suspect_s + config.not_ready_after_s
     if now_s >= dead_s:
         return NodeVerdict(NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s)
@@ -268,6 +268,14 @@ def _excused_until(contact: NodeContact, config: LifecycleConfig) -> float:
     if contact.source_late_s is None or silent_since_s > contact.source_late_s + config.replica_stale_s:
         return 0.0
     return min(contact.source_late_s + config.late_grace_s + contact.slack_s, silent_since_s + LEASE_GRACE_S)
+
+
+def _queued_until(contact: NodeContact, cause: Cause) -> float:
+    """The time until which the agent of a large cluster may wait behind others that connect. 0 if it cannot."""
+    if cause is Cause.SILENT or not contact.slack_s or contact.crowded_s is None:
+        return 0.0
+    silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
+    return min(contact.crowded_s + contact.slack_s, silent_since_s + failure_timings.CROWDED_MOVE_S)
 
 
 def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> tuple[float, Cause]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from controlplane.api.nodes.session_table import SessionTable
 from controlplane.base.failure_timings import KUBELET_LEASE_S, MOVING_SLACKS, VOLUME_FENCE_S, heartbeat_interval_s
-from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReportAck
+from controlplane.controllers.nodes.nodelifecycle_decide import LifecycleConfig, NodeHealth, judge
+from controlplane.pb.quarterdeck.internal.v1.sessions_pb2 import SessionReport, SessionReportAck
 from tests.unit.api.session_rig import Agent
 from tests.unit.controllers.nodes.lifecycle_support import ALIVE, Ship, ship
 
@@ -78,3 +80,18 @@ async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monk
         monkeypatch.setattr(SessionReportAck, "FromString", lambda _data: earlier)
         await s.pass_time(0.6)
         assert [agent.all("heartbeat_ack")[-1].slack_ms for agent in agents] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("arriving", "until_s", "dead_s"), [(10, 80, 91), (10, 1_000, 122), (1, 1_000, 34)], ids=["many", "endless", "few"]
+)
+def test_a_missing_node_is_not_dead_while_many_others_still_arrive(arriving: int, until_s: int, dead_s: int) -> None:
+    """Regression: the handshakes of 1,700 agents took 50 s, and the last of them lost their pods."""
+    table = SessionTable()
+    table.arm(0.0)
+    table.expect("last", 0.0)
+    for now_s in range(dead_s + 1):
+        sessions = [{"node_name": f"n{number}"} for number in range(arriving * min(now_s, until_s))]
+        table.report(SessionReport(sequence=now_s, knows_slack=True, slack_ms=9_500, sessions=sessions), now_s)
+        health = judge(table.contact("last"), now_s, LifecycleConfig()).health
+        assert (health is NodeHealth.DEAD) == (now_s == dead_s)
