@@ -13,7 +13,7 @@ ON_REAL_CLUSTERS = {
     "e2e/test_endpoints.py": "base etcd server",
     "e2e/test_kubectl.py": "api controllers kube manager rest scheduler",
     "e2e/test_local.py": "cli diagnosis local",
-    "e2e/test_machines.py": "machine network",
+    "e2e/test_machines.py": "machine network views",
     "e2e/test_owner_commands.py": "console doctor forecast rebalance",
     "e2e/test_pods.py": "node",
     "e2e/test_promises.py": "chaos cloud recovery",

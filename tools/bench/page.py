@@ -92,7 +92,8 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
         "Deployments of 100 pods are created at once, and the time counts until all pods are ready. KWOK simulates the "
         "nodes through one follower, and takes a good part of the processors. The stock control plane is three members "
         "of etcd, and one each of kube-apiserver, kube-controller-manager and kube-scheduler, with client limits "
-        "raised to 5,000 requests a second. Both use TLS.",
+        "raised to 5,000 requests a second. Both use TLS. Afterwards, one client lists the pods twice in each format. "
+        "It asks a replica that has not encoded them for a client yet.",
         ("Quarterdeck", "stock"),
     ),
     "scale": PageSection(

@@ -238,10 +238,10 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
             async with observed(front) as observer:
                 await _create_namespaces(front, observer, (NAMESPACE, *NAMESPACES))
                 await _start_real_agents(ours, observer)
-            async with observed(front, plan.simulator, *(node.name for node in ours.cluster.spec.nodes)) as observer:
-                async with probing(ours.cluster) as prober:
-                    _start_nodes(plan, front, await front.follower_url())
-                    return await _ScaleRun(plan, ours, observer, prober).play()
+            real = [node.name for node in ours.cluster.spec.nodes]
+            async with observed(front, plan.simulator, *real) as observer, probing(ours.cluster) as prober:
+                _start_nodes(plan, front, await front.follower_url())
+                return await _ScaleRun(plan, ours, observer, prober).play()
         finally:
             if logs is not None:
                 shutil.copytree(ours.cluster.root / "logs", logs, dirs_exist_ok=True)
