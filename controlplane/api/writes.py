@@ -325,10 +325,12 @@ class Writes:
                     continue
                 request.begin_step("commit")
                 patient = _patient(write, step.value)
-                if patient and isinstance(old, Lease) and (wait_s := self._renewals.wait_s(old, write.new)):
+                is_renewal = isinstance(old, Lease) and not commits
+                if patient and is_renewal and (wait_s := self._renewals.wait_s(old, write.new)):
                     patient.on_wait()
                     await self._clock.sleep(wait_s)
-                    patient = PatientCaller((name,), patient.on_wait)  # one program may renew for many nodes
+                    # Each Lease counts as a caller of its own, because one program may renew many.
+                    patient = PatientCaller((name,), patient.on_wait)
                 announced = None if step.gone else versions.announce(kind, key, step.value, step.raw)
                 result = await self._store.commit(
                     {key: expected, **step.plan.compare},

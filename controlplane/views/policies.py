@@ -245,8 +245,9 @@ class PolicyIndex:
             subscriber.topics = topics
             for uid in subscriber.pods.entries.keys() - pods.keys():
                 subscriber.pods.put(uid, None)
-            for uid in pods.keys() - (subscriber.pods.entries.keys() - changed):
-                subscriber.pods.put(uid, _own_part(pods[uid]))
+            for uid, pod in pods.items():
+                if uid in changed or uid not in subscriber.pods.entries:
+                    subscriber.pods.put(uid, _own_part(pod))
             subscriber.pods.publish()
             if node not in self._due_nodes:  # a newcomer may know changes that only the next update applies
                 subscriber.is_served.set()

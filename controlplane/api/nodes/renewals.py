@@ -1,4 +1,4 @@
-"""Recognize the renewal of a Lease, which is the most frequent write of a large cluster of kubelets.
+"""Recognize and gather the renewals of Leases, which are the most frequent writes of a large cluster of kubelets.
 
 A renewal changes only ``spec.renewTime``, and its writer owns that field already. So it needs no merge and no
 comparison of fields. Admission and validation run as for any write.
@@ -61,8 +61,8 @@ class RenewalRounds:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._round = 0
-        #: The renewals in this round, and in the round before.
-        self._now = self._before = 0
+        #: Numbers of renewals.
+        self._in_round = self._in_last_round = 0
 
     def wait_s(self, old: Lease, new: Lease) -> float:
         """Record a renewal, and return the time for which it should wait."""
@@ -71,10 +71,11 @@ class RenewalRounds:
             return 0.0
         number, past_ms = divmod(self._clock.wall_ms(), _ROUND_MS)
         if number != self._round:
-            self._before = self._now if number == self._round + 1 else 0
-            self._round, self._now = number, 0
-        self._now += 1
-        return (_ROUND_MS - past_ms) / 1000 if self._before >= _ROUND_MIN and self._now <= _ROUND_MAX else 0.0
+            self._in_last_round = self._in_round if number == self._round + 1 else 0
+            self._round, self._in_round = number, 0
+        self._in_round += 1
+        waits = self._in_last_round >= _ROUND_MIN and self._in_round <= _ROUND_MAX
+        return (_ROUND_MS - past_ms) / 1000 if waits else 0.0
 
 
 def _with_time(old: Lease, time: MicroTime, writer: FieldWriter) -> Lease | None:

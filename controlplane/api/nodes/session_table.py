@@ -24,6 +24,8 @@ __all__ = ["NodeContact", "SessionTable"]
 _RETURNS_S: Final = 60.0
 #: A report with this many new sessions shows that many agents connect.
 _CROWD: Final = 3
+#: That is assumed for this time and the slack, which covers the time until the next report.
+_CROWD_LASTS_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +55,10 @@ class NodeContact:
     is_idle: bool = False
     #: The time by which agents extend the interval of their heartbeats in a large cluster.
     slack_s: float = 0.0
-    #: When a replica last reported many new sessions. Other agents may still wait for their handshakes then.
-    crowded_s: float | None = None
+    #: The start and the end of the last time in which many agents connected. Others may have waited behind them.
+    crowded_s: tuple[float, float] | None = None
+    #: Whether the last session, in a large cluster, had been silent for too long before it was closed.
+    fell_silent: bool = False
 
 
 @dataclass(slots=True)
@@ -79,6 +83,7 @@ class _Node:
     drained: bool = False
     not_ready: str = ""
     is_idle: bool = False
+    fell_silent: bool = False
 
 
 class SessionTable:
@@ -88,7 +93,7 @@ class SessionTable:
         self._replicas: dict[str, _Replica] = {}
         self._nodes: dict[str, _Node] = {}
         self._armed_s = 0.0
-        self._crowded_s: float | None = None
+        self._crowded_s: tuple[float, float] | None = None
         #: When each replica last reported that it was late.
         self._late_s: dict[str, float] = {}
         #: The slack that this replica gives its own agents, and the largest one in the last reports.
@@ -128,7 +133,8 @@ class SessionTable:
         )
         self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
         if before is not None and len(sessions.keys() - before.sessions.keys()) >= _CROWD:
-            self._crowded_s = now_s
+            began_s, ended_s = self._crowded_s or (now_s, now_s)
+            self._crowded_s = began_s if now_s <= ended_s else now_s, now_s + _CROWD_LASTS_S + self.slack_s
         if report.is_late:
             self._late_s[report.replica] = now_s
         for session in report.sessions:
@@ -137,7 +143,10 @@ class SessionTable:
         if before is not None and before.boot_id == report.replica_boot_id:
             for name in before.sessions:
                 if name not in sessions and not self._holders(name):
-                    self._nodes[name].broken_since_s = now_s
+                    state = self._nodes[name]
+                    idle_s = 0.0 if state.last_seen_s is None else before.heard_s - state.last_seen_s
+                    state.fell_silent = self.slack_s > 0 and idle_s >= NODE_SUSPECT_S + self.slack_s
+                    state.broken_since_s = now_s
         for departure in report.departures:
             self._note_departure(departure, now_s)
 
@@ -171,6 +180,7 @@ class SessionTable:
             is_idle=state.is_idle,
             slack_s=self.slack_s,
             crowded_s=self._crowded_s,
+            fell_silent=state.fell_silent,
             source_late_s=self._late_s.get(state.holder) if state.holder else max(self._late_s.values(), default=None),
         )
 
@@ -189,7 +199,7 @@ class SessionTable:
                 if name != replica:
                     other.sessions.pop(session.node_name, None)
         state.broken_since_s = None
-        state.departed = state.drained = False
+        state.departed = state.drained = state.fell_silent = False
 
     def _note_departure(self, departure: sessions_pb2.Departure, now_s: float) -> None:
         state = self._nodes.setdefault(departure.node_name, _Node(now_s))

@@ -16,7 +16,8 @@ that, so they wait as long as in Kubernetes (``stays_s``). Three causes of missi
   once.
 
 In a large cluster, agents send heartbeats less often, and spread their moves to another replica. Each of these times
-then grows with the additional interval (``NodeContact.slack_s``).
+then grows with the additional interval (``NodeContact.slack_s``). While many agents still arrive, the others get up to
+120 s.
 
 If a node is silent, the node may be dead, or the control plane may be disconnected from it. So the pods of a silent
 node are replaced only if **other nodes are heard at the same time**:
@@ -228,7 +229,7 @@ def judge(contact: NodeContact | None, now_s: float, config: LifecycleConfig) ->
         return NodeVerdict(NodeHealth.UNSURE)
     suspect_s, cause = _suspect_at(contact, now_s, config)
     if not contact.departed:
-        suspect_s = max(suspect_s, _excused_until(contact, config), _queued_until(contact, cause))
+        suspect_s = max(suspect_s, _excused_until(contact, config), _queued_until(contact, cause, suspect_s))
     dead_s = suspect_s if contact.drained else suspect_s + config.not_ready_after_s
     if now_s >= dead_s:
         return NodeVerdict(NodeHealth.DEAD, cause.value, now_s - dead_s, cause, suspect_s)
@@ -270,12 +271,12 @@ def _excused_until(contact: NodeContact, config: LifecycleConfig) -> float:
     return min(contact.source_late_s + config.late_grace_s + contact.slack_s, silent_since_s + LEASE_GRACE_S)
 
 
-def _queued_until(contact: NodeContact, cause: Cause) -> float:
+def _queued_until(contact: NodeContact, cause: Cause, suspect_s: float) -> float:
     """The time until which the agent of a large cluster may wait behind others that connect. 0 if it cannot."""
-    if cause is Cause.SILENT or not contact.slack_s or contact.crowded_s is None:
+    if cause is Cause.SILENT or not contact.slack_s or contact.crowded_s is None or contact.crowded_s[0] > suspect_s:
         return 0.0
     silent_since_s = contact.known_since_s if contact.last_seen_s is None else contact.last_seen_s
-    return min(contact.crowded_s + contact.slack_s, silent_since_s + failure_timings.CROWDED_MOVE_S)
+    return min(contact.crowded_s[1], silent_since_s + failure_timings.CROWDED_MOVE_S)
 
 
 def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> tuple[float, Cause]:
@@ -284,6 +285,8 @@ def _suspect_at(contact: NodeContact, now_s: float, config: LifecycleConfig) -> 
         return contact.broken_since_s, Cause.DRAINED
     if contact.departed and contact.broken_since_s is not None:
         return contact.broken_since_s + config.goodbye_grace_s, Cause.GOODBYE
+    if contact.fell_silent and contact.last_seen_s is not None:
+        return contact.last_seen_s + config.missed_s + contact.slack_s, Cause.SILENT
     moving_s = failure_timings.MOVING_SLACKS * contact.slack_s
     if contact.broken_since_s is not None:
         # The agent has noticed the failure already, which takes a slack.

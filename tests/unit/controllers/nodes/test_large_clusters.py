@@ -83,7 +83,7 @@ async def test_agents_speed_up_at_once_under_a_leader_of_an_earlier_release(monk
 
 
 @pytest.mark.parametrize(
-    ("arriving", "until_s", "dead_s"), [(10, 80, 91), (10, 1_000, 122), (1, 1_000, 34)], ids=["many", "endless", "few"]
+    ("arriving", "until_s", "dead_s"), [(10, 80, 92), (10, 1_000, 122), (1, 1_000, 34)], ids=["many", "endless", "few"]
 )
 def test_a_missing_node_is_not_dead_while_many_others_still_arrive(arriving: int, until_s: int, dead_s: int) -> None:
     """Regression: the handshakes of 1,700 agents took 50 s, and the last of them lost their pods."""
@@ -95,3 +95,16 @@ def test_a_missing_node_is_not_dead_while_many_others_still_arrive(arriving: int
         table.report(SessionReport(sequence=now_s, knows_slack=True, slack_ms=9_500, sessions=sessions), now_s)
         health = judge(table.contact("last"), now_s, LifecycleConfig()).health
         assert (health is NodeHealth.DEAD) == (now_s == dead_s)
+
+
+@pytest.mark.parametrize("has_session", [True, False], ids=["its idle session is closed", "it was never heard"])
+def test_a_dead_node_stays_dead_when_many_others_arrive_later(has_session: bool) -> None:
+    table, dead_s = SessionTable(), 14 if has_session else 34
+    table.arm(0.0)
+    table.expect("dead", 0.0)
+    for now_s in range(100):
+        sessions = [{"node_name": f"n{number}"} for number in range(10 * max(0, now_s - 40))]
+        sessions += [{"node_name": "dead", "idle_ms": 1_000 * now_s}] if has_session and now_s < 20 else []
+        table.report(SessionReport(sequence=now_s, knows_slack=True, slack_ms=9_500, sessions=sessions), now_s)
+        health = judge(table.contact("dead"), now_s, LifecycleConfig()).health
+        assert (health is NodeHealth.DEAD) == (now_s >= dead_s)

@@ -49,7 +49,7 @@ class SessionReport(_message.Message):
     slack_ms: _builtins.int
     """The longest time by which one of these agents extends the interval of its heartbeats."""
     knows_slack: _builtins.bool
-    """Should it lead, it knows `slack_ms`. An earlier release would take slower heartbeats for silence."""
+    """Whether the replica understands `slack_ms` when it leads. An earlier release would see only silence."""
     @_builtins.property
     def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenSession]: ...
     @_builtins.property
