@@ -120,8 +120,9 @@ def as_answered_text(obj: Any) -> bytes:
     if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
         obj.spec.enableServiceLinks = True
     text = answer_text(filled(kind, obj))
-    if obj.DESCRIPTOR.full_name == EMBEDDED_KIND:  # its text names the kind already
-        return text
+    if obj.DESCRIPTOR.full_name == EMBEDDED_KIND:  # its text names the kind near its end, but lists need it first
+        head, _, tail = text.rpartition(b',"apiVersion":"v1","kind":"%b"' % kind.kind.encode())
+        text = head + tail
     return b'{"apiVersion":"%b","kind":"%b",%b' % (kind.api_version.encode(), kind.kind.encode(), text[1:])
 
 

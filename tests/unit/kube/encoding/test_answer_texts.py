@@ -102,7 +102,8 @@ def test_an_answer_has_the_values_of_the_object_and_no_key_twice() -> None:
     for kind in [one.message for names in built_in_kinds() if (one := built_in(*names)).is_typed]:
         values = json.dumps(as_answered(kind(metadata={"name": "a"})))
         text = as_answered_text(kind(metadata={"name": "a"}))
-        assert sorted(json.loads(text, object_pairs_hook=sorted)) == json.loads(values, object_pairs_hook=sorted)
+        assert json.loads(text, object_pairs_hook=sorted) == json.loads(values, object_pairs_hook=sorted)
+        assert text.startswith(b'{"apiVersion":')  # lists cut off the beginning of their items
 
 
 def test_unknown_fields_and_text_that_is_not_utf8_are_written_as_before() -> None:
