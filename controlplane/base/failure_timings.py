@@ -76,7 +76,7 @@ CROWDED_MOVE_S: Final = 120.0
 
 def heartbeat_interval_s(nodes: int) -> float:
     """Return the interval at which all agents together send 200 heartbeats a second, but at most 10 s, as for kubelets.
-    So a move to another replica takes less than :data:`KUBELET_LEASE_S`."""
+    A longer one would let an ordinary move to another replica reach :data:`VOLUME_FENCE_S`."""
     return min(LEASE_RENEWAL_S, max(NODE_HEARTBEAT_S, nodes / _HEARTBEATS_PER_S))
 
 

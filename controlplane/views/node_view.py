@@ -74,7 +74,7 @@ class NodeView:
         self._heartbeat_s = NODE_HEARTBEAT_S
         self.revisions: dict[str, int] = {}
         self._trusts_versions = True
-        #: By resource: the objects by key, the version of the last change, and the queues of the watches.
+        #: Each resource has its objects by key, the version of its last change, and the queues of its watches.
         self._objects: dict[str, dict[str, Any]] = {one: {} for one in self.resources if one in KINDS}
         self._versions = dict.fromkeys(self._objects, 1)
         self._watches: dict[str, dict[asyncio.Queue[WatchEvent[Any]], _Matches]] = {one: {} for one in self._objects}

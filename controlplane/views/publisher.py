@@ -63,7 +63,7 @@ class ViewPublisher:
         self._clock = clock
         self._nodes = nodes
         self._lists_pods = lists_pods
-        #: By resource: the caches in use, the revisions of their last changes, and the topics that all nodes share.
+        #: Each resource in use has a cache, the revision of its last change, and a topic that all nodes share.
         self._caches: dict[str, Informer[Any]] = {}
         self._revisions: dict[str, int] = {}
         self._shared: dict[str, Topic] = {}

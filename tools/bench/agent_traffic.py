@@ -45,7 +45,7 @@ _OLD_PEER_WATCHES: Final = ({"resource": "pods", "field_selector": UNFINISHED}, 
 
 
 class BusyAgent(SimulatedAgent):
-    """One agent. :meth:`run` keeps its two connections open.
+    """Simulates one agent with all its requests. :meth:`run` keeps its two connections open.
 
     Attributes:
         has_view: is set when it has received the objects of the cluster.

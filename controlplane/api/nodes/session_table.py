@@ -24,7 +24,7 @@ __all__ = ["NodeContact", "SessionTable"]
 _RETURNS_S: Final = 60.0
 #: A report with this many new sessions shows that many agents connect.
 _CROWD: Final = 3
-#: That is assumed for this time and the slack, which covers the time until the next report.
+#: The crowd is assumed to last for this time and the slack, and so until the next report.
 _CROWD_LASTS_S: Final = 1.0
 
 
@@ -68,7 +68,7 @@ class _Replica:
     heard_s: float
     sessions: dict[str, str]  # node → boot id
     spares_pods: bool
-    #: None: the replica belongs to an earlier release.
+    #: The slack is None if the replica belongs to an earlier release.
     slack_s: float | None
 
 

@@ -26,7 +26,7 @@ _ZERO_TIMES: Final = frozenset({b"", b"\x08\x00", b"\x10\x00", b"\x08\x00\x10\x0
 
 
 class _Rule:
-    """What to do with a field that is present. ``bit`` marks it among the fields that must be present."""
+    """Says how a present field is completed. ``bit`` marks it among the fields that must be present."""
 
     def __init__(self, bit: int, inner: _Plan | None, is_time: bool) -> None:
         self.bit = bit
@@ -74,7 +74,7 @@ def _completed(data: bytes, begin: int, end: int, plan: _Plan) -> bytes | None:
         elif at - content <= 4 and data[content:at] in _ZERO_TIMES:
             parts.append(data[copied:start])
             copied = at
-    if not parts and present + 1 == 1 << len(plan.absent):
+    if not parts and present + 1 == 1 << len(plan.absent):  # all bits are set
         return None
     parts.append(data[copied:end])
     parts += [field for number, field in enumerate(plan.absent) if not present >> number & 1]

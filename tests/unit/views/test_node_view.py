@@ -192,7 +192,7 @@ async def test_a_node_gets_the_labels_of_its_own_node_and_only_the_network_of_ot
     await eventually(lambda: len(nodes) == 1)
 
 
-async def test_a_node_whose_replica_dies_gets_only_what_it_has_missed(rig: ViewRig) -> None:
+async def test_a_view_gets_only_the_missed_changes_from_the_next_replica(rig: ViewRig) -> None:
     for number in range(100):
         await rig.client.create(service(f"s{number}"))
     sizes = received_bytes(view := rig.follow("node", [Service]))
