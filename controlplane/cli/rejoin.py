@@ -20,7 +20,8 @@ from controlplane.local.processes import ProcessError
 
 __all__ = ["wait_members"]
 
-#: Parts of the last log message of a replica that can return only as a new member (``raft.replica``, ``raft.storage``).
+#: Parts of the last log message of a replica that can return only as a new member (``raft.member_directory``,
+#: ``raft.storage``).
 _REFUSALS: Final = ("was removed from the cluster at index", "has lived before, as", "is superseded:")
 _CHANGE_TIMEOUT_S: Final = 30.0
 _RETRY_S: Final = 0.2

@@ -87,8 +87,8 @@ _SOON_S: Final = 10.0
 #: Time limit for an agent that leaves its pods running.
 _AGENT_LEAVE_S: Final = 20.0
 _REPLICA_STOP_S: Final = 20.0
-#: The last message of a replica that `qd member remove` has stopped (``raft.replica``). It must start a line, because
-#: other messages quote the text of clients.
+#: The last message of a replica that `qd member remove` has stopped (``raft.member_directory``). It must start a line,
+#: because other messages quote the text of clients.
 _REMOVED: Final = re.compile(
     r"^quarterdeck: replica \S+ stopped: member \S* \(\w+\) was removed from the cluster ", re.MULTILINE
 )

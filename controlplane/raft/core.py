@@ -2,7 +2,7 @@
 :class:`Ready`.
 
 This module does no I/O, never waits, and reads only the clock that it is given. The running replica
-(``replica.ReadyLoop``) and the simulator (``tests/sim``) both use this sequence::
+(``ready_loop``) and the simulator (``tests/sim``) both use this sequence::
 
     receive / link_up / propose / read ...   any number of inputs, kept in order
     step()                                   handles messages, then proposals, then elections and commits, then reads
@@ -18,64 +18,38 @@ Rules that may surprise:
 * A write ends as ``Applied`` when *this* replica applies an entry that holds the write's request id, no matter which
   replica appended the entry. It ends as ``NeverSent`` only if this object never sent a copy of the write, and as
   ``UnknownOutcome`` otherwise. Sending a write again is always safe: the store remembers request ids.
-* Heartbeats and late acknowledgements need no step: see :meth:`Core.receive_without_step`. Neither do most reads: see
-  :meth:`Core.advance_reads`.
-* A write that ``waits`` stays in the leader's queue until another write or a heartbeat is due, and needs no step until
-  then: see :meth:`Core.advance_waiting_writes`. Like any write, it is answered only after it is committed.
-* A replica whose disk is slow may answer its clients before its own sync ends: see :meth:`Core.commit_during_sync`.
-* A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``Reads``.
+* Five *shortcuts* need no step: for heartbeats, for most reads, for writes that wait, and for commits during a slow
+  sync. The table above :meth:`Core.receive_without_step` says what each may do.
+* A write that ``waits`` stays in the leader's queue until another write or a heartbeat is due. Like any write, it is
+  answered only after it is committed.
+* A read must not trust the engine's claim to be leader: another leader may have been elected meanwhile. See ``reads``.
 * An exception from :meth:`Core.step` or :meth:`Core.apply` ends the replica: the state in memory may be the result of
   half a step.
 """
 
 from __future__ import annotations
 
-import heapq
-import itertools
-import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final
 
 from controlplane.base import failpoints
 from controlplane.base.clock import Clock
-from controlplane.base.encoding import (
-    BATCH_FORMAT_VERSION,
-    HASHED_WHOLE_FORMAT,
-    KUBERNETES_PLACES_FORMAT,
-    batch_of,
-    record_of,
-    request_id_of,
-)
-from controlplane.base.errors import Code, ConfigError, CorruptStateError, StatusError
-from controlplane.base.limits import (
-    BATCH_BYTES_MAX,
-    BATCH_PROPOSALS_MAX,
-    INBOX_BYTES_MAX,
-    INBOX_MESSAGES_MAX,
-    PROPOSALS_PENDING_MAX,
-)
+from controlplane.base.encoding import HASHED_WHOLE_FORMAT, KUBERNETES_PLACES_FORMAT
+from controlplane.base.errors import Code, CorruptStateError, StatusError
+from controlplane.base.limits import INBOX_BYTES_MAX, INBOX_MESSAGES_MAX
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1 import raft_pb2
-from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
+from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.engine import Engine, LeaderTransfer, TransferDone
+from controlplane.raft.member_changes import check_change
 from controlplane.raft.membership import Membership, Memberships
+from controlplane.raft.proposals import Done, Proposals, Route, decode_batch
+from controlplane.raft.reads import ReadDone, Reads
 from controlplane.raft.replication import CommitNotices
 from controlplane.raft.storage import RaftJournal
-from controlplane.raft.types import (
-    AddMember,
-    Applied,
-    Member,
-    MemberChange,
-    NeverSent,
-    Outcome,
-    PromoteMember,
-    RemoveMember,
-    StateMachine,
-    UnknownOutcome,
-)
+from controlplane.raft.types import Applied, Member, MemberChange, Outcome, PromoteMember, StateMachine, UnknownOutcome
 from controlplane.transport.peer_connection import PROTOCOL_REVISION
 
 #: Most messages handled in one step, so that a flood of messages cannot delay heartbeats.
@@ -111,13 +85,6 @@ _SNAPSHOT = frozenset({"snapshot_chunk", "snapshot_ack"})
 _OF_LEADER = frozenset({"append_entries", "leader_alive", "probe", "timeout_now"})
 #: Neither do a follower's requests for its clients.
 _FOR_CLIENTS = frozenset({"forward", "read_index"})
-
-Done = Callable[[Outcome], None]
-
-#: Called with the applied index that covers the read, or with the error that ended the read.
-ReadDone = Callable[[int | StatusError], None]
-#: (leader, term, generation of the link to the leader). When it changes, messages sent along the old route may be lost.
-Route = tuple[int, int, int]
 
 
 class Ready:
@@ -279,51 +246,6 @@ class Core:
         self._inbox_bytes += size
         self._inbox.append((peer_id, message, size))
 
-    def receive_without_step(self, peer_id: int, message: raft_pb2.RaftMessage) -> list[raft_pb2.RaftMessage] | None:
-        """Handle a message at once if it changes only timers and a follower's progress: a heartbeat without news, or an
-        acknowledgement of committed entries. Writes that wait are only queued, too. An idle cluster sends nothing else.
-        Call this only between two steps, while the whole journal is durable.
-
-        Returns:
-            The answers, which may be sent to the peer at once. None if the message needs :meth:`receive` and a step.
-        """
-        if self._inbox or self._transfer is not None or self._stepping_aside or self._joining:
-            return None
-        kind = message.WhichOneof("body")
-        if kind == "next_index":
-            return [] if self.engine.note_acknowledgement(peer_id, message.term, message.next_index) else None
-        if kind == "append_entries":
-            answer = self.engine.answer_heartbeat(peer_id, message.term, message.append_entries)
-            return None if answer is None else [answer]
-        if kind == "forward" and (message.forward.patient or self.spaced_until) and self.engine.is_leader:
-            self._accept(peer_id, message.forward, self._clock.monotonic())
-            return [] if self.waits_until else None  # the step drops the writes as duplicates, and appends the queue
-        return None
-
-    def commit_during_sync(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
-        """Commit entries that a majority has synced without this replica, so that its clients do not wait for its disk.
-        Call this after :meth:`receive`. The next step handles the message again, and only that step acknowledges it.
-
-        Returns:
-            A ``Ready`` for :meth:`apply`, whose messages and answers may be sent at once. None if there is no news.
-        """
-        engine, kind, ready = self.engine, message.WhichOneof("body"), Ready()
-        # A dropped message is ignored, so the limits of the inbox also apply to the entries that wait for this disk.
-        if not self._reads_need_no_step or not self._inbox or self._inbox[-1][1] is not message:
-            return None
-        if kind == "next_index" and self._announced_term is not None:
-            if not engine.commit_acknowledged(peer_id, message.term, message.next_index):
-                return None
-            engine.announce_commit()
-            ready.messages = engine.take_messages()
-        elif kind == "append_entries" and engine.only_extends_log(peer_id, message.term, message.append_entries):
-            engine.receive(peer_id, message)
-            engine.take_messages()  # drop the acknowledgement
-        else:
-            return None
-        ready.answers_before_sync = True
-        return ready
-
     def link_up(self, peer_id: int, *, revision: int = PROTOCOL_REVISION) -> None:
         """Record that the link to the peer is up, so that messages sent from now on may arrive. ``revision`` is the
         peer's Hello.revision."""
@@ -358,45 +280,9 @@ class Core:
         self._note_writes(1, waits=waits)
         self._proposals.add(payload, request_id, deadline, first_attempt_index or self.engine.applied_index, done)
 
-    def advance_waiting_writes(self) -> list[tuple[int, raft_pb2.RaftMessage]] | None:
-        """Forward writes that wait, or leave them for a later step of this leader. A follower whose disk is slow
-        forwards all writes here, because its next step waits for a sync.
-
-        Returns:
-            The messages, which state nothing about this disk and may be sent at once. None if the writes need a step.
-        """
-        is_slow_follower = self.has_slow_disk and not self.engine.is_leader
-        if not (self.waits_until or is_slow_follower) or self._proposals.has_outcomes:
-            return None
-        return [] if self.engine.is_leader else self._forward(self._clock.monotonic())
-
     def read(self, *, deadline: float, done: ReadDone) -> None:
         """Call ``done`` once everything committed before this call is applied here."""
         self._reads.add(deadline, done)
-
-    def advance_reads(self) -> Ready | None:
-        """Advance the reads without a step. A read writes nothing, so it need not wait for the sync that is under way.
-
-        Returns:
-            The ``messages`` and ``reads``, which may be sent and answered at once. None if the reads need a step.
-        """
-        return self._advance_reads(Ready()) if self._reads_need_no_step and self.engine.voters else None
-
-    def receive_read_message(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
-        """Handle a message of the read protocol as in :meth:`advance_reads`. Returns None for any other message, and
-        for one that needs :meth:`receive` and a step."""
-        kind, engine = message.WhichOneof("body"), self.engine
-        # A message of another term must not overtake the queued messages that begin this term.
-        if (
-            kind not in _READ_MESSAGES
-            or not self._reads_need_no_step
-            or not engine.voters
-            or message.term != engine.term
-        ):
-            return None
-        ready = Ready()
-        self._handle_read_message(ready, peer_id, message)
-        return self._advance_reads(ready)
 
     def send(self, peer_id: int, message: raft_pb2.RaftMessage) -> None:
         """Send a message with the next step, after everything recorded until now is durable."""
@@ -559,6 +445,119 @@ class Core:
             due = min(due, self._transfer.deadline)
         return due
 
+    # -- shortcuts ---------------------------------------------------------------------------------------------
+    #
+    # A step waits for the sync of the step before it. These five methods do without a step, and so without that wait.
+    # None of them changes the term or the vote, and none acknowledges an entry that this disk may lack. If its
+    # condition does not hold, each returns None, and the caller requests a step. ``ReadyLoop`` knows the state of the
+    # disk, so it checks the two conditions that are marked with *.
+    #
+    # method                 | condition                      | may change              | may send or answer
+    # -----------------------+--------------------------------+-------------------------+-----------------------------
+    # receive_without_step   | the whole journal is durable*, | timers, a follower's    | the answer to a heartbeat,
+    #                        | and no message waits           | progress, the queue     | which acknowledges the log
+    # commit_during_sync     | a sync is under way and the    | the commit index; a     | a leader's commit index,
+    #                        | previous one was slow*; the    | follower also extends   | and the outcomes of entries
+    #                        | step is safe                   | its log in memory       | that a majority has synced
+    # advance_waiting_writes | the writes may wait, or this   | which writes were sent  | forwarded writes
+    #                        | follower's disk is slow        |                         |
+    # advance_reads          | the step is safe, and there    | the waiting reads       | probes, read indexes and
+    #                        | are other voters               |                         | their requests, a leader's
+    # receive_read_message   | the same, and the message has  | the waiting reads       | commit index, and the
+    #                        | the present term               |                         | results of reads
+    #
+    # "The step is safe" means that the last step was applied, and had ``Ready.answers_before_sync``.
+    # tests/unit/raft/transcripts/ shows each shortcut at work.
+
+    def receive_without_step(self, peer_id: int, message: raft_pb2.RaftMessage) -> list[raft_pb2.RaftMessage] | None:
+        """Handle a message at once if it changes only timers and a follower's progress: a heartbeat without news, or an
+        acknowledgement of committed entries. Writes that wait are only queued, too. An idle cluster sends nothing else.
+        Call this only between two steps, while the whole journal is durable.
+
+        Returns:
+            The answers, which may be sent to the peer at once. None if the message needs :meth:`receive` and a step.
+        """
+        if self._inbox or self._transfer is not None or self._stepping_aside or self._joining:
+            return None
+        kind = message.WhichOneof("body")
+        if kind == "next_index":
+            return [] if self.engine.note_acknowledgement(peer_id, message.term, message.next_index) else None
+        if kind == "append_entries":
+            answer = self.engine.answer_heartbeat(peer_id, message.term, message.append_entries)
+            return None if answer is None else [answer]
+        if kind == "forward" and (message.forward.patient or self.spaced_until) and self.engine.is_leader:
+            self._accept(peer_id, message.forward, self._clock.monotonic())
+            return [] if self.waits_until else None  # the step drops the writes as duplicates, and appends the queue
+        return None
+
+    def commit_during_sync(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
+        """Commit entries that a majority has synced without this replica, so that its clients do not wait for its disk.
+        Call this after :meth:`receive`. The next step handles the message again, and only that step acknowledges it.
+
+        Returns:
+            A ``Ready`` for :meth:`apply`, whose messages and answers may be sent at once. None if there is no news.
+        """
+        engine, kind, ready = self.engine, message.WhichOneof("body"), Ready()
+        # A dropped message is ignored, so the limits of the inbox also apply to the entries that wait for this disk.
+        if not self._reads_need_no_step or not self._inbox or self._inbox[-1][1] is not message:
+            return None
+        if kind == "next_index" and self._announced_term is not None:
+            if not engine.commit_acknowledged(peer_id, message.term, message.next_index):
+                return None
+            engine.announce_commit()
+            ready.messages = engine.take_messages()
+        elif kind == "append_entries" and engine.only_extends_log(peer_id, message.term, message.append_entries):
+            engine.receive(peer_id, message)
+            engine.take_messages()  # drop the acknowledgement
+        else:
+            return None
+        ready.answers_before_sync = True
+        return ready
+
+    def advance_waiting_writes(self) -> list[tuple[int, raft_pb2.RaftMessage]] | None:
+        """Forward writes that wait, or leave them for a later step of this leader. A follower whose disk is slow
+        forwards all writes here, because its next step waits for a sync.
+
+        Returns:
+            The messages, which state nothing about this disk and may be sent at once. None if the writes need a step.
+        """
+        is_slow_follower = self.has_slow_disk and not self.engine.is_leader
+        if not (self.waits_until or is_slow_follower) or self._proposals.has_outcomes:
+            return None
+        return [] if self.engine.is_leader else self._forward(self._clock.monotonic())
+
+    def advance_reads(self) -> Ready | None:
+        """Advance the reads without a step. A read writes nothing, so it need not wait for the sync that is under way.
+
+        Returns:
+            The ``messages`` and ``reads``, which may be sent and answered at once. None if the reads need a step.
+        """
+        return self._advance_reads(Ready()) if self._reads_need_no_step and self.engine.voters else None
+
+    def receive_read_message(self, peer_id: int, message: raft_pb2.RaftMessage) -> Ready | None:
+        """Handle a message of the read protocol as in :meth:`advance_reads`. Returns None for any other message, and
+        for one that needs :meth:`receive` and a step."""
+        kind, engine = message.WhichOneof("body"), self.engine
+        # A message of another term must not overtake the queued messages that begin this term.
+        if (
+            kind not in _READ_MESSAGES
+            or not self._reads_need_no_step
+            or not engine.voters
+            or message.term != engine.term
+        ):
+            return None
+        ready = Ready()
+        self._handle_read_message(ready, peer_id, message)
+        return self._advance_reads(ready)
+
+    def _advance_reads(self, ready: Ready) -> Ready:
+        engine, now = self.engine, self._clock.monotonic()
+        if engine.is_leader:
+            ready.messages += self._notices.filter([], engine.voters, now)
+        self._step_reads(ready, now)
+        self._end_reads(ready, now)
+        return ready
+
     # -- state -------------------------------------------------------------------------------------------------
 
     @property
@@ -652,14 +651,6 @@ class Core:
         elif engine.is_leader:
             self._notices.expect_waiting(peer_id, self._clock.monotonic())
             self._reads.on_request(peer_id, message.term, message.read_index)
-
-    def _advance_reads(self, ready: Ready) -> Ready:
-        engine, now = self.engine, self._clock.monotonic()
-        if engine.is_leader:
-            ready.messages += self._notices.filter([], engine.voters, now)
-        self._step_reads(ready, now)
-        self._end_reads(ready, now)
-        return ready
 
     def _step_reads(self, ready: Ready, now: float) -> None:
         ready.messages += self._reads.step(self.engine, None if self.engine.is_leader else self._route(), now)
@@ -813,526 +804,3 @@ class Core:
 
     def _became_ready(self, result: int | StatusError) -> None:
         self._ready = not isinstance(result, StatusError)
-
-
-#: Most bytes that a log entry or message needs for a write in addition to its payload.
-_ENVELOPE_BYTES = 256
-
-
-def decode_batch(data: bytes) -> Batch:
-    """Decode one log entry's writes and their format.
-
-    Raises:
-        ConfigError: a newer version wrote the entry, and this version does not know how to apply it.
-    """
-    batch = Batch.FromString(data)
-    if batch.format_version > BATCH_FORMAT_VERSION:
-        raise ConfigError(
-            f"a log entry has format {batch.format_version}, this version applies up to {BATCH_FORMAT_VERSION}; "
-            "start the newer version that the others run"
-        )
-    return batch
-
-
-class _Pending:
-    __slots__ = ("deadline", "done", "record", "sent")
-
-    def __init__(self, record: bytes, deadline: float, done: list[Done], sent: bool) -> None:
-        self.record = record
-        self.deadline = deadline
-        self.done = done
-        self.sent = sent
-
-
-class Proposals:
-    """All writes of one replica that have no outcome yet, and the leader's queue.
-
-    The replica that received a write holds it until it applies the write. It sends the write to the leader, and again
-    after each change of leader. The leader drops a write that its queue or the uncommitted end of its log already
-    holds. A duplicate that gets into the log is still applied only once, because the store remembers request ids.
-    """
-
-    def __init__(self, *, pending_max: int = PROPOSALS_PENDING_MAX) -> None:
-        self._pending_max = pending_max
-        self._pending: dict[bytes, _Pending] = {}
-        self._deadlines: list[tuple[float, bytes]] = []
-        self._unsent: deque[bytes] = deque()
-        self._route: Route | None = None
-        self._resent_at = 0.0
-        #: The leader's writes that wait for a log entry, as (request id, record).
-        self.queue: deque[tuple[bytes, bytes]] = deque()
-        self._queued: set[bytes] = set()
-        self._in_log: set[bytes] = set()
-        self._outcomes: list[tuple[Done, Outcome]] = []
-
-    # -- writes held by this replica ---------------------------------------------------------------------------
-
-    def __len__(self) -> int:
-        return len(self._pending)
-
-    @property
-    def backlog(self) -> int:
-        """Number of writes that are neither forwarded nor appended yet."""
-        return len(self._unsent) + len(self.queue)
-
-    @property
-    def has_outcomes(self) -> bool:
-        return bool(self._outcomes)
-
-    def add(self, payload: bytes, request_id: bytes, deadline: float, first_attempt_index: int, done: Done) -> None:
-        """Hold a write until it is applied here or ``deadline`` (monotonic seconds) passes. Then call ``done``."""
-        if (held := self._pending.get(request_id)) is not None:
-            held.done.append(done)
-            held.deadline = max(held.deadline, deadline)
-            heapq.heappush(self._deadlines, (held.deadline, request_id))
-            return
-        if len(self._pending) >= self._pending_max:
-            self._outcomes.append((done, NeverSent("too many writes are waiting on this replica")))
-            return
-        if len(payload) + _ENVELOPE_BYTES > BATCH_BYTES_MAX:
-            self._outcomes.append((done, NeverSent(f"write of {len(payload)} bytes exceeds the log entry limit")))
-            return
-        sent = request_id in self._queued or request_id in self._in_log
-        self._pending[request_id] = _Pending(
-            record_of(request_id, first_attempt_index, payload), deadline, [done], sent
-        )
-        heapq.heappush(self._deadlines, (deadline, request_id))
-        self._unsent.append(request_id)
-
-    def expire(self, now: float) -> None:
-        """End all writes that are past their deadline. Drop the deadlines of answered writes, which would each cause a
-        step."""
-        while self._deadlines and (self._deadlines[0][0] <= now or self._deadlines[0][1] not in self._pending):
-            _, request_id = heapq.heappop(self._deadlines)
-            held = self._pending.get(request_id)
-            if held is None or held.deadline > now:
-                continue
-            del self._pending[request_id]
-            if not held.sent and request_id in self._queued:
-                self._queued.discard(request_id)
-                self.queue = deque(write for write in self.queue if write[0] != request_id)
-            outcome: Outcome
-            if held.sent:
-                outcome = UnknownOutcome("no answer in time: the write may still be applied")
-            else:
-                outcome = NeverSent("no leader to send the write to in time")
-            self._outcomes += [(done, outcome) for done in held.done]
-
-    def applied(self, proposals: Sequence[Proposal], replies: Sequence[bytes], index: int) -> None:
-        """Answer the callers whose writes are in an entry that was applied here."""
-        for proposal, reply in zip(proposals, replies, strict=True):
-            self._in_log.discard(proposal.request_id)
-            held = self._pending.pop(proposal.request_id, None)
-            if held is not None:
-                self._outcomes += [(done, Applied(reply, index)) for done in held.done]
-
-    def take_outcomes(self) -> list[tuple[Done, Outcome]]:
-        """Return the outcomes that may be reported once the step is durable, and clear the list."""
-        taken, self._outcomes = self._outcomes, []
-        return taken
-
-    def next_deadline(self) -> float | None:
-        return self._deadlines[0][0] if self._deadlines else None
-
-    def abandon(self, reason: str) -> None:
-        """End all writes because the replica stops. Writes that were sent have an unknown outcome; the others were
-        never sent."""
-        for held in self._pending.values():
-            outcome: Outcome = UnknownOutcome(reason) if held.sent else NeverSent(reason)
-            self._outcomes += [(done, outcome) for done in held.done]
-        self._pending.clear()
-        self._deadlines.clear()
-
-    # -- as follower -------------------------------------------------------------------------------------------
-
-    def forward(self, route: Route, now: float, resend_s: float) -> list[list[bytes]]:
-        """Return the records that a follower sends along ``route`` now, in frames within the batch limits."""
-        if len(self._unsent) >= len(self._pending):
-            self._resent_at = now  # no earlier write waits for its answer
-        if route != self._route or now - self._resent_at >= resend_s:
-            self._route = route
-            self._resent_at = now
-            self._unsent.clear()
-            due: Iterable[bytes] = list(self._pending)
-        else:
-            due = self._unsent
-        frames: list[list[bytes]] = []
-        room_bytes = 0
-        for request_id in due:
-            held = self._pending.get(request_id)
-            if held is None:
-                continue
-            held.sent = True
-            size = len(held.record) + _ENVELOPE_BYTES
-            if not frames or size > room_bytes or len(frames[-1]) >= BATCH_PROPOSALS_MAX:
-                frames.append([])
-                room_bytes = BATCH_BYTES_MAX
-            frames[-1].append(held.record)
-            room_bytes -= size
-        self._unsent.clear()
-        return frames
-
-    def send_again(self) -> None:
-        """Forward all held writes again. This replica may never apply the entries that contain them."""
-        self._route = None
-
-    def next_resend(self, resend_s: float) -> float | None:
-        """Monotonic time at which :meth:`forward` sends unanswered writes again."""
-        return self._resent_at + resend_s if self._pending else None
-
-    # -- as leader ---------------------------------------------------------------------------------------------
-
-    def lead(self, uncommitted: Iterable[bytes]) -> None:
-        """Start leading. ``uncommitted`` holds the batches in this replica's log that are not committed yet."""
-        self.follow()
-        for data in uncommitted:
-            self._in_log.update(p.request_id for p in decode_batch(data).proposals)
-        for request_id, held in self._pending.items():
-            self._enqueue(request_id, held.record)
-
-    def follow(self) -> None:
-        """Stop leading and clear the queue. The replicas that sent the queued writes send them again."""
-        self.queue.clear()
-        self._queued.clear()
-        self._in_log.clear()
-        self._route = None
-
-    def accept(self, records: Iterable[bytes]) -> None:
-        """Queue writes that a follower forwarded, unless the queue or the uncommitted log already holds them."""
-        for record in records:
-            request_id = request_id_of(record)
-            if (held := self._pending.get(request_id)) is not None:
-                held.sent = True
-            self._enqueue(request_id, record)
-
-    def accept_own(self) -> None:
-        """Queue the writes that were proposed on this replica since the last step."""
-        for request_id in self._unsent:
-            if (held := self._pending.get(request_id)) is not None:
-                self._enqueue(request_id, held.record)
-        self._unsent.clear()
-
-    def _enqueue(self, request_id: bytes, record: bytes) -> None:
-        if request_id not in self._queued and request_id not in self._in_log:
-            self._queued.add(request_id)
-            self.queue.append((request_id, record))
-
-    def next_batch(self, format_version: int = BATCH_FORMAT_VERSION) -> tuple[bytes, int] | None:
-        """Build the next log entry in the given format.
-
-        Returns:
-            The entry's bytes, at most BATCH_BYTES_MAX, and the number of its writes, at most BATCH_PROPOSALS_MAX. None
-            if no write waits.
-        """
-        if not self.queue:
-            return None
-        taken: list[bytes] = []
-        room_bytes = BATCH_BYTES_MAX
-        while self.queue and len(taken) < BATCH_PROPOSALS_MAX:
-            request_id, record = self.queue[0]
-            size = len(record) + _ENVELOPE_BYTES
-            if size > room_bytes and taken:
-                break
-            room_bytes -= size
-            self.queue.popleft()
-            self._queued.discard(request_id)
-            self._in_log.add(request_id)
-            if (held := self._pending.get(request_id)) is not None:
-                held.sent = True
-            taken.append(record)
-        return batch_of(taken, format_version), len(taken)
-
-
-@dataclass(slots=True)
-class _Waiter:
-    deadline: float
-    done: ReadDone
-    over: bool = False
-
-
-@dataclass(slots=True)
-class _Asked:
-    """The read index request that a follower has sent, and that is not answered yet."""
-
-    seq: int
-    route: Route | None
-    at: float
-    waiters: list[_Waiter]
-
-
-class _Request(NamedTuple):
-    """A follower's request for a read index."""
-
-    peer_id: int
-    term: int
-    seq: int
-
-
-@dataclass(slots=True)
-class _Round:
-    """The leader's current round of probes. Answers from a majority prove that it still leads."""
-
-    term: int
-    seq: int
-    index: int
-    at: float
-    own: list[_Waiter]
-    foreign: list[_Request]
-    acks: set[int] = field(default_factory=set)
-
-
-class Reads:
-    """All linearizable reads of one replica that have no answer yet. Implements ReadIndex (Ongaro's dissertation, 6.4).
-
-    A read needs an index that covers everything that was committed when the read was asked. The leader takes its commit
-    index, which is valid once an entry of its own term is committed, and sends ``Probe``. If a majority answers in the
-    leader's term, no later leader had committed anything before the probe was sent. All waiting reads share one round
-    of probes. Reads that arrive during a round share the next one.
-
-    A voter's request in the leader's term counts as that voter's answer, because it was sent after its reads had begun.
-    So with up to three voters, the reads of followers need no probes.
-    """
-
-    def __init__(self, config: RaftConfig, peer_ids: list[int], first_seq: int) -> None:
-        """``first_seq`` must differ between two runs of a replica, because an answer to a request of an earlier run
-        does not cover the reads of this run."""
-        self._voters = frozenset(peer_ids)
-        self._resend_s = 2 * config.heartbeat_ms / 1000
-        self._seq = itertools.count(first_seq)
-        self._order = itertools.count()
-        self._waiting: list[_Waiter] = []
-        self._deadlines: list[tuple[float, int, _Waiter]] = []
-        self._asked: _Asked | None = None
-        self._indexed: list[tuple[int, list[_Waiter]]] = []
-        self._requests: list[_Request] = []
-        self._round: _Round | None = None
-        self._results: list[tuple[ReadDone, int | StatusError]] = []
-
-    def set_voters(self, voters: frozenset[int]) -> None:
-        """Set the other members whose answers count, also in the current round."""
-        self._voters = voters
-
-    def add(self, deadline: float, done: ReadDone) -> None:
-        """Call ``done`` once this replica has applied everything committed before now, or when ``deadline`` passes."""
-        waiter = _Waiter(deadline, done)
-        self._waiting.append(waiter)
-        heapq.heappush(self._deadlines, (deadline, next(self._order), waiter))
-
-    # -- messages ----------------------------------------------------------------------------------------------
-
-    def on_request(self, peer_id: int, term: int, request: raft_pb2.ReadIndex) -> None:
-        """Queue a follower's request. A follower makes a new request only after it has given up the older one, so the
-        new request replaces the older one."""
-        self._requests = [r for r in self._requests if r.peer_id != peer_id]
-        self._requests.append(_Request(peer_id, term, request.seq))
-
-    def on_reply(self, reply: raft_pb2.ReadIndexReply) -> None:
-        if self._asked is not None and reply.seq == self._asked.seq:
-            self._indexed.append((reply.index, self._asked.waiters))
-            self._asked = None
-
-    def on_probe_ack(self, peer_id: int, term: int, ack: raft_pb2.ProbeAck) -> None:
-        current = self._round
-        if current is not None and (current.term, current.seq) == (term, ack.seq):
-            current.acks.add(peer_id)
-
-    # -- the step ----------------------------------------------------------------------------------------------
-
-    def step(self, engine: Engine, route: Route | None, now: float) -> list[tuple[int, raft_pb2.RaftMessage]]:
-        """Advance after the engine's tick, and return the messages to send. ``route`` leads to the leader, if it is
-        known."""
-        out: list[tuple[int, raft_pb2.RaftMessage]] = []
-        if not (self._waiting or self._requests or self._asked or self._round):
-            return out
-        if engine.is_leader:
-            self._take_back_question()
-            self._lead(engine, now, out)
-        else:
-            self._stop_leading()
-            self._ask(engine.term, route, now, out)
-        return out
-
-    def applied(self, index: int, now: float, engine: Engine) -> list[tuple[ReadDone, int | StatusError]]:
-        """Return the reads that have ended: reads that are covered by ``index``, the applied index, and reads that
-        timed out."""
-        if self._indexed:
-            self._complete(index)
-        if self._deadlines and (self._deadlines[0][2].over or self._deadlines[0][0] <= now):
-            self._expire(now, leader_known=engine.leader is not None)
-        return self.take_results()
-
-    def take_results(self) -> list[tuple[ReadDone, int | StatusError]]:
-        taken, self._results = self._results, []
-        return taken
-
-    def next_wake(self) -> float:
-        """Return when a read expires or a message must be repeated, or infinity."""
-        due = self._deadlines[0][0] if self._deadlines else math.inf
-        if self._round is not None:
-            due = min(due, self._round.at + self._resend_s)
-        if self._asked is not None and self._asked.route is not None:
-            due = min(due, self._asked.at + self._resend_s)
-        return due
-
-    def abandon(self) -> None:
-        """End all waiting reads with an error, because the replica stops."""
-        error = StatusError(Code.UNAVAILABLE, "etcdserver: server stopped")
-        waiters = [w for _, _, w in self._deadlines if not w.over]
-        self._results += [(w.done, error) for w in waiters]
-        for waiter in waiters:
-            waiter.over = True
-
-    def _lead(self, engine: Engine, now: float, out: list[tuple[int, raft_pb2.RaftMessage]]) -> None:
-        if self._round is not None and self._round.term != engine.term:
-            self._stop_leading()
-        self._finish_round(engine.term, out)
-        if self._requests and engine.term_committed and self._is_majority(1):
-            confirmed = [one for one in self._requests if one.peer_id in self._voters and one.term == engine.term]
-            self._requests = [one for one in self._requests if one not in confirmed]
-            out += _replies(confirmed, engine.term, engine.commit_index)
-        if self._round is None and (self._waiting or self._requests) and engine.term_committed:
-            own, self._waiting = self._waiting, []
-            foreign, self._requests = self._requests, []
-            self._round = _Round(engine.term, next(self._seq), engine.commit_index, now, own, foreign)
-            self._probe(self._round, out)
-            self._finish_round(engine.term, out)
-        elif self._round is not None and now - self._round.at >= self._resend_s:
-            self._round.at = now
-            self._probe(self._round, out)
-
-    def _probe(self, current: _Round, out: list[tuple[int, raft_pb2.RaftMessage]]) -> None:
-        probe = raft_pb2.RaftMessage(term=current.term, probe=raft_pb2.Probe(seq=current.seq))
-        out.extend((peer_id, probe) for peer_id in sorted(self._voters - current.acks))
-
-    def _finish_round(self, term: int, out: list[tuple[int, raft_pb2.RaftMessage]]) -> None:
-        current = self._round
-        if current is None or not self._is_majority(len(current.acks & self._voters)):
-            return
-        self._round = None
-        if current.own:
-            self._indexed.append((current.index, current.own))
-        out += _replies(current.foreign, term, current.index)
-
-    def _is_majority(self, others: int) -> bool:
-        """Whether this replica and that many other voters are a majority."""
-        return 2 * (1 + others) > 1 + len(self._voters)
-
-    def _stop_leading(self) -> None:
-        """End the current round. Followers send their requests to the next leader by themselves; this replica's own
-        reads wait again."""
-        self._requests.clear()
-        if self._round is not None:
-            self._waiting = self._round.own + self._waiting
-            self._round = None
-
-    def _ask(self, term: int, route: Route | None, now: float, out: list[tuple[int, raft_pb2.RaftMessage]]) -> None:
-        if route is None:
-            if self._asked is not None:
-                self._asked.route = None
-            return
-        if self._asked is None and self._waiting:
-            self._asked = _Asked(next(self._seq), route, now, self._waiting)
-            self._waiting = []
-        elif self._asked is not None and (self._asked.route != route or now - self._asked.at >= self._resend_s):
-            # Send the same request again. For either copy, the leader proves its leadership after the request was made,
-            # so both answers are valid.
-            self._asked.route, self._asked.at = route, now
-        else:
-            return
-        question = raft_pb2.ReadIndex(seq=self._asked.seq)
-        out.append((route[0], raft_pb2.RaftMessage(term=term, read_index=question)))
-
-    def _take_back_question(self) -> None:
-        if self._asked is not None:
-            self._waiting = self._asked.waiters + self._waiting
-            self._asked = None
-
-    def _complete(self, applied_index: int) -> None:
-        later = []
-        for index, waiters in self._indexed:
-            if index <= applied_index:
-                for waiter in waiters:
-                    if not waiter.over:
-                        waiter.over = True
-                        self._results.append((waiter.done, applied_index))
-            else:
-                later.append((index, waiters))
-        self._indexed = later
-
-    def _expire(self, now: float, *, leader_known: bool) -> None:
-        while self._deadlines and (self._deadlines[0][2].over or self._deadlines[0][0] <= now):
-            _, _, waiter = heapq.heappop(self._deadlines)
-            if not waiter.over:
-                waiter.over = True
-                text = "etcdserver: request timed out" if leader_known else "etcdserver: no leader"
-                self._results.append((waiter.done, StatusError(Code.UNAVAILABLE, text)))
-        self._waiting = [w for w in self._waiting if not w.over]
-
-
-def _replies(requests: list[_Request], term: int, index: int) -> list[tuple[int, raft_pb2.RaftMessage]]:
-    return [
-        (peer_id, raft_pb2.RaftMessage(term=term, read_index_reply=raft_pb2.ReadIndexReply(seq=seq, index=index)))
-        for peer_id, _, seq in requests
-    ]
-
-
-#: A learner is in sync when it holds this percentage of the leader's log, as in etcd, and is at most this many entries
-#: behind.
-_READY_PERCENT: Final = 90
-_READY_ENTRIES: Final = 100
-
-
-def check_change(
-    change: MemberChange, before: Membership, after: Membership, *, me: int, engine: Engine, config: RaftConfig
-) -> None:
-    """Refuse a change that would leave the cluster without a quorum of living voters. ``me`` is the leader, which
-    checks the change.
-
-    Raises:
-        StatusError: FailedPrecondition or Unavailable, with etcd's texts.
-    """
-    if isinstance(change, PromoteMember):
-        _check_in_sync(change.member_id, engine, config)
-    if isinstance(change, AddMember) and change.learner:
-        return  # a learner does not count towards a quorum
-    if isinstance(change, RemoveMember):
-        if (member := before.get(change.member_id)) is None or member.learner:
-            return
-    elif not isinstance(change, (AddMember, PromoteMember)):
-        return
-    # A member that is added as a voter starts as a learner and votes later. It counts as a voter in this check, as in
-    # etcd, so that the change is refused now and not after the member was started.
-    voters = [m for m in after.members if not m.learner or (isinstance(change, AddMember) and m.id in after.joining)]
-    _check_started(voters, growing=not isinstance(change, RemoveMember))
-    _check_alive(change, voters, me=me, engine=engine, config=config)
-
-
-def _check_in_sync(learner_id: int, engine: Engine, config: RaftConfig) -> None:
-    match, last = engine.match_index(learner_id), engine.last_index
-    near = match * 100 >= last * _READY_PERCENT and last - match <= _READY_ENTRIES
-    if not near or not engine.heard_within(learner_id, config.election_min_ms / 1000):
-        text = "etcdserver: can only promote a learner member which is in sync with leader"
-        raise StatusError(Code.FAILED_PRECONDITION, text)
-
-
-def _check_started(voters: Iterable[Member], *, growing: bool) -> None:
-    """Check that a majority of the voters has been started. A member without a name has never run, so a quorum must not
-    depend on it."""
-    voters = list(voters)
-    started = sum(1 for m in voters if m.name)
-    if growing and started == 1 and len(voters) == 2:
-        return  # a single member may add a second one, which cannot start before it is a member
-    if started < len(voters) // 2 + 1:
-        text = "etcdserver: re-configuration failed due to not enough started members"
-        raise StatusError(Code.FAILED_PRECONDITION, text)
-
-
-def _check_alive(change: MemberChange, voters: list[Member], *, me: int, engine: Engine, config: RaftConfig) -> None:
-    """Check that a majority of the voters after the change answers now. A new member that has not run yet does not
-    answer."""
-    within_s = config.election_min_ms / 1000
-    alive = sum(1 for m in voters if m.id == me or engine.heard_within(m.id, within_s))
-    # The new member may never start, so all other voters must answer. This is etcd's rule.
-    healthy = alive == len(voters) - 1 if isinstance(change, AddMember) else 2 * alive > len(voters)
-    if not healthy:
-        raise StatusError(Code.UNAVAILABLE, "etcdserver: unhealthy cluster")

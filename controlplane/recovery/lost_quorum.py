@@ -36,7 +36,6 @@ from controlplane.base.errors import ConfigError, CorruptStateError, StorageErro
 from controlplane.base.system import sync_to_disk
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader
-from controlplane.raft.core import decode_batch
 from controlplane.raft.disk import RealDisk
 from controlplane.raft.log import Entry, LogOwner, identity_on_disk, read_log
 from controlplane.raft.membership import (
@@ -48,6 +47,7 @@ from controlplane.raft.membership import (
     to_wire,
     write_founding,
 )
+from controlplane.raft.proposals import decode_batch
 from controlplane.raft.snapshots import SnapshotRef, SnapshotStore, seed_data_dir
 from controlplane.raft.storage import newest_valid, supersede, superseded
 from controlplane.raft.types import Member

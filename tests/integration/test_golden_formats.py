@@ -25,7 +25,7 @@ from controlplane.machine.settings import MachineSettings
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.raft.core import decode_batch
+from controlplane.raft.proposals import decode_batch
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery import lost_quorum, snapshot_file
 from controlplane.store import snapshot

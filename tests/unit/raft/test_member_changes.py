@@ -12,8 +12,8 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import MembershipReply, MembershipRequest
 from controlplane.raft.core import Core
+from controlplane.raft.member_requests import MemberChanges
 from controlplane.raft.membership import Membership, Memberships
-from controlplane.raft.replica import MemberChanges
 from controlplane.raft.types import Member, MemberChange, RemoveMember, UpdateMember
 
 #: The leader's core is a fake here.

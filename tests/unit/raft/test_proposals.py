@@ -8,7 +8,7 @@ from controlplane.base.encoding import BATCH_FORMAT_VERSION, record_of, request_
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX
 from controlplane.pb.quarterdeck.internal.v1.command_pb2 import Batch, Proposal
-from controlplane.raft.core import Proposals, decode_batch
+from controlplane.raft.proposals import Proposals, decode_batch
 from controlplane.raft.types import Applied, NeverSent, Outcome, UnknownOutcome
 
 ROUTE = (2, 5, 1)

@@ -14,7 +14,7 @@ from controlplane.base.errors import CorruptStateError, StorageError
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import RaftMessage
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.core import Ready
-from controlplane.raft.replica import ReadyLoop
+from controlplane.raft.ready_loop import ReadyLoop
 
 
 @pytest.mark.interpreted
