@@ -12,6 +12,7 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,6 +35,7 @@ from controlplane.recovery.point_in_time import restore_state
 from controlplane.recovery.repository import Repository
 from controlplane.recovery.restore import restore_member
 from controlplane.recovery.snapshot_file import contents
+from controlplane.store.key_classes import BACKUP_SETTINGS, fact_of
 from controlplane.transport.tls import Reloader
 
 _NAME: Final = "trial"
@@ -78,8 +80,15 @@ async def _serve_and_compare(snapshot: Path, scratch: Path, encryption: str) -> 
     client = EtcdClient([me.client], credentials=Reloader(pki.admin), clock=SystemClock(), rand=SystemRand())
     async with tethered(argv, env=environment()) as replica, client:
         served = await _served(client, replica, revision)
-    if served is not None and served != {kv.key: hash(kv.value) for kv in contents(snapshot)}:
+    saved = {kv.key: hash(kv.value) for kv in contents(snapshot)}
+    if served is not None and not all(_may_differ(key, served) for key, _ in saved.items() ^ served.items()):
         raise CorruptStateError("the temporary control plane serves other keys than the backup has")
+
+
+def _may_differ(key: bytes, served: Mapping[bytes, int]) -> bool:
+    """A restore ties the settings of backups to the old cluster, and drops the keys that would mislead."""
+    fact = fact_of(key)
+    return fact is BACKUP_SETTINGS if key in served else fact is not None and fact.is_dropped
 
 
 async def _served(client: EtcdClient, replica: TetheredProgram, revision: int) -> dict[bytes, int] | None:

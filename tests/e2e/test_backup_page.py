@@ -87,7 +87,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 def test_the_commands_restore_everything_on_new_machines(machines: Machines) -> None:
     def run(name: str, line: str) -> str:
         done = machines.ask(name, *machines.as_own_host(name, line))
-        assert done.returncode in ((0, 1) if line.startswith("qd diff") else (0,)), done.stderr
+        assert done.returncode in ((0, 1) if line.startswith("qd diff") else (0,)), done.stdout + done.stderr
         return done.stdout
 
     def join(name: str, first: str) -> None:
