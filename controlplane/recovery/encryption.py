@@ -51,6 +51,10 @@ _COPY_BYTES: Final = 1 << 20
 _TAG_BYTES: Final = 16
 _FILE_KEY_BYTES: Final = 16
 _NONCE_BYTES: Final = 16
+_MAC_BYTES: Final = 32
+#: The first line of a stanza, and the bytes in a full line of its body.
+_STANZA: Final = re.compile(rb"->(?: [!-~]+)+")
+_LINE_BYTES: Final = 48
 #: A recipient takes 98 bytes of a header, and the longest file of recipients contains 16,644 of them.
 _HEADER_BYTES_MAX: Final = 2 << 20
 _ZERO_NONCE: Final = b"\0" * 12
@@ -149,31 +153,39 @@ def _open_header(source: BinaryIO, identities: Sequence[X25519PrivateKey], where
             raise ConfigError(f"{where} is encrypted in a format that this version cannot read: {first[:40]!r}")
         raise CorruptStateError(f"{where} is not an encrypted file, or its beginning is damaged")
     head = bytearray(first)
-    stanzas: list[tuple[bytes, bytes]] = []
-    share = body = None
-    while True:
+
+    def next_line() -> bytes:
         line = source.readline(_HEADER_BYTES_MAX)
-        if not line.endswith(b"\n") or len(head) + len(line) > _HEADER_BYTES_MAX:
-            raise CorruptStateError(f"{where} has a damaged header")
-        if line.startswith(b"--- "):
-            break
-        head += line
-        if line.startswith(b"-> "):
-            words = line.split()
-            share = words[2] if len(words) == 3 and words[1] == b"X25519" else None
-            body = b""
-        elif share is not None and body is not None:
-            body += line.rstrip(b"\n")
-            if len(line) <= 64:  # a full line of 64 letters continues in the next line
-                stanzas.append((share, body))
-                share = None
-    mac = _un64(line[4:].rstrip(b"\n"), where)
-    for share, body in stanzas:
+        head.extend(line)
+        if not line.endswith(b"\n") or len(head) > _HEADER_BYTES_MAX:
+            raise _damaged(where)
+        return line[:-1]
+
+    stanzas: list[tuple[bytes, bytes]] = []
+    while _STANZA.fullmatch(line := next_line()):
+        kind, *arguments = line.split()[1:]
+        body = bytearray(part := _un64(next_line(), where))
+        while len(part) == _LINE_BYTES:  # only a shorter line ends the body
+            body += (part := _un64(next_line(), where))
+        if len(part) > _LINE_BYTES:
+            raise _damaged(where)
+        if kind == b"X25519":  # stanzas of other kinds are for other keys
+            shares = [_un64(one, where) for one in arguments]
+            if [len(one) for one in (*shares, body)] != [_KEY_BYTES, _FILE_KEY_BYTES + _TAG_BYTES]:
+                raise _damaged(where)
+            stanzas.append((shares[0], bytes(body)))
+    if not line.startswith(b"--- ") or len(mac := _un64(line[4:], where)) != _MAC_BYTES:
+        raise _damaged(where)
+    signed = bytes(head[: -len(line) - 1]) + b"---"
+    for share, wrapped in stanzas:
         for identity in identities:
-            file_key = _unwrap(_un64(share, where), _un64(body, where), identity)
+            try:
+                file_key = _unwrap(share, wrapped, identity)
+            except ValueError as error:  # the share has a low order, so everybody knows the secret
+                raise _damaged(where) from error
             if file_key is None:
                 continue
-            if not hmac.compare_digest(mac, _mac(file_key, bytes(head) + b"---")):
+            if not hmac.compare_digest(mac, _mac(file_key, signed)):
                 raise CorruptStateError(f"the header of {where} was changed after the encryption")
             return file_key
     raise ConfigError(
@@ -190,13 +202,11 @@ def _wrap(file_key: bytes, recipient: X25519PublicKey) -> bytes:
 
 
 def _unwrap(share: bytes, body: bytes, identity: X25519PrivateKey) -> bytes | None:
-    if len(share) != 32 or len(body) != _FILE_KEY_BYTES + _TAG_BYTES:
-        return None
+    shared = identity.exchange(X25519PublicKey.from_public_bytes(share))
+    key = _wrap_key(shared, share, identity.public_key())
     try:
-        shared = identity.exchange(X25519PublicKey.from_public_bytes(share))
-        key = _wrap_key(shared, share, identity.public_key())
         return ChaCha20Poly1305(key).decrypt(_ZERO_NONCE, body, None)
-    except (InvalidTag, ValueError):  # ValueError: the share has a low order
+    except InvalidTag:
         return None
 
 
@@ -224,10 +234,14 @@ def _un64(text: bytes, where: str) -> bytes:
     try:
         data = b64decode(text + b"=" * (-len(text) % 4), validate=True)
     except binascii.Error as error:
-        raise CorruptStateError(f"{where} has a damaged header") from error
+        raise _damaged(where) from error
     if _b64(data) != text:
-        raise CorruptStateError(f"{where} has a damaged header")
+        raise _damaged(where)
     return data
+
+
+def _damaged(where: str) -> CorruptStateError:
+    return CorruptStateError(f"{where} has a damaged header")
 
 
 # -- files of keys ---------------------------------------------------------------------------------------------------

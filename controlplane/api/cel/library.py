@@ -295,7 +295,8 @@ def _clause(steps: Steps, letter: str, digits: int | None, value: Any) -> str:
         case "d" if kind in (int, Uint):
             return str(int(value))
         case "f" | "e" if kind in (float, int, Uint):
-            return f"{value:.{6 if digits is None else digits}{letter}}"
+            text = f"{value:.{6 if digits is None else digits}{letter}}"
+            return text.replace("nan", "NaN").replace("inf", "Infinity")
         case "b" if kind in (bool, int, Uint):
             return f"{int(value):b}"
         case "o" if kind in (int, Uint):
@@ -332,10 +333,17 @@ def _plain(steps: Steps, value: Any) -> str:
 
 
 def _inner(steps: Steps, value: Any) -> str:
-    """Format a value in a list or map, where strings are quoted and floats have six decimal places."""
-    if isinstance(value, float):
-        return f"{value:f}"
-    return _quote(steps, value) if isinstance(value, str) else _plain(steps, value)
+    """Format a value in a list or map as a literal, as Kubernetes does. Floats have six decimal places."""
+    match value:
+        case float() if math.isfinite(value):
+            return f"{value:f}"
+        case float() | str():
+            return _quote(steps, _plain(steps, value))
+        case bytes():
+            return f"b{_quote(steps, _plain(steps, value))}"
+        case Timestamp() | Duration():
+            return f'{"duration" if isinstance(value, Duration) else "timestamp"}("{value}")'
+    return _plain(steps, value)
 
 
 # -- lists and sets -------------------------------------------------------------------------------------------------

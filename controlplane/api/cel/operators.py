@@ -7,6 +7,7 @@ import re
 from dataclasses import replace
 from datetime import datetime
 from decimal import Decimal
+from operator import eq, le, lt
 from typing import Any, Final
 
 from controlplane.api.cel.functions import CHARS_A_STEP, ITEMS_A_STEP, READ_STEPS, Functions, counted, spend_chars
@@ -57,7 +58,7 @@ def equal(steps: Steps, one: Any, other: Any) -> bool:
     """Return whether two values are equal. Numbers of different types can be equal, but true is not equal to 1."""
     kind, second = type(one), type(other)
     if kind in _NUMBERS and second in _NUMBERS:
-        return bool(one == other)
+        return bool(one == other if kind is second else eq(*_comparable(one, other)))
     if isinstance(one, list) and isinstance(other, list):
         steps.spend(1 + len(one))
         return len(one) == len(other) and _same_items(steps, one, other)
@@ -98,10 +99,14 @@ def _differs(steps: Steps, one: Any, other: Any) -> bool:
     return not equal(steps, one, other)
 
 
-def _check_order(one: Any, other: Any) -> None:
+def _comparable(one: Any, other: Any) -> tuple[Any, Any]:
+    """Return two values that have an order. Unlike Python, CEL rounds an integer to compare it with a double."""
     kind, second = type(one), type(other)
-    if not ((kind is second and kind in _ORDERED) or (kind in _NUMBERS and second in _NUMBERS)):
-        raise EvaluationError("no such overload")
+    if kind in _NUMBERS and second in _NUMBERS:
+        return (float(one), float(other)) if float in (kind, second) else (one, other)
+    if kind is second and kind in _ORDERED:
+        return one, other
+    raise EvaluationError("no such overload")
 
 
 _COMPARED: Final = (
@@ -113,14 +118,12 @@ _COMPARED: Final = (
 
 @_function("_<_", *_COMPARED)
 def less(steps: Steps, one: Any, other: Any) -> bool:
-    _check_order(one, other)
-    return bool(one < other)
+    return bool(lt(*_comparable(one, other)))
 
 
 @_function("_<=_", *_COMPARED)
 def at_most(steps: Steps, one: Any, other: Any) -> bool:
-    _check_order(one, other)
-    return bool(one <= other)
+    return bool(le(*_comparable(one, other)))
 
 
 @_function("_>_", *_COMPARED)

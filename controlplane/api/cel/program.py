@@ -169,7 +169,7 @@ for _declared in (OPERATORS, LIBRARY, KUBERNETES, AUTHORIZER):
 
 _TYPE_NAMES: Final = frozenset(
     {
-        *("bool", "bytes", "double", "dyn", "int", "list", "map", "null_type"),
+        *("bool", "bytes", "double", "int", "list", "map", "null_type", "optional_type"),
         *("string", "type", "uint", "google.protobuf.Duration", "google.protobuf.Timestamp"),
     }
 )
@@ -226,6 +226,8 @@ class _Checker(TypeBindings):
         self._constructs = constructs
         self._binds = binds
         self._steps = steps
+        #: Whether the literals that are being checked may mix types, as in the arguments of ``format``.
+        self._may_mix = False
         self.faults: list[CelFault] = []
         self.uses: set[str] = set()
         self.size = len(variables) + 1
@@ -342,13 +344,17 @@ class _Checker(TypeBindings):
                 if not self.fits((Type("optional_type", (given,)),), (part.type,)):
                     self._fault(node.at, f"expected type 'optional_type' but found '{self.known(part.type)}'")
                     continue
-            if not self.fits((kind,), (given,)):
+            if self.fits((kind,), (given,)):
+                continue
+            if self._may_mix:
+                kind = DYN
+            else:
                 self._fault(node.at, f"expected type '{self.known(kind)}' but found '{self.known(given)}'")
         return kind
 
-    def _list(self, node: ListOf, *, is_mixed: bool = False) -> _Part:
+    def _list(self, node: ListOf) -> _Part:
         parts = [self.check(item) for item in node.items]
-        kind = DYN if is_mixed else self._alike(list(node.items), parts, node.optional)
+        kind = self._alike(list(node.items), parts, node.optional)
         runs, optional = [part.run for part in parts], node.optional
 
         def run(frame: Frame) -> list[Any]:
@@ -435,10 +441,9 @@ class _Checker(TypeBindings):
             name, target = f"{path}.{name}", None
         known = _FUNCTIONS.get(name, [])
         parts = [] if target is None else [self.check(target)]
-        if name == "format" and len(node.args) == 1 and isinstance(node.args[0], ListOf):
-            parts.append(self._list(node.args[0], is_mixed=True))  # format accepts values of different types
-        else:
-            parts += [self.check(one) for one in node.args]
+        could_mix, self._may_mix = self._may_mix, self._may_mix or name == "format"
+        parts += [self.check(one) for one in node.args]
+        self._may_mix = could_mix
         if not known:
             return self._undeclared(node.at, name)
         functions = [one for one in known if one.method == (target is not None)]
@@ -472,7 +477,7 @@ class _Checker(TypeBindings):
             return self._fault(node.at, f"found no matching overload for '{name}' applied to '{said}'")
         self._check_texts(node, name, parts)
         runs, size = [part.run for part in parts], 1 + sum(part.parts for part in parts)
-        if name in PLAINLY and are_plain:
+        if name in PLAINLY and are_plain and known[0] == known[-1]:
             return _Part(gives, plainly(PLAINLY[name], *runs), size)
         if name[0] in "_@!-":
             return _Part(gives, direct(fitting[0].run, runs), size)

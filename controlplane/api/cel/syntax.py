@@ -150,6 +150,7 @@ _TOKEN: Final = re.compile(
       | (?P<double>(?:\d+\.\d+|\.\d+)(?:[eE][+-]?\d+)?|\d+[eE][+-]?\d+)
       | (?P<int>0x[0-9a-fA-F]+|\d+)(?P<uint>[uU]?)
       | (?P<name>[_a-zA-Z][_a-zA-Z0-9]*)
+      | `(?P<field>[-_./a-zA-Z0-9\ ]+)`
       | (?P<sign>&&|\|\||==|!=|<=|>=|[-+*/%!<>?:.,()\[\]{}])
     """,
     re.VERBOSE | re.ASCII,
@@ -220,6 +221,8 @@ class _Parser:
                 tokens.append(_Token("value", found[0], start, float(found[0])))
             elif found["int"]:
                 tokens.append(_Token("uint" if found["uint"] else "int", found["int"], start))
+            elif found["field"]:
+                tokens.append(_Token("field", found["field"], start))
             elif found["name"] in _WORDS:
                 tokens.append(_Token("value", found[0], start, _WORDS[found[0]]))
             elif not found["space"]:
@@ -335,10 +338,10 @@ class _Parser:
             if sign := self._take("."):
                 optional = self._take("?") is not None
                 name = self._token
-                if name.kind != "name":
+                if name.kind not in ("name", "field"):
                     raise self._fail(name.at, f"Syntax error: no viable alternative at input '.{name.text}'")
                 self._next += 1
-                if not optional and (opening := self._take("(")):
+                if not optional and name.kind == "name" and (opening := self._take("(")):
                     node = Call(opening.at, name.text, self._arguments(")"), node)
                 else:
                     node = Select(sign.at, node, name.text, optional)
@@ -434,7 +437,7 @@ class _Parser:
             if self._take("?"):
                 optional.add(len(fields))
             name = self._token
-            if name.kind != "name":
+            if name.kind not in ("name", "field"):
                 raise self._fail(name.at, f"Syntax error: mismatched input '{name.text}' expecting a field name")
             self._next += 1
             self._want(":")

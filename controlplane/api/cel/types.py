@@ -223,7 +223,7 @@ class TypeBindings:
             if _is_open(one):
                 self._known[one.name] = other
                 return True
-        if DYN in (wanted, given):
+        if DYN in (wanted, given) or wanted.name == given.name == "type":  # any two types can be compared
             return True
         for one, other in ((wanted, given), (given, wanted)):
             if one == NULL:

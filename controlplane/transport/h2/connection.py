@@ -91,6 +91,8 @@ _PUMP_BYTES: Final = 64 * 1024
 _UNREAD_CONTROL_MAX: Final = 1_000
 #: Maximum number of CONTINUATION frames in one header block (CVE-2024-27983 and similar attacks).
 _CONTINUATIONS_MAX: Final = 16
+#: The number of streams that are remembered because the server closed them before the client did.
+_CUT_SHORT_MAX: Final = 128
 #: A reset within this time after the stream was opened counts as a rapid reset.
 _RAPID_S: Final = 1.0
 #: Maximum number of concurrent HTTP requests that are not gRPC, including watches. Each of them
@@ -201,6 +203,10 @@ class Connection(StreamConnection):
         self._rest = b""
         self._headers = HeaderReader(server.memory)
         self._last_stream_id = 0
+        #: The streams that this side closed first. Their frames may still be on the way, and are ignored. So are those
+        #: of all closed streams up to the highest one that had to be dropped from here.
+        self._cut_short: dict[int, None] = {}
+        self._dropped_id = 0
         # An incomplete header block: its stream, its flags, and its bytes so far. Stream 0 means that there is none.
         self._block_stream_id = 0
         self._block_flags = 0
@@ -343,8 +349,21 @@ class Connection(StreamConnection):
         if self.streams.pop(stream.id, None) is not None and self.share is not None and stream.is_call:
             self.share.end_call()
         self._ready.pop(stream.id, None)
+        if not stream.ended:
+            self._note_cut_short(stream.id)
         if self._draining and not self.streams:
             self._close_if_drained()
+
+    def _note_cut_short(self, stream_id: int) -> None:
+        self._cut_short[stream_id] = None
+        if len(self._cut_short) > _CUT_SHORT_MAX:
+            oldest = next(iter(self._cut_short))
+            del self._cut_short[oldest]
+            self._dropped_id = max(self._dropped_id, oldest)
+
+    def _may_be_under_way(self, stream_id: int) -> bool:
+        """Whether the peer may have sent a frame before it learned that this stream is closed."""
+        return stream_id <= self._dropped_id or stream_id in self._cut_short
 
     def cancel_handler(self, task: asyncio.Task[None]) -> None:
         self._leaving.add(task)
@@ -492,6 +511,7 @@ class Connection(StreamConnection):
                 raise H2Error(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
             if len(payload) != 5:
                 raise H2Error(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY", stream_id)
+            _check_priority(stream_id, payload)
             self._count_useless()
         else:
             self._count_useless()  # unknown frame types must be ignored (section 5.5)
@@ -507,9 +527,11 @@ class Connection(StreamConnection):
         stream = self.streams.get(stream_id)
         if stream is None:
             self._check_not_idle(stream_id, "DATA")
+            if not self._may_be_under_way(stream_id):
+                raise H2Error(ErrorCode.STREAM_CLOSED, "DATA on a closed stream", stream_id)
             if not length:
                 self._count_useless()
-            return  # the peer sent this before it learned that the call has ended
+            return
         if stream.ended:
             raise H2Error(ErrorCode.STREAM_CLOSED, "DATA after the end of the stream", stream_id)
         stream.recv_window -= length
@@ -546,7 +568,9 @@ class Connection(StreamConnection):
         if not stream_id & 1:
             raise H2Error(ErrorCode.PROTOCOL_ERROR, f"HEADERS on stream {stream_id}")
         if flags & (PADDED | PRIORITY_FLAG):
-            payload = frames.unpadded(payload, flags)
+            whole, payload = payload, frames.unpadded(payload, flags)
+            if flags & PRIORITY_FLAG:
+                _check_priority(stream_id, whole[1:5] if flags & PADDED else whole)
         if flags & END_HEADERS:
             self._on_block(stream_id, flags, payload)
         else:
@@ -587,6 +611,8 @@ class Connection(StreamConnection):
         """Handle a second header block on a stream. HTTP allows this, but gRPC clients do not send any."""
         stream = self.streams.get(stream_id)
         if stream is None:
+            if not self._may_be_under_way(stream_id):
+                raise H2Error(ErrorCode.PROTOCOL_ERROR, f"HEADERS on stream {stream_id}, which is closed")
             self._count_useless()
             return
         if stream.ended:
@@ -622,6 +648,7 @@ class Connection(StreamConnection):
         if method is None:
             self._control(self.header_frames(stream_id, refusal, end_stream=True))
             if not ended:
+                self._note_cut_short(stream_id)
                 self._control(frames.reset(stream_id, ErrorCode.NO_ERROR))
             return
         stream = self.streams[stream_id] = Stream(self, stream_id, request, method, self.heard_at_s)
@@ -706,6 +733,7 @@ class Connection(StreamConnection):
             return
         rapid = self.heard_at_s - stream.opened_s < _RAPID_S
         stream.abandon()
+        self._cut_short.pop(stream_id, None)
         if rapid and not self._resets.take(self.heard_at_s):
             raise H2Error(ErrorCode.ENHANCE_YOUR_CALM, "too many streams opened and reset")
 
@@ -761,6 +789,7 @@ class Connection(StreamConnection):
         _log.debug("event=stream_reset peer=%s code=%s reason=%r", self.peer, error.code.name, error.text)
         if stream is not None:
             stream.abandon()
+        self._note_cut_short(error.stream_id)
         self._control(frames.reset(error.stream_id, error.code))
         if error.code != ErrorCode.REFUSED_STREAM:
             self._count_useless()
@@ -785,6 +814,11 @@ class Connection(StreamConnection):
         self._closing = True
         self.flush()
         self._transport.close()
+
+
+def _check_priority(stream_id: int, priority: bytes) -> None:
+    if _U32.unpack_from(priority)[0] & STREAM_ID_MAX == stream_id:
+        raise H2Error(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} depends on itself")
 
 
 def _peer_name(address: Any) -> str:

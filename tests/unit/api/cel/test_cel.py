@@ -176,3 +176,16 @@ def test_an_error_that_repeats_many_times_gives_a_short_message() -> None:
 def test_an_expression_that_is_too_deep_or_too_long_is_refused(text: str) -> None:
     with pytest.raises(CelError):
         compile_expression(text, {})
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "type(1) != string && type([1]) == type(['a']) && type(optional.none()) == optional_type",
+        "{'a-b': 1}.`a-b` == 1 && !has({'a-b': 1}.`a/b`)",
+        "9007199254740993 <= 9007199254740992.0 && dyn(9007199254740993) == 9007199254740992.0",
+        """'%s %f'.format([[1, b'b', duration('1m')], double('NaN')]) == '[1, b"b", duration("60s")] NaN'""",
+    ],
+)
+def test_types_quoted_fields_and_mixed_values_behave_as_in_kubernetes(text: str) -> None:
+    assert compile_expression(text, {}).evaluate({}, Steps(1000)) is True

@@ -213,6 +213,26 @@ async def test_a_reset_cancels_the_handler() -> None:
         assert not connection.streams
 
 
+async def test_frames_on_a_stream_that_the_client_has_closed_are_errors() -> None:
+    async with running() as rig:
+        client = await rig.connect()
+        client.send(call(3, b"done"))
+        assert await client.echoed(3) == b"done"
+        client.send(frames.frame(FrameKind.DATA, 0, 3, b"late"))
+        assert int.from_bytes((await client.until(FrameKind.RST_STREAM, 3))[1], "big") == ErrorCode.STREAM_CLOSED
+        client.send(call(1, b"a lower number"))
+        assert await client.goaway() == ErrorCode.PROTOCOL_ERROR
+
+
+async def test_frames_that_cross_a_refusal_are_ignored_however_many_streams_were_refused() -> None:
+    async with running() as rig:
+        client, refused = await rig.connect(), range(1, 600, 2)
+        client.send(*(frames.frame(HEADERS, frames.END_HEADERS, n, request_block("/t.T/None")) for n in refused))
+        client.send(*(frames.frame(HEADERS, frames.END_HEADERS | frames.END_STREAM, n, b"") for n in refused))
+        client.send(call(601, b"good"))
+        assert await client.echoed(601) == b"good"
+
+
 async def test_a_lost_connection_cancels_its_handlers_and_is_forgotten() -> None:
     async with running() as rig:
         client = await rig.connect()

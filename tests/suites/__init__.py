@@ -1,0 +1,1 @@
+"""The official test suites of standards that Quarterdeck implements itself. Go fetches them as modules."""
