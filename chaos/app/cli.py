@@ -22,6 +22,7 @@ from chaos.app.cluster import ClusterSize
 from chaos.app.confinement import UnconfinedError
 from chaos.app.manifests import Application
 from chaos.app.obstacles import NotWorkingError
+from chaos.app.plan import SETTLE_S
 from chaos.app.session import PATCH_FILE, AppRequest, run_session
 from chaos.app.sources import ChartOptions, read_application
 from chaos.cluster.machine_cluster import MACHINES_MAX
@@ -88,6 +89,10 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
     "--wait", "wait_s", type=Seconds(), default="2m", show_default=True, help="Time in which the pods must be Ready."
 )
 @click.option(
+    "--settle", "settle_s", type=Seconds(most="10m"), default=f"{SETTLE_S:g}s", show_default=True,
+    help="Time after each recovery until --check runs again, to find damage that appears late.",
+)  # fmt: skip
+@click.option(
     "--nodes", default=ClusterSize().count, show_default=True, type=click.IntRange(_NODES_MIN, MACHINES_MAX),
     help="Number of nodes.",
 )  # fmt: skip
@@ -136,6 +141,7 @@ async def app(
     slack: float,
     output: str,
     dependencies: bool = False,
+    settle_s: float = SETTLE_S,
 ) -> None:
     """Find out whether your application survives faults, on a temporary cluster.
 
@@ -153,7 +159,7 @@ async def app(
         installed.append(read_application([path], namespace, installed=installed, needs_pods=False))
     request = AppRequest(
         read_application(paths, namespace, ChartOptions(values, settings, release), installed), _folder(context), seed,
-        prerequisites=installed, proves=prove, allows_egress=allow_egress,
+        prerequisites=installed, proves=prove, allows_egress=allow_egress, settle_s=settle_s,
         urls=list(dict.fromkeys(urls)), check=check, only=only, nodes=ClusterSize(nodes, node_cpu, node_memory),
         images=images, wait_s=wait_s, deadline_s=deadline_s, slack=slack, may_use_machines=not no_machines,
     )  # fmt: skip

@@ -4,24 +4,37 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+import time
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
-from chaos.app.control import find_idle, play_control, repeat_control
+from chaos.app.control import find_unreached, play_control, repeat_control
 from chaos.app.dependencies import replace_restarted
 from chaos.app.placement import Placement, move_address_from, placement_of, restore_placement
-from chaos.app.plan import FAULTS, NODE_FAULTS, Conditions, PlannedTrial, Schedule, aimed, experiment_of, left_out
+from chaos.app.plan import (
+    FAULTS,
+    NODE_FAULTS,
+    SETTLE_S,
+    Conditions,
+    PlannedTrial,
+    Schedule,
+    aimed,
+    experiment_of,
+    left_out,
+)
+from chaos.app.suspects import Attribution, attribute_damage
+from chaos.causes import AppTrial, explain
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload
-from chaos.experiment.file import Experiment
 from chaos.faults.objects import workload_in
-from chaos.history import Recorder
+from chaos.history import Recorder, load
 from chaos.judge.dependencies import DEPENDENCY
 from chaos.judge.objects import POD_LABELS
+from chaos.judge.verdict import judge_history
 from chaos.run.app_probes import run_check
-from chaos.run.play import TrialLog
+from chaos.run.runner import PlayTrial
 from chaos.run.steady_state import SteadyState
 from controlplane.base.errors import QuarterdeckError
 from controlplane.kube.labels import selector_matches_labels
@@ -32,6 +45,8 @@ from controlplane.pb.k8s.policy_v1_pb2 import PodDisruptionBudget
 __all__ = ["AppConductor", "check_without_fault"]
 
 _CHECK_S: Final = 60.0
+#: A check that fails without a fault is repeated for this time.
+_REPEAT_CHECK_S, _CHECK_PAUSE_S = 15.0, 1.0
 #: The time for which budgets may refuse a drain: if waiting cannot help, and if pods must leave one after the other.
 _BLOCKED_S: Final = 2.0
 _IN_TURN_S: Final = 60.0
@@ -42,44 +57,86 @@ _NO_TIME: Final = "--budget was used up"
 
 
 async def check_without_fault(given: Conditions) -> str:
-    """Run the user's check with ``QD_FAULT=none``. Return its failure, or an empty string."""
+    """Run the user's check with ``QD_FAULT=none`` until it passes, because replicas may still be copying their data.
+    Return its last failure, or an empty string."""
     variables = {**(given.environment or {}), "QD_FAULT": "none", "QD_SUBJECT": ""}
-    return await run_check(given.check, variables, given.slack * _CHECK_S) if given.check else ""
+    deadline_s = time.monotonic() + given.slack * _REPEAT_CHECK_S
+    while why := await run_check(given.check, variables, given.slack * _CHECK_S) if given.check else "":
+        if time.monotonic() > deadline_s:
+            break
+        await asyncio.sleep(_CHECK_PAUSE_S)
+    return why
+
+
+@dataclass(frozen=True, slots=True)
+class _Played:
+    """A trial that has ended, and the monotonic time at which its application had recovered."""
+
+    step: PlannedTrial
+    recovered_s: float
+    ended_s: float
 
 
 @dataclass(slots=True)
 class AppConductor:
-    """The conductor of one run. ``deadline_s`` is the end of the trials on the monotonic clock, and ``notes`` has the
-    sentences about what is left out."""
+    """The conductor of one run.
+
+    Attributes:
+        notes: the sentences about what is left out.
+        deadline_s: the end of the trials on the monotonic clock.
+        settle_s: the time that a checked trial waits for late damage. Without a check, only the last trial waits,
+            because the requests of the next trial would find the damage.
+        untested: the sentences about what the trials cannot show.
+    """
 
     steps: Sequence[PlannedTrial]
     given: Conditions
     notes: list[str]
     deadline_s: float = math.inf
+    settle_s: float = SETTLE_S
+    untested: Sequence[str] = ()
     _is_check_doubted: bool = False
+    _is_broken: bool = False
     _calm_at_s: float = 0.0
+    _played: list[_Played] = field(default_factory=list)
 
     async def __call__(
-        self,
-        cluster: TestCluster,
-        steady_state: SteadyState,
-        recorder: Recorder,
-        play: Callable[[Experiment], Awaitable[TrialLog]],
+        self, cluster: TestCluster, steady_state: SteadyState, recorder: Recorder, play: PlayTrial
     ) -> str:
         """Play the control and the trials. Return why some were not played, or an empty string."""
         clock, first = cluster.clock, placement_of(cluster.pods.views())
-        schedule, why = Schedule(self._ordered(first)), _NO_TIME
+        usual_s = self.settle_s if self.given.check else 0.0
+        schedule, why = Schedule(self._ordered(first), usual_s), _NO_TIME
         unchecked: list[PlannedTrial] = []
         playing: PlannedTrial | None = None
-        has_hit = False
+        has_hit, blame = False, Attribution()
+
+        async def repeat(index: int, until: int) -> tuple[int, AppTrial] | None:
+            old = self._played[index]
+            settle_s = self._played[until].ended_s - old.recovered_s + self.settle_s * (until != index)
+            if self._is_broken or schedule.expected_s(old.step.fault) + settle_s > self.deadline_s - clock.monotonic():
+                return None
+            self._is_check_doubted = True
+            if (given := await self._prepare(cluster, steady_state, old.step, first)).check != self.given.check:
+                return None
+            cluster.say(f"alone, because damage may appear late: {old.step}")
+            blame.set_aside.append(number := len(self._played))  # a repetition that is cut short shows nothing
+            await self._play(cluster, play, old.step, replace(given, settle_s=round(settle_s)))
+            trial = (await _trials_of(recorder))[number]
+            blame.set_aside.remove(number)
+            return number, trial
+
         for dependency in self.given.dependencies:
             recorder.mark("run", 1, DEPENDENCY, **asdict(dependency))
         try:
             async with asyncio.timeout(min(self.deadline_s - clock.monotonic(), 1e9)):
                 await play_control(cluster, recorder)
+                unreached, uncalled = await cluster.patiently(lambda: find_unreached(cluster))
                 # The user's check may depend on any pod, such as a worker.
-                idle = [] if self.given.check else await cluster.patiently(lambda: find_idle(cluster))
-                recorder.mark("run", 1, "idle", workloads=idle)
+                idle = [] if self.given.check else unreached
+                recorder.mark("run", 1, "idle", workloads=idle, unreached=unreached)
+                if uncalled and not self.given.dependencies:
+                    self.untested = [f"No request or call was seen to the Services {', '.join(uncalled)}; see --url."]
                 while (step := schedule.next(self.deadline_s - clock.monotonic())) is not None:
                     began_s = clock.monotonic()
                     given = await self._prepare(cluster, steady_state, step, first)
@@ -90,15 +147,20 @@ class AppConductor:
                         step.subject in (pod.node, pod.workload) and pod.workload not in idle
                         for pod in cluster.pods.views()
                     )
-                    log = await play(experiment_of(step, given))
-                    schedule.played(step, clock.monotonic() - began_s)
-                    self._is_check_doubted |= bool(log.deviations)
-                    self._calm_at_s = clock.monotonic() + _DISTRUSTED_S * (step.fault == "unplug" and given.on_machines)
-                    if not log.recovered and not (schedule.pending and await _recover(cluster, steady_state, step)):
+                    settle_s = usual_s
+                    if len(schedule.pending) == 1:  # no later trial can find the damage of this one
+                        spare_s = (self.deadline_s - clock.monotonic() - schedule.expected_s(step.fault)) / 2
+                        settle_s += min(self.settle_s + usual_s, max(0.0, spare_s))
+                    await self._play(cluster, play, step, replace(given, settle_s=settle_s))
+                    schedule.played(step, clock.monotonic() - began_s - (settle_s - usual_s))
+                    if self._is_broken and not (schedule.pending and await _recover(cluster, steady_state, step)):
                         why = f"the application did not recover from {step.fault}:{step.subject}"
                         break
-                else:
+                    self._is_broken = False
+                if not (schedule.pending or self._is_broken):
                     await repeat_control(cluster, recorder, self.deadline_s - clock.monotonic())
+                if len(self._played) > 1:
+                    await attribute_damage(await _trials_of(recorder), repeat, blame)
         except TimeoutError:
             cluster.say(_NO_TIME)
         except QuarterdeckError as error:
@@ -111,8 +173,19 @@ class AppConductor:
             notes.append(f"Judged without --check, because it already failed before the fault: {names}.")
         if not (notes or has_hit):
             notes.append("No fault hit a pod that the requests need; change --only or --url, or give --check.")
-        recorder.mark("run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes))
+        recorder.mark("run", 1, "attributed", **asdict(blame))
+        recorder.mark(
+            "run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes), untested=list(self.untested)
+        )
         return why if schedule.pending else " ".join(notes)
+
+    async def _play(self, cluster: TestCluster, play: PlayTrial, step: PlannedTrial, given: Conditions) -> None:
+        log = await play(experiment_of(step, given), 1 + sum(one.step == step for one in self._played))
+        now_s = cluster.clock.monotonic()
+        self._played.append(_Played(step, now_s - given.settle_s, now_s))
+        self._is_check_doubted |= bool(log.deviations)
+        self._is_broken = not log.recovered
+        self._calm_at_s = now_s + _DISTRUSTED_S * (step.fault == "unplug" and given.on_machines)
 
     def _ordered(self, first: Placement) -> list[PlannedTrial]:
         """With a limited time, begin the faults of nodes with the node that has the most pods."""
@@ -147,6 +220,16 @@ class AppConductor:
             return replace(given, within_s=await cluster.patiently(lambda: _rollout_limit_s(cluster, step, given)))
         backends = await cluster.patiently(lambda: _backends(cluster))
         return aimed(step, given, backends, {url.service for url in cluster.target.urls})
+
+
+async def _trials_of(recorder: Recorder) -> Sequence[AppTrial]:
+    """Judge the trials that have been played."""
+
+    def judged() -> Sequence[AppTrial]:
+        history = load(recorder.path)
+        return explain(judge_history(history), history).trials
+
+    return await asyncio.to_thread(judged)
 
 
 async def _backends(cluster: TestCluster) -> dict[str, list[ObservedPod]]:

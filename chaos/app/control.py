@@ -6,7 +6,7 @@ import asyncio
 import ipaddress
 import os
 import struct
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from chaos.judge.urls import SLOW, url_results
 from chaos.judge.verdict import judge_history
 from controlplane.pb.k8s.core_v1_pb2 import Pod, Service
 
-__all__ = ["connections_of", "find_idle", "idle_workloads", "play_control", "repeat_control"]
+__all__ = ["connections_of", "find_unreached", "idle_workloads", "play_control", "repeat_control"]
 
 #: The short period includes whole slow requests. The long one measures the rate of errors.
 _SHORT_S, _LONG_S = 3.0, 20.0
@@ -59,12 +59,16 @@ def _failed_narrowly(history: History) -> bool:
     )
 
 
-async def find_idle(cluster: TestCluster) -> list[str]:
-    """Return the workloads that the control's requests did not reach. Raises ApiError."""
+async def find_unreached(cluster: TestCluster) -> tuple[list[str], list[str]]:
+    """Return the workloads and the Services that neither the control's requests nor the check reached. Raises
+    ApiError."""
     pods, services = await list_messages(cluster.client, Pod), await list_messages(cluster.client, Service)
     groups = await asyncio.to_thread(processes_of_pods, cluster.local)
     connections = await asyncio.to_thread(connections_of, [pid for own in groups.values() for pid in own])
-    return idle_workloads(pods, services, {url.service for url in cluster.target.urls}, connections)
+    seen = pods, services, {url.service for url in cluster.target.urls}, connections
+    own = {str(name) for name in cluster.target.workloads}
+    uncalled = [one for one, workloads, is_called in _calls(*seen) if workloads & own and not is_called]
+    return idle_workloads(*seen), sorted(map(_name_of, uncalled))
 
 
 def idle_workloads(
@@ -72,21 +76,34 @@ def idle_workloads(
 ) -> list[str]:
     """Return the workloads behind no Service that is requested or called. Calls without a cluster IP or without TCP may
     leave no trace in ``connections``, so such Services count as called."""
+    needed = {
+        workload
+        for one, workloads, is_called in _calls(pods, services, requested, connections)
+        if is_called or one.spec.clusterIP == "None" or any(port.protocol != "TCP" for port in one.spec.ports)
+        for workload in workloads
+    }
+    return sorted({str(workload_of(pod)) for pod in pods} - needed)
+
+
+def _calls(
+    pods: Sequence[Pod], services: Sequence[Service], requested: Collection[str], connections: set[tuple[str, str]]
+) -> Iterator[tuple[Service, set[str], bool]]:
+    """Yield each Service with the workloads behind it, and whether it was requested or called."""
     owners = {pod.status.podIP: workload_of(pod) for pod in pods}
     called = {address for pair in connections for address in pair} - owners.keys()
     called |= {near for near, far in connections if far in owners and owners[far] != owners.get(near)}
-    needed = {
-        workload_of(pod)
-        for one in services
-        for pod in pods
-        if one.spec.selector and one.metadata.namespace == pod.metadata.namespace
-        if set(one.spec.selector.items()) <= set(pod.metadata.labels.items())
-        if f"{one.metadata.namespace}/{one.metadata.name}" in requested
-        or {one.spec.clusterIP, pod.status.podIP} & called
-        or one.spec.clusterIP == "None"
-        or any(port.protocol != "TCP" for port in one.spec.ports)
-    }
-    return sorted(map(str, set(map(workload_of, pods)) - needed))
+    for one in services:
+        selector, near = (
+            set(one.spec.selector.items()),
+            (p for p in pods if p.metadata.namespace == one.metadata.namespace),
+        )
+        behind = [pod for pod in near if selector and selector <= set(pod.metadata.labels.items())]
+        addresses = {one.spec.clusterIP, *(pod.status.podIP for pod in behind)}
+        yield one, {str(workload_of(pod)) for pod in behind}, _name_of(one) in requested or bool(addresses & called)
+
+
+def _name_of(service: Service) -> str:
+    return f"{service.metadata.namespace}/{service.metadata.name}"
 
 
 def connections_of(leaders: Iterable[int]) -> set[tuple[str, str]]:

@@ -24,28 +24,31 @@ _GONE_S: Final = 30.0
 
 
 async def find_dependencies(
-    local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str]
-) -> list[Dependency]:
-    """Request the URLs, and return the calls that ``watch`` has seen. Name the other Services in ``notes``."""
+    local: LocalCluster, client: ApiClient, target: Target, watch: FaultLease, notes: list[str],
+    entrances: Collection[str] = (),
+) -> list[Dependency]:  # fmt: skip
+    """Request the URLs, and return the calls that ``watch`` has seen. Name the other Services in ``notes``, except
+    those for calls from outside: the ``entrances``, and those with a node port."""
     for _ in range(_ROUNDS):
         await unanswered_urls(target.urls, local)
         await SystemClock().sleep(_PAUSE_S)
     await watch.renew()
     await watch.end()
     calls = {(caller, service) for _, caller, service in watch.tallies if caller in map(str, target.workloads)}
-    entrances = {"default/kubernetes", *(url.service for url in target.urls)}
     pods, found, unseen = await list_messages(client, Pod), [], []
     for service in await list_messages(client, Service):
         meta, selector = service.metadata, set(service.spec.selector.items())
         name, near = f"{meta.namespace}/{meta.name}", [pod for pod in pods if pod.metadata.namespace == meta.namespace]
         backends = {str(workload_of(pod)) for pod in near if selector and selector <= set(pod.metadata.labels.items())}
         found += (own := [Dependency(caller, name, sorted(backends)) for caller, called in calls if called == name])
-        unseen += [] if own or name in entrances else [name]
+        is_entrance = name in ("default/kubernetes", *entrances) or service.spec.type in ("NodePort", "LoadBalancer")
+        unseen += [] if own or is_entrance else [name]
     blind = "Rare calls, UDP, ExternalName Services and calls to a pod's IP are missed."
     if not found:
         raise QuarterdeckError(f"No workload called a Service; name a URL that causes a call with --url. {blind}")
     if unseen:
-        notes.append(f"Not tried, because no call was seen: {', '.join(sorted(unseen))}. {blind}")
+        advice = "If a workload needs one of them, name a URL that causes its call with --url."
+        notes.append(f"No call was seen to the Services {', '.join(sorted(unseen))}. {advice} {blind}")
     return sorted(found, key=lambda one: one.subject)
 
 

@@ -21,6 +21,7 @@ from controlplane.kube.encoding.values import at
 __all__ = [
     "FAULTS",
     "NODE_FAULTS",
+    "SETTLE_S",
     "Conditions",
     "PlannedTrial",
     "Schedule",
@@ -33,6 +34,8 @@ __all__ = [
 #: The kinds of faults, in the order of their trials. A rollout that hangs may end the run, so rollouts come late.
 FAULTS: Final = ("kill", "drain", "unplug", "rollout", "restore")
 NODE_FAULTS: Final = ("drain", "unplug")
+#: Damage may appear late: the replicas of Redis copy an empty primary 5 s after its restart.
+SETTLE_S: Final = 10.0
 #: After an abrupt fault, requests fail until the other nodes have noticed it, whatever the manifests say.
 _KILL_FAILING_S: Final = 2.0
 _UNPLUG_FAILING_S: Final = 4.0
@@ -144,6 +147,7 @@ class Conditions:
         may_split_data: several pods may have different data, so one run of the check is not enough.
         leaves_no_pod: the fault hits all pods of a Service, so even a short outage is the manifest's fault.
         victim: the pod to kill. Empty: any pod of the workload.
+        settle_s: the time after the recovery in which the trial waits for late damage.
     """
 
     on_machines: bool = True
@@ -157,6 +161,7 @@ class Conditions:
     leaves_no_pod: bool = False
     victim: str = ""
     dependencies: Sequence[Dependency] = ()
+    settle_s: float = 0.0
 
 
 def aimed(
@@ -180,8 +185,14 @@ def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
     method += [_action("recover"), *[_probe("urls_answer")] * given.has_urls]
     if given.check:
         variables = {**(given.environment or {}), "QD_FAULT": step.fault, "QD_SUBJECT": step.subject}
-        limits = {"within_s": _CHECK_WITHIN_S, "again": _CHECKS_AGAIN * given.may_split_data}
+        limits = {
+            "within_s": _CHECK_WITHIN_S,
+            "again": _CHECKS_AGAIN * given.may_split_data,
+            "settle_s": given.settle_s,
+        }
         method.append(_probe("check_passes", command=given.check, environment=variables, **limits))
+    elif given.settle_s:
+        method[-1]["pauses"] = {"after": given.settle_s}
     settings = {
         "name": "quarterdeck", "workload": ["urls"] * given.has_urls + ["objects"], "steady_s": _STEADY_S,
         "budgets": {"downtime": True, "pods_restarted": None, **budgets},
@@ -240,10 +251,12 @@ def _probe(func: str, **arguments: Any) -> dict[str, Any]:
 
 class Schedule:
     """Decides which trial comes next. With a limited time, one trial of each kind takes precedence over further trials
-    of a kind. Restores always come last. ``pending`` has the trials that were not played."""
+    of a kind. Restores always come last. ``pending`` has the trials that were not played, and ``settle_s`` is the
+    time that each trial waits for late damage."""
 
-    def __init__(self, steps: Sequence[PlannedTrial]) -> None:
+    def __init__(self, steps: Sequence[PlannedTrial], settle_s: float = 0.0) -> None:
         self.pending = list(steps)
+        self._settle_s = settle_s
         self._took_s: dict[str, list[float]] = {}
 
     def next(self, left_s: float = math.inf) -> PlannedTrial | None:
@@ -255,8 +268,8 @@ class Schedule:
         for step in steps:
             # Time is set aside only for the restore, because the other kinds come first if they fit.
             is_repeat = step.fault in self._took_s and not has_restored
-            reserved_s = self._expected_s("restore") if is_repeat and self._can_restore(left_s) else 0
-            if self._expected_s(step.fault) + reserved_s <= left_s:
+            reserved_s = self.expected_s("restore") if is_repeat and self._can_restore(left_s) else 0
+            if self.expected_s(step.fault) + reserved_s <= left_s:
                 return step
         return None
 
@@ -266,7 +279,8 @@ class Schedule:
         self._took_s.setdefault(step.fault, []).append(took_s)
 
     def _can_restore(self, left_s: float) -> bool:
-        return any(step.fault == "restore" for step in self.pending) and self._expected_s("restore") <= left_s
+        return any(step.fault == "restore" for step in self.pending) and self.expected_s("restore") <= left_s
 
-    def _expected_s(self, fault: str) -> float:
-        return max(self._took_s.get(fault, [_USUAL_S[fault]]))
+    def expected_s(self, fault: str) -> float:
+        """Return how long a trial of this kind will take."""
+        return max(self._took_s.get(fault, [_USUAL_S[fault] + self._settle_s]))

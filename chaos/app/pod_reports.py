@@ -15,7 +15,7 @@ from controlplane.client import ApiError, GrpcClient, NotFoundError
 from controlplane.pb.k8s.core_v1_pb2 import Event, Pod, Service
 from controlplane.pb.quarterdeck.v1.api_pb2 import LogsRequest
 
-__all__ = ["REPORTS_MAX", "behind_service", "explained", "last_warning", "pod_states"]
+__all__ = ["REPORTS_MAX", "behind_service", "explained", "last_warning", "network_problem", "pod_states"]
 
 REPORTS_MAX: Final = 5
 _LOG_LINES: Final = 10
@@ -48,6 +48,11 @@ async def last_warning(client: GrpcClient, namespace: str, name: str) -> str:
         or (about.kind, about.name.rpartition("-")[0]) == ("ReplicaSet", name)
     ]
     return max(warnings, key=lambda event: event.lastTimestamp.seconds).message if warnings else ""
+
+
+async def network_problem(client: GrpcClient) -> str:
+    """Return an agent's reason why pods have no network of their own, or an empty string."""
+    return next((one.message for one in await list_messages(client, Event) if one.reason == "NetworkProblem"), "")
 
 
 async def behind_service(client: GrpcClient, key: str) -> str:

@@ -27,7 +27,7 @@ from chaos.app.manifests import Application, some
 from chaos.app.obstacles import NotWorkingError
 from chaos.app.operated import is_live, with_generated
 from chaos.app.patches import patch_text, patched
-from chaos.app.plan import Conditions, PlannedTrial, experiment_of, plan_steps
+from chaos.app.plan import SETTLE_S, Conditions, PlannedTrial, experiment_of, plan_steps
 from chaos.app.pod_reports import pod_states
 from chaos.app.proof import prove
 from chaos.app.startup import Startup
@@ -41,7 +41,7 @@ from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, worklo
 from chaos.faults.objects import rollout_progress
 from chaos.history import load
 from chaos.judge.dependencies import DEPENDENCY
-from chaos.judge.urls import shown_url
+from chaos.judge.urls import shown_url, shown_urls
 from chaos.judge.verdict import judge_history
 from chaos.report import write_all
 from chaos.run import runner
@@ -94,6 +94,7 @@ class AppRequest:
     prerequisites: Sequence[Application] = ()
     proves: bool = False
     allows_egress: bool = False
+    settle_s: float = SETTLE_S
 
     @property
     def tries_dependencies(self) -> bool:
@@ -204,7 +205,7 @@ async def _start_and_play(
                 running = _RunningApp(request, local, client, startup, application, given, say)
                 steps = await running.examine(stack, notes)
                 if request.tries_dependencies:
-                    steps = [*await running.plan_dependencies(watch, notes), *steps]
+                    steps = [*await running.plan_dependencies(watch), *steps]
         except (TimeoutError, NotWorkingError) as error:
             why = (
                 error if isinstance(error, NotWorkingError) else "--budget was used up before the application was ready"
@@ -229,6 +230,9 @@ class _RunningApp:
         self._given, self._say = given, say
         self._target = Target(())
         self._multiplied: set[str] = set()
+        self._untested: list[str] = []
+        #: The Services that users call. A URL that was guessed for a plain Service does not make it one of them.
+        self._entrances: set[str] = set()
 
     async def examine(self, stack: AsyncExitStack, notes: list[str]) -> list[PlannedTrial]:
         """Find the workloads and URLs, and run the check. Return the trials, and add to ``notes`` what is left out."""
@@ -237,8 +241,9 @@ class _RunningApp:
             application = await with_generated(self._client, application, self._startup.earlier)
         routes, steps, left_out = _plan(request, application, on_machines=self._given.on_machines)
         finder = UrlFinder(local, self._client, request.slack)
+        self._entrances = {route.service for route in routes if request.urls or route.ingress or route.path}
         if routes:
-            self._say(f"waiting for {some([shown_url(route.url) for route in routes])}")
+            self._say(f"waiting for {some(list(shown_urls(route.url for route in routes).values()))}")
         urls = await finder.wait(routes, are_guessed=not request.urls)
         notes[:0] = [*finder.notes, *left_out, *dict.fromkeys(self._startup.notes)]
         if request.check:
@@ -261,10 +266,10 @@ class _RunningApp:
                 self._given = replace(self._given, may_split_data=True)
         return steps
 
-    async def plan_dependencies(self, watch: FaultLease, notes: list[str]) -> list[PlannedTrial]:
+    async def plan_dependencies(self, watch: FaultLease) -> list[PlannedTrial]:
         """Return the chosen trials of dependencies. Raises ConfigError, or QuarterdeckError if there is none."""
         self._say("watching which workload calls which Service")
-        found = await find_dependencies(self._local, self._client, self._target, watch, notes)
+        found = await find_dependencies(self._local, self._client, self._target, watch, self._untested, self._entrances)
         self._given, only = (
             replace(self._given, dependencies=found),
             list(filter(_names_dependency, self._request.only)),
@@ -273,11 +278,11 @@ class _RunningApp:
 
     async def play(self, steps: Sequence[PlannedTrial], name: str, notes: list[str]) -> runner.RunResult:
         """Play trials as one run with its own reports."""
-        request = self._request
+        request, deadline_s = self._request, self._request.deadline_s - _ENDING_S
         return await runner.run(
             self._local, [experiment_of(step, self._given) for step in steps], name=name, seed=request.seed,
             say=self._say, rates=Rates(path_timeout_s=request.slack * Rates().path_timeout_s), target=self._target,
-            conductor=AppConductor(steps, self._given, notes, request.deadline_s - _ENDING_S),
+            conductor=AppConductor(steps, self._given, notes, deadline_s, request.settle_s, self._untested),
         )  # fmt: skip
 
     async def prove(self, first: runner.RunResult) -> None:

@@ -16,7 +16,7 @@ from chaos.app.hooks import AFTER, BEFORE, MAIN, hook_order, is_deleted_after_su
 from chaos.app.manifests import DEFINITION, Application, Manifest, key_of, namespace_of, some
 from chaos.app.obstacles import NotWorkingError, StartObstacle, is_final, obstacle_of
 from chaos.app.operated import generated_workloads, is_live, path_of, unready_resources
-from chaos.app.pod_reports import REPORTS_MAX, explained, last_warning
+from chaos.app.pod_reports import REPORTS_MAX, explained, last_warning, network_problem
 from chaos.cluster.machine_cluster import CLIENT, MachineCluster
 from chaos.cluster.target import WorkloadName
 from chaos.cluster.workloads import MESSAGES, list_messages, pods_wanted, read_workload, workload_of
@@ -228,7 +228,9 @@ class Startup:
                 worst = sorted(waiting.values(), key=lambda one: one.patience_s)[:REPORTS_MAX]
                 lines = [await explained(self._client, one) for one in worst]
                 lines += [f"The time of --wait ({within_s:g} s) is over."] if is_late else []
-                if any(one.crashed for one in worst) and not isinstance(self._local, MachineCluster):
+                if problem := await network_problem(self._client):
+                    lines.append(problem)
+                elif any(one.crashed for one in worst) and not isinstance(self._local, MachineCluster):
                     lines.append("If the program needs a network of its own, use test machines, which need root.")
                 raise NotWorkingError("\n".join(lines))
             await asyncio.sleep(_POLL_S)

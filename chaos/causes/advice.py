@@ -18,6 +18,8 @@ __all__ = ["LOSES_DATA", "OVERLAPS", "advised", "own_data", "split_evidence"]
 #: The causes whose change lets two pods run at the same time, and those that show data in the pod.
 OVERLAPS: Final = ("single-replica", "bare-pod", "pinned", "recreate", "max-unavailable")
 LOSES_DATA: Final = ("empty-dir", "host-path", "container-data")
+#: A shorter delay of a probe is not worth advice.
+_PROBE_DELAY_S_MIN: Final = 2
 _UNSURE: Final = "; but only if it keeps no data of its own in memory or files, which this run cannot tell"
 _HARM: Final = "split or damage the data"
 _MAY_BE_CACHE: Final = f". This run cannot tell whether that is only a cache; if not, a second pod would {_HARM}"
@@ -81,9 +83,14 @@ def _for_the_only_copy(name: str, facts: RecordedWorkload, why: str) -> str:
     if facts.store.endswith(("nats", "nats-server")) and not (facts.claims or facts.open_file or _data_dirs(facts)):
         return "do not just raise spec.replicas, which would split its clients. Turn on its clustering, with 3 pods"
     instead = "".join(f" instead of the volume {one}" for one in (*_data_dirs(facts), *facts.host_paths)[:1])
-    needs = [] if facts.claims else [f"a persistentVolumeClaim{instead}"]
+    needs = [] if facts.claims else [f"a persistentVolumeClaim{instead} to which the program writes its data"]
     needs += ["spec.strategy.type: Recreate"] if "/deployment/" in name and facts.strategy != "Recreate" else []
     kept = f", with {' and '.join(needs)}," if needs else ""
     remedy = _REPLICATE if facts.store or "/statefulset/" in name else "move its data to a replicated store first"
     choice = f"To protect it, keep one pod{kept} and accept its downtime, or {remedy}"
+    if facts.probe_delay_s >= _PROBE_DELAY_S_MIN:
+        choice += (
+            f". To shorten that downtime, lower its probe's initialDelaySeconds from {facts.probe_delay_s} to 0, with "
+            "periodSeconds: 1"
+        )
     return f"do not just raise spec.replicas: {why}. {choice}"

@@ -1,14 +1,15 @@
-"""Explains why the user's check of the data failed after a fault."""
+"""Explains why the user's check of the data failed after a fault, and names the data that it did not test."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
-from chaos.causes.cause import TrialCause
+from chaos.causes.advice import own_data
+from chaos.causes.cause import TrialCause, short
 from chaos.causes.scene import Scene
 from chaos.judge.objects import RecordedWorkload
 
-__all__ = ["data_causes", "lost_all_pods"]
+__all__ = ["data_causes", "lost_all_pods", "unread_data"]
 
 
 #: ``advice`` says how.
@@ -19,6 +20,35 @@ def lost_all_pods(scene: Scene, workload: str) -> bool:
     """Report whether all pods that the workload had at the fault were deleted in the trial."""
     pods = [pod for pod in scene.objects.pods_of(workload) if pod.at(scene.fault_ns)]
     return bool(pods) and len(_replaced(scene, workload)) == len(pods)
+
+
+def unread_data(
+    scenes: Sequence[Scene], workloads: Mapping[str, RecordedWorkload], unreached: Collection[str]
+) -> list[str]:
+    """Return sentences about the workloads that keep data, and whose data no check seems to have read after a fault.
+
+    Args:
+        unreached: the workloads to which no connection was seen after the first check.
+    """
+    checked = [scene for scene in scenes if scene.is_checked]
+    by_reason: dict[str, list[str]] = {}
+    for name, facts in workloads.items():
+        if facts.is_prerequisite or "/job/" in name or not own_data(name, facts):
+            continue
+        hits = [scene for scene in checked if name in scene.workloads()]
+        passes = (scene for scene in hits if not scene.mark("deviated"))
+        if not checked:
+            reason = "there is no --check"
+        elif not hits:
+            reason = "no checked fault hit its pods"
+        elif facts.replicas == 1 and not facts.claims and any(_cause(scene, name, facts, "") for scene in passes):
+            reason = "--check still passed after its only pod had lost its files"
+        elif name in unreached and not any(scene.mark("deviated") for scene in hits):
+            reason = "no connection to it was seen, not even during --check"
+        else:
+            continue
+        by_reason.setdefault(reason, []).append(short(name))
+    return [f"The data of {', '.join(names)}, because {reason}." for reason, names in by_reason.items()]
 
 
 def data_causes(scene: Scene, said: str, stateless: Collection[str]) -> list[TrialCause]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from chaos.causes.advice import LOSES_DATA, advised, split_evidence
 from chaos.causes.cause import TrialCause, short
-from chaos.causes.data import data_causes, lost_all_pods
+from chaos.causes.data import data_causes, lost_all_pods, unread_data
 from chaos.causes.dependencies import dependencies_in, dependency_causes
 from chaos.causes.placement import budget_causes, pending_causes
 from chaos.causes.requests import commonest_error, is_dispensable, probe_kills, request_causes
@@ -85,7 +85,8 @@ class JudgedUrl:
 class AppResult:
     """The result of an application's run. ``problems`` are the findings about the whole history that did not pass, and
     ``kubernetes`` the differences to Kubernetes. ``warnings`` name data that several pods may split or damage,
-    and requests that fail without a fault."""
+    and requests that fail without a fault. ``untested`` names the Services and the data about which the trials say
+    nothing."""
 
     verdict: Verdict
     trials: Sequence[AppTrial]
@@ -95,6 +96,7 @@ class AppResult:
     urls: Sequence[JudgedUrl] = ()
     warnings: Sequence[str] = ()
     dependencies: Sequence[Dependency] = ()
+    untested: Sequence[str] = ()
 
 
 def is_app_run(history: History) -> bool:
@@ -106,8 +108,12 @@ def explain(report: Report, history: History) -> AppResult:
     """Explain each trial of a report. Raises ConfigError if the history is damaged."""
     objects = Objects(history.objects)
     timeline = Timeline(op for op in against_control(history) if op.part in URL_PARTS)
-    idle = {str(name) for mark in history.marks if mark.name == "idle" for name in mark.detail.get("workloads") or ()}
-    played = [(trial, _scene(trial, history, timeline.touching(trial.window), objects)) for trial in report.trials]
+    idle, set_aside = set(_listed(history, "idle", "workloads")), _listed(history, "attributed", "set_aside")
+    played = [
+        (trial, _scene(trial, history, timeline.touching(trial.window), objects))
+        for index, trial in enumerate(sorted(report.trials, key=lambda one: one.window.begin_ns))
+        if str(index) not in set_aside
+    ]
     scenes = [scene for _, scene in played if scene.mark("fault")]
     cleared = _cleared(scenes)
     trials = []
@@ -134,9 +140,7 @@ def explain(report: Report, history: History) -> AppResult:
                 is_idle=bool(scene.workloads()) and scene.workloads().keys() <= idle,
             )
         )  # fmt: skip
-    left_out = [
-        str(item) for mark in history.marks if mark.name == "left-out" for item in mark.detail.get("items") or ()
-    ]
+    left_out = _listed(history, "left-out", "items")
     left_out += [str(mark.detail.get("text", "")) for mark in history.marks if mark.name == "clients-left-out"]
     problems = [_said(finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
     if any(mark.name == "left-out" and mark.detail.get("incomplete") for mark in history.marks):
@@ -151,10 +155,18 @@ def explain(report: Report, history: History) -> AppResult:
     first_ns = scenes[0].fault_ns if scenes else 0
     names = sorted({pod.last.workload for pod in objects.pods})
     workloads = {name: facts for name in names if (facts := objects.workload(name, first_ns))}
+    warnings = [*_listed(history, "attributed", "notes"), *_background_warnings(history), *_warnings(workloads, scenes)]
+    untested = _listed(history, "left-out", "untested")
+    untested += unread_data(scenes, workloads, _listed(history, "idle", "unreached"))
     return AppResult(
         report.verdict, _with_advice(trials, workloads, cleared), left_out, kubernetes_notes(scenes), problems, urls,
-        [*_background_warnings(history), *_warnings(workloads)], dependencies_in(history.marks),
+        warnings, dependencies_in(history.marks), untested,
     )  # fmt: skip
+
+
+def _listed(history: History, name: str, key: str) -> list[str]:
+    """Return the items of a list in the marks of this name."""
+    return [str(item) for mark in history.marks if mark.name == name for item in mark.detail.get(key) or ()]
 
 
 def _with_advice(
@@ -181,13 +193,21 @@ def _background_warnings(history: History) -> list[str]:
     ]
 
 
-def _warnings(workloads: Mapping[str, RecordedWorkload]) -> list[str]:
-    return [
+def _warnings(workloads: Mapping[str, RecordedWorkload], scenes: Sequence[Scene]) -> list[str]:
+    is_checked = any(scene.is_checked for scene in scenes)
+    finds = "Your --check finds that if it reads this data." if is_checked else "Only --check can find that."
+    warnings = [
         f"{short(name)} has {facts.replicas} pods, and {why}. Unless they replicate, each has other data, or they "
-        "damage a shared volume. Only --check can find that."
+        f"damage a shared volume. {finds}"
         for name, facts in workloads.items()
         if (why := split_evidence(name, facts))
     ]
+    if late := [f"{scene.fault} {short(scene.subject)}" for scene in scenes if scene.mark("check-passed-late")]:
+        warnings.append(
+            f"The check failed while all pods were Ready, and passed later, after: {', '.join(late)}. A readiness "
+            "probe should fail until its pod has the data."
+        )
+    return warnings
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from chaos.cluster.workloads import list_messages, workload_of
 from chaos.faults.fault import Fault, known, number
 from chaos.faults.namespaces import DISPOSABLE
 from chaos.judge.dependencies import DEPENDENCY, Dependency
-from chaos.judge.urls import is_answer, shown_url
+from chaos.judge.urls import is_answer, shown_urls
 from chaos.workload.urls import UrlUser, unanswered_urls
 from controlplane.base.cancellation import keep_cancellation
 from controlplane.base.errors import ConfigError
@@ -203,13 +203,16 @@ class _DependencyTrial:
 
     async def _tick(self, lease: FaultLease, *, with_requests: bool) -> CallTally:
         for url in self._cluster.target.urls if with_requests else ():
-            self._requests[asyncio.create_task(self._request(url))] = shown_url(url.url)
+            self._requests[asyncio.create_task(self._request(url))] = self._shown(url.url)
         began_s = self._now_s()
         await self._cluster.clock.sleep(_TICK_S)
         seen = await lease.total()
         if (took_s := self._now_s() - began_s) > self._slack * _STALL_S:
             self._stalls_s.append(took_s)
         return seen
+
+    def _shown(self, url: str) -> str:
+        return shown_urls(one.url for one in self._cluster.target.urls)[url]
 
     async def _errors(self, times: int) -> dict[str, str]:
         """Request each URL this often, but a flaky one only once. Return the errors by URL."""
@@ -222,7 +225,7 @@ class _DependencyTrial:
     async def _request(self, url: TargetUrl) -> float:
         began_s = self._now_s()
         if await UrlUser(url, self._cluster.local, self._cluster.clock, self._slack * _WAIT_S_MAX).failure():
-            self._failing.add(shown_url(url.url))
+            self._failing.add(self._shown(url.url))
         return self._now_s() - began_s
 
     async def _rate(self, lease: FaultLease) -> tuple[float, bool]:
@@ -267,7 +270,7 @@ class _DependencyTrial:
             while good < _ROUNDS and not found.unrecovered:
                 asked_s = self._now_s()
                 errors = await self._errors(_REQUESTS)
-                wrong = [f"{shown_url(url)} still failed ({why})" for url, why in errors.items()]
+                wrong = [f"{self._shown(url)} still failed ({why})" for url, why in errors.items()]
                 wrong += [
                     f"{pod.name} was not Ready" for pod in cluster.pods.views() if not (pod.ready or pod.deleting)
                 ]

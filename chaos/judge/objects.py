@@ -31,6 +31,7 @@ class RecordedWorkload:
         container: the container that gets the requests.
         unprobed: that container, if it has neither a readiness nor a startup probe.
         readiness: the type of the readiness probe, such as ``tcpSocket``.
+        probe_delay_s: the longest ``initialDelaySeconds`` of its readiness and startup probes.
         pre_stop_s: the seconds of a preStop sleep.
         empty_dirs, claims, host_paths: the volumes of these types that a container may write.
         own_claims: each pod has its own claims.
@@ -70,6 +71,7 @@ class RecordedWorkload:
     answers: str = ""
     operated_by: str = ""
     is_prerequisite: bool = False
+    probe_delay_s: int = 0
 
 
 @dataclass(frozen=True, slots=True)

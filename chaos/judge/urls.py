@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -18,7 +19,8 @@ from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = [
     "KEPT", "NEW", "OUTAGE_REQUESTS_MIN", "SLOW", "URL_PARTS", "UrlResult", "is_answer", "only_client",
-    "only_requests_urls", "shown_url", "steady_urls", "url_findings", "url_results",
+    "only_requests_urls", "shown_url", "shown_urls",
+    "steady_urls", "url_findings", "url_results",
 ]  # fmt: skip
 
 #: The parts of requests: on a new connection, on a kept connection, and sent slowly on a new connection.
@@ -58,9 +60,15 @@ def only_requests_urls(workload: Collection[str]) -> bool:
 
 
 def shown_url(url: str) -> str:
-    """Return a URL for messages. Its query is left out, because it may contain a token."""
+    """Return a URL for messages. Its query is left out, because it may contain a token. A result of
+    :func:`shown_urls` keeps its number."""
     base, _, query = url.partition("?")
-    return f"{base}?…" if query else base
+    return url if re.fullmatch("…[0-9]{1,2}", query) else f"{base}?…" if query else base
+
+
+def shown_urls(urls: Iterable[str]) -> dict[str, str]:
+    """Return the name of each URL for messages. The position of a URL replaces its query."""
+    return {url: f"{shown_url(url)}{n}" if url.partition("?")[2] else url for n, url in enumerate(urls, 1)}
 
 
 def is_answer(error: str) -> bool:

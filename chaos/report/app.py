@@ -103,6 +103,7 @@ class AppSummary:
             if trial.doubt:
                 doubts.setdefault(trial.doubt, []).append(f"{trial.fault} {self._name(trial.subject)}")
         return [
+            *(("Not tested", item) for item in result.untested if result.verdict is Verdict.PASS),
             *(("Warning", warning) for warning in result.warnings),
             *(("Inconclusive", f"{_some(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
             *(("Note", item) for item in result.left_out),
@@ -171,7 +172,7 @@ def _causes(summary: AppSummary, *, brief: bool) -> list[str]:
         lines += _wrapped(f"{one.number}. ", cause.title + subjects, 2)
         if not brief or cause.id == "unknown":
             lines += [line for seen in one.seen[:_NAMED_MAX] for line in _wrapped("   Seen:   ", seen, 3)]
-        lines += _wrapped("   Look:   " if cause.id == "unknown" else "   Change: ", cause.change, 5)
+        lines += _wrapped("   Look:   " if cause.id == "unknown" else "   Change: ", cause.change, 7)
     return lines
 
 

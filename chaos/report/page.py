@@ -191,8 +191,11 @@ def _wrong(report: Report) -> list[Element]:
                 same.setdefault((trial.experiment, finding.rule, finding.verdict), []).append((trial, finding))
     bad = [_together(found) for found in same.values()]
     bad += [("", finding) for finding in report.findings if finding.verdict is not Verdict.PASS]
-    bad.sort(key=lambda item: item[1].verdict is not Verdict.FAIL)
-    return [element("h2", "Failed checks"), _findings(bad)] if bad else []
+    parts: list[Element] = []
+    for verdict, heading in ((Verdict.FAIL, "Failed checks"), (Verdict.INCONCLUSIVE, "Checks without a verdict")):
+        if own := [item for item in bad if item[1].verdict is verdict]:
+            parts += [element("h2", heading), _findings(own)]
+    return parts
 
 
 def _together(found: Sequence[tuple[TrialReport, Finding]]) -> tuple[str, Finding]:

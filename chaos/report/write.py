@@ -137,8 +137,12 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
     for item in map(_clean, result.left_out):
         case = ET.SubElement(suite, "testcase", classname="left out", name=item, time="0")
         ET.SubElement(case, "skipped", message=item)
-    if result.kubernetes:
-        ET.SubElement(suite, "system-out").text = _clean("\n".join(f"On Kubernetes: {n}" for n in result.kubernetes))
+    notes = [
+        *(f"Not tested: {one}" for one in result.untested),
+        *(f"On Kubernetes: {one}" for one in result.kubernetes),
+    ]
+    if notes:
+        ET.SubElement(suite, "system-out").text = _clean("\n".join(notes))
 
 
 def _suite(suites: ET.Element, name: str, findings: Iterable[Finding], *, time_s: float = 0.0) -> ET.Element:

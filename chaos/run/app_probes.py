@@ -56,20 +56,37 @@ async def check_passes(
     timeout_s: float = 60.0,
     environment: Mapping[str, str] | None = None,
     again: int = 0,
+    settle_s: float = 0.0,
 ) -> bool:
     """Repeat a shell command until it exits with 0. No run starts after ``within_s``, and each run may take
     ``timeout_s``. The command must then pass ``again`` more times, because each run may reach another pod.
 
+    With ``settle_s``, all this is done again after that time, and only the second result counts. A restarted primary
+    may erase its replicas seconds later, and a new replica may get its data seconds later.
+
     Raises:
         DeviationError: the last run failed.
     """
-    deadline_s = trial.now_s() + within_s
     added = {str(name): str(value) for name, value in (environment or {}).items()}
-    while why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
-        if trial.at_once or trial.now_s() + _CHECK_PAUSE_S > deadline_s:
-            raise DeviationError(f"the check failed: {why}")
-        await trial.cluster.clock.sleep(_CHECK_PAUSE_S)
-    for _ in range(again):
-        if why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
-            raise DeviationError(f"the check passed and then failed, as if the pods had different data: {why}")
+
+    async def failure() -> str:
+        deadline_s = trial.now_s() + within_s
+        while why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
+            if trial.at_once or trial.now_s() + _CHECK_PAUSE_S > deadline_s:
+                return f"failed: {why}"
+            await trial.cluster.clock.sleep(_CHECK_PAUSE_S)
+        for _ in range(again):
+            if why := await run_check(command, cluster_environment(trial.cluster.local) | added, timeout_s):
+                return f"passed and then failed, as if the pods had different data: {why}"
+        return ""
+
+    last = first = await failure()
+    if settle_s and not trial.at_once:
+        trial.cluster.say(f"the check {'fails' if first else 'passes'}; it runs again in {settle_s:.0f} s")
+        await trial.cluster.clock.sleep(settle_s)
+        last = await failure()
+    if last:
+        raise DeviationError(f"the check {f'passed at first, but {settle_s:.0f} s later it ' * (not first)}{last}")
+    if first:
+        trial.mark("check-passed-late")
     return True

@@ -70,8 +70,10 @@ _ERRORS_MAX: Final = 20
 #: The watchdog leaves the faults of a dead run for this time to `qd chaos heal`, which also waits for the recovery.
 _GRACE_S: Final = 15.0
 
+#: Plays an experiment. The number tells its trials apart.
+PlayTrial = Callable[[Experiment, int], Awaitable[TrialLog]]
 #: Plays the trials of a run with its last argument. It returns why the run ended early, or an empty string.
-Conductor = Callable[[TestCluster, SteadyState, Recorder, Callable[[Experiment], Awaitable[TrialLog]]], Awaitable[str]]
+Conductor = Callable[[TestCluster, SteadyState, Recorder, PlayTrial], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -393,7 +395,7 @@ class _Runner:
     ) -> str:
         """Play all trials. Return the reason why they ended early, or an empty string."""
 
-        async def play(experiment: Experiment, n: int = 1) -> TrialLog:
+        async def play(experiment: Experiment, n: int) -> TrialLog:
             await self._check_logs(recorder)
             self._current = (experiment.name, n)
             trial = Trial(

@@ -20,8 +20,7 @@ from chaos.judge.findings import Finding, Verdict, worst
 from chaos.report import line
 from chaos.run.display import timed_printer
 from chaos.run.machines import temporary_machines
-from chaos.run.play import TrialLog
-from chaos.run.runner import run
+from chaos.run.runner import PlayTrial, run
 from chaos.run.soak import keep_newest
 from chaos.run.steady_state import NotSteadyError, SteadyState
 from chaos.workload.load import Rates
@@ -174,12 +173,12 @@ class FaultSearch:
 
         async def conduct(
             _cluster: TestCluster, steady: SteadyState, _recorder: Recorder,
-            play: Callable[[Experiment], Awaitable[TrialLog]],
+            play: PlayTrial,
         ) -> str:  # fmt: skip
             experiment: Experiment | None = first
             while experiment is not None:
                 say(f"experiment: {experiment.name}")
-                if (await play(experiment)).deviations:
+                if (await play(experiment, 1)).deviations:
                     break
                 try:
                     await steady.prepare()

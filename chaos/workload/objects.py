@@ -213,6 +213,7 @@ def workload_facts(
         port=port,
         unprobed=main.name if unprobed else "",
         readiness=next((field.name for field, _ in main.readinessProbe.handler.ListFields()), ""),
+        probe_delay_s=max(main.readinessProbe.initialDelaySeconds, main.startupProbe.initialDelaySeconds),
         pre_stop=main.lifecycle.HasField("preStop"),
         pre_stop_s=main.lifecycle.preStop.sleep.seconds,
         grace_s=spec.terminationGracePeriodSeconds if spec.HasField("terminationGracePeriodSeconds") else 30,

@@ -21,7 +21,7 @@ from typing import Any, Final
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
 from chaos.history import Op, Recorder
-from chaos.judge.urls import KEPT, NEW, SLOW, is_answer, shown_url
+from chaos.judge.urls import KEPT, NEW, SLOW, is_answer, shown_url, shown_urls
 from chaos.workload.grpc_health import HealthConnection
 from chaos.workload.pace import Pace
 from chaos.workload.url_client import ClosedEarlyError, RequestError, UrlClient, UrlConnection
@@ -237,10 +237,7 @@ class UrlClients:
             raise ConfigError(
                 f"the workload urls needs 1 to {URLS_MAX} URLs, but there are {len(self.urls)}; name them with --url"
             )
-        self.names = {
-            one.url: f"{shown_url(one.url)}{n}" if one.url.partition("?")[2] else one.url
-            for n, one in enumerate(self.urls, 1)
-        }
+        self.names = shown_urls(one.url for one in self.urls)
         self.timeout_s = timeout_s
         self._users = [UrlUser(url, local, clock, timeout_s) for url in self.urls]
         self._recorder = recorder

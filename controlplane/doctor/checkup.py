@@ -54,6 +54,7 @@ def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Ite
     checks: list[tuple[str, _Check, bool]] = [
         ("user namespaces", system.user_namespaces, role.node),
         ("uidmap", system.uidmap, role.node),
+        ("tun device", system.tun_device, role.node and not uses_cri and not (host.is_root and role.pods)),
         ("control groups", system.control_groups, role.node),
         ("open files", system.open_files, True),
         ("pod logs", system.pod_logs, role.node and (has_peers or uses_cri)),

@@ -21,7 +21,16 @@ from controlplane.doctor.check import CheckReport, Defect, Host, MachineRole, in
 from controlplane.machine.settings import flag_value
 from controlplane.network.commands import NetworkError
 
-__all__ = ["control_groups", "disk", "open_files", "pod_logs", "sync_times_s", "uidmap", "user_namespaces"]
+__all__ = [
+    "control_groups",
+    "disk",
+    "open_files",
+    "pod_logs",
+    "sync_times_s",
+    "tun_device",
+    "uidmap",
+    "user_namespaces",
+]
 
 _OPEN_FILES_MIN: Final = 16_384
 _FIRST_SUBORDINATE_ID: Final = 100_000
@@ -64,6 +73,17 @@ def uidmap(role: MachineRole, host: Host) -> CheckReport:
     span = f"{first}-{first + subordinate_ids.ID_MAX}"
     fix = f'sudo usermod --add-subuids {span} --add-subgids {span} "$(id -un)"'
     return CheckReport.bad(f"this user has no subordinate IDs: {effect}", fix)
+
+
+def tun_device(role: MachineRole, host: Host) -> CheckReport:
+    """Check that the agent can open the device through which a helper carries the connections of a pod."""
+    device, effect = host.files / "dev/net/tun", "pods with images share the host's ports, and two of them may clash"
+    if os.access(device, os.R_OK | os.W_OK):
+        return CheckReport("each pod with images can have its own ports")
+    if device.exists():
+        return CheckReport.bad(f"this user may not open /dev/net/tun, so {effect}", "sudo chmod 666 /dev/net/tun")
+    fix = "sudo modprobe tun; in a container, start it with `docker run --device /dev/net/tun`"
+    return CheckReport.bad(f"/dev/net/tun is missing, so {effect}", fix)
 
 
 def pod_logs(role: MachineRole, host: Host) -> CheckReport:

@@ -278,3 +278,12 @@ def test_a_start_warns_of_a_hotspot_in_the_range_of_pods(tmp_path, monkeypatch, 
     MachineSettings("m1", "127.0.0.1", cluster_cidr="10.42.0.0/16", node_args=flags).save(tmp_path)
     said = checkup.warnings(checkup.role_of_machine(tmp_path, {}), host(tmp_path, outputs={"unshare": ""}))
     assert any("nmcli connection modify" in one for one in said) == warns
+
+
+def test_a_closed_or_missing_tun_device_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    role = MachineRole(tmp_path)
+    assert "modprobe tun" in fixes(system.tun_device(role, host(tmp_path, {})))[0]
+    machine = host(tmp_path, {"dev/net/tun": ""})
+    assert not fixes(system.tun_device(role, machine))
+    monkeypatch.setattr("os.access", lambda *_: False)
+    assert fixes(system.tun_device(role, machine)) == ["sudo chmod 666 /dev/net/tun"]

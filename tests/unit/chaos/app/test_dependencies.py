@@ -90,15 +90,16 @@ def test_a_service_that_bypasses_the_proxies_is_refused(spec: dict[str, Any], wh
     assert why in why_not_proxied(Service(spec={"ports": [{"port": 1}], **spec}))
 
 
-async def test_a_service_without_a_call_is_named_unless_it_serves_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_service_without_a_call_is_named_unless_users_call_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dependencies, "unanswered_urls", AsyncMock())
     monkeypatch.setattr(dependencies, "SystemClock", JumpingClock)
     api, notes = FakeApi(), list[str]()
     for name in ("web", "db", "mail"):
         await api.create(Service(metadata={"name": name, "namespace": "default"}, spec={"ports": [{"port": 80}]}))
-    target = Target((WorkloadName("shop", "Deployment", "web"),), (TargetUrl("http://web/", service="default/web"),))
+    urls = (TargetUrl("http://web/", service="default/web"), TargetUrl("tcp://mail:80", service="default/mail"))
+    target = Target((WorkloadName("shop", "Deployment", "web"),), urls)
     watch = AsyncMock(tallies=[("node-1", WEB, "default/db")])
-    assert await dependencies.find_dependencies(Mock(), api, target, watch, notes) == [
+    assert await dependencies.find_dependencies(Mock(), api, target, watch, notes, ["default/web"]) == [
         Dependency(WEB, "default/db", [])
     ]
-    assert notes[0].startswith("Not tried, because no call was seen: default/mail. ")
+    assert notes[0].startswith("No call was seen to the Services default/mail. ")

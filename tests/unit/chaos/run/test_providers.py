@@ -256,3 +256,12 @@ async def test_a_check_is_repeated_until_it_passes(trial: Trial, tmp_path: Path)
 async def test_a_check_that_keeps_failing_reports_the_end_of_its_output(trial: Trial) -> None:
     with pytest.raises(DeviationError, match=r"exited with 1: 96 \| 97 \| 98 \| 99 \| 100 \| order 7 is missing"):
         await check_passes(trial, "seq 100; echo order 7 is missing >&2; exit 1", within_s=2)
+
+
+async def test_data_that_is_lost_while_the_application_settles_fails_the_check(trial: Trial, tmp_path: Path) -> None:
+    with pytest.raises(DeviationError, match="the check passed at first, but 10 s later it failed: "):
+        await check_passes(trial, f"mkdir {tmp_path}/ran", within_s=0, settle_s=10)
+
+
+async def test_data_that_arrives_while_the_application_settles_passes_the_check(trial: Trial, tmp_path: Path) -> None:
+    assert await check_passes(trial, f"! mkdir {tmp_path}/ran", within_s=0, settle_s=10)
