@@ -385,7 +385,8 @@ kubelet-diff: setup-dev ## Compare our agent with a real kubelet (root, Go); tak
 	@$(BIN)/python -m tests.kubelet_diff $(or $(HISTORIES),0-200) $(FAULTS:%=--faults %)
 
 calibrate: setup-dev ## Count the wrong verdicts of qd chaos app (root, Go); takes SEEDS=A-B, JOBS
-	@$(BIN)/python -m tests.calibration $(if $(call said,SEEDS,yes),$(SEEDS)) $(JOBS:%=--jobs %)
+## REAL=1                  judge Redis, PostgreSQL and three more programs instead; takes ONLY
+	@$(BIN)/python -m tests.calibration$(if $(filter-out 0 off no,$(REAL)),.real $(ONLY), $(if $(call said,SEEDS,yes),$(SEEDS))) $(JOBS:%=--jobs %)
 
 ageing: setup-dev ## Age a replica by a year in virtual time, and report what keeps growing
 	@$(BIN)/python -m tests.ageing

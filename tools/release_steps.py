@@ -408,6 +408,7 @@ STEPS: Final[Mapping[str, ReleaseStep]] = {
     **{f"searches/{name}": _rotating(search, is_seeded=True) for name, search in _SEARCHES.items()},
     "searches/fuzz": _rotating(_make, "fuzz", "FUZZ_S=10", "ONLY="),  # atheris draws its own seed, and saves its input
     "calibration": _rotating(_make, "calibrate"),
+    "real-calibration": _rotating(_make, "calibrate", "REAL=1"),
     "test-long/clients": _rotating(_without_tracebacks()(_long_goal), "clients"),
     **{f"test-long/{goal}": _rotating(_long_goal, goal) for goal in ("lowest", "pythons", "sim")},
 }

@@ -16,19 +16,19 @@ import tempfile
 import time
 import venv
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 
 from chaos.releases import RELEASES, source_of
 from controlplane.base.errors import ConfigError
 from tests.calibration.cases import Case, case_of, manifests_of
+from tests.calibration.command import has_cluster, run_app
 from tests.calibration.images import image_folder
 from tests.calibration.scores import NAMED, PASSED, UNSUPPORTED, score, summary
 from tools.debian import BuildError, add_files, run_step
 
 _CACHE = Path(sys.prefix, "calibration")
-_RUN_S, _STOP_S = 600, 120
 _EXIT_CODES = {"PASS": 0, "FAIL": 1, "INCONCLUSIVE": 4}
 #: The loop also ends if this program is killed.
 _BUSY_LOOP = f"import os\nwhile os.getppid() == {os.getpid()}: sum(range(100_000))"
@@ -96,7 +96,7 @@ class Calibration:
         os.chmod(work, 0o755)
         (work / "app.json").write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests_of(case)}))
         try:
-            code = await self._run(work, f"--images={image_folder(case.server, _CACHE)}", *case.options())
+            code = await run_app(self._qd, work, f"--images={image_folder(case.server, _CACHE)}", *case.options())
             report = json.loads((work / "result.json").read_text() or "{}")
             verdict = report["verdict"] if _EXIT_CODES.get(report.get("verdict")) == code else ""
             causes = [one["id"] for trial in report.get("app", {}).get("trials", ()) for one in trial["causes"]]
@@ -104,32 +104,8 @@ class Calibration:
                 shutil.copytree(work, kept, dirs_exist_ok=True)
             return result, causes
         finally:
-            if not _has_cluster(work):  # a cluster that could not be removed may still have mounts
+            if not has_cluster(work):  # a cluster that could not be removed may still have mounts
                 shutil.rmtree(work)
-
-    async def _run(self, work: Path, *options: str) -> int:
-        """Run the command, and return its exit code. Its cluster is removed even if this task is cancelled."""
-        chaos = (self._qd, f"--folder={work}", "chaos")
-        with (work / "result.json").open("w") as output, (work / "log").open("w") as log:
-            process = await asyncio.create_subprocess_exec(
-                *chaos, "app", "app.json", "-o", "json", *options,
-                cwd=work, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True,
-            )  # fmt: skip
-        try:
-            with suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), _RUN_S)
-        finally:
-            for stop in (process.terminate, process.kill):
-                with suppress(ProcessLookupError, TimeoutError):
-                    stop()
-                    await asyncio.wait_for(process.wait(), _STOP_S)
-            if _has_cluster(work):
-                await asyncio.to_thread(run_step, *chaos, "heal", cwd=work)
-        return await process.wait()
-
-
-def _has_cluster(work: Path) -> bool:
-    return any(path.name not in ("chaos", "lock") for path in work.glob("app/*"))
 
 
 def main() -> int:
