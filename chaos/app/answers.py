@@ -15,7 +15,7 @@ from chaos.app.obstacles import NotWorkingError
 from chaos.app.pod_reports import REPORTS_MAX, behind_service
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.target import TargetUrl
-from chaos.judge.urls import shown_url
+from chaos.judge.urls import shown_url, shown_urls
 from chaos.workload.application import manifest
 from chaos.workload.urls import unanswered_urls
 from controlplane.base.low_ports import on_host
@@ -43,6 +43,7 @@ class UrlFinder:
     def __init__(self, local: LocalCluster, client: GrpcClient, slack: float) -> None:
         self._local, self._client, self._slack = local, client, slack
         self.notes: list[str] = []
+        self._shown: dict[str, str] = {}
 
     async def wait(self, routes: Sequence[UrlRoute], *, are_guessed: bool) -> list[TargetUrl]:
         """Return the URLs when they answer. A guess that does not answer is replaced by a fallback, or dropped. A
@@ -53,6 +54,7 @@ class UrlFinder:
         """
         began_s, is_last = time.monotonic(), False
         found: dict[str, TargetUrl] = {}
+        self._shown = shown_urls(one.url for one in routes)
         while pending := [one for one in routes if one.url not in found]:
             is_settled = is_last or time.monotonic() - began_s > _SETTLED_S
             ask = partial(self._guess, is_settled=is_settled) if are_guessed else self._request
@@ -102,7 +104,9 @@ class UrlFinder:
         return (await unanswered_urls([url], self._local, 2 * self._slack, times=3)).get(url.url, url)
 
     async def _described(self, failures: Sequence[tuple[UrlRoute, str]], *, are_guessed: bool) -> str:
-        lines = [f"{shown_url(route.url)} does not answer: {why}" for route, why in failures]
+        lines = [
+            f"{self._shown.get(route.url) or shown_url(route.url)} does not answer: {why}" for route, why in failures
+        ]
         services = sorted({route.service for route, _ in failures if route.service})
         lines += [await behind_service(self._client, one) for one in services[:REPORTS_MAX]]
         return "\n".join(lines + ["If your users request other URLs, name them with --url."] * are_guessed)

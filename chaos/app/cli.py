@@ -90,7 +90,7 @@ def _quantity(_context: click.Context, _parameter: click.Parameter, value: str) 
 )
 @click.option(
     "--settle", "settle_s", type=Seconds(most="10m"), default=f"{SETTLE_S:g}s", show_default=True,
-    help="Time after each recovery until --check runs again, to find damage that appears late.",
+    help="Time after each recovery until --check runs again. The last trial waits up to three times as long.",
 )  # fmt: skip
 @click.option(
     "--nodes", default=ClusterSize().count, show_default=True, type=click.IntRange(_NODES_MIN, MACHINES_MAX),

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Final
 
 from chaos.app.control import find_unreached, play_control, repeat_control
@@ -70,11 +71,23 @@ async def check_without_fault(given: Conditions) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Played:
-    """A trial that has ended, and the monotonic time at which its application had recovered."""
+    """A trial that has ended, the pod that it killed, and the monotonic times of its recovery and its end."""
 
     step: PlannedTrial
+    victim: str
     recovered_s: float
     ended_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class _Stage:
+    """What the runner gives a conductor, and the first placement of the pods."""
+
+    cluster: TestCluster
+    steady_state: SteadyState
+    recorder: Recorder
+    play: PlayTrial
+    first: Placement
 
 
 @dataclass(slots=True)
@@ -99,33 +112,19 @@ class AppConductor:
     _is_broken: bool = False
     _calm_at_s: float = 0.0
     _played: list[_Played] = field(default_factory=list)
+    _blame: Attribution = field(default_factory=Attribution)
 
     async def __call__(
         self, cluster: TestCluster, steady_state: SteadyState, recorder: Recorder, play: PlayTrial
     ) -> str:
         """Play the control and the trials. Return why some were not played, or an empty string."""
         clock, first = cluster.clock, placement_of(cluster.pods.views())
+        stage = _Stage(cluster, steady_state, recorder, play, first)
         usual_s = self.settle_s if self.given.check else 0.0
         schedule, why = Schedule(self._ordered(first), usual_s), _NO_TIME
         unchecked: list[PlannedTrial] = []
         playing: PlannedTrial | None = None
-        has_hit, blame = False, Attribution()
-
-        async def repeat(index: int, until: int) -> tuple[int, AppTrial] | None:
-            old = self._played[index]
-            settle_s = self._played[until].ended_s - old.recovered_s + self.settle_s * (until != index)
-            if self._is_broken or schedule.expected_s(old.step.fault) + settle_s > self.deadline_s - clock.monotonic():
-                return None
-            self._is_check_doubted = True
-            if (given := await self._prepare(cluster, steady_state, old.step, first)).check != self.given.check:
-                return None
-            cluster.say(f"alone, because damage may appear late: {old.step}")
-            blame.set_aside.append(number := len(self._played))  # a repetition that is cut short shows nothing
-            await self._play(cluster, play, old.step, replace(given, settle_s=round(settle_s)))
-            trial = (await _trials_of(recorder))[number]
-            blame.set_aside.remove(number)
-            return number, trial
-
+        has_hit = False
         for dependency in self.given.dependencies:
             recorder.mark("run", 1, DEPENDENCY, **asdict(dependency))
         try:
@@ -147,20 +146,21 @@ class AppConductor:
                         step.subject in (pod.node, pod.workload) and pod.workload not in idle
                         for pod in cluster.pods.views()
                     )
-                    settle_s = usual_s
+                    given = replace(given, settle_s=usual_s)
                     if len(schedule.pending) == 1:  # no later trial can find the damage of this one
-                        spare_s = (self.deadline_s - clock.monotonic() - schedule.expected_s(step.fault)) / 2
-                        settle_s += min(self.settle_s + usual_s, max(0.0, spare_s))
-                    await self._play(cluster, play, step, replace(given, settle_s=settle_s))
-                    schedule.played(step, clock.monotonic() - began_s - (settle_s - usual_s))
-                    if self._is_broken and not (schedule.pending and await _recover(cluster, steady_state, step)):
+                        given = self._watched_longer(given, clock.monotonic() + schedule.expected_s(step.fault))
+                    await self._play(stage, step, given)
+                    schedule.played(step, clock.monotonic() - began_s - given.watch_s)
+                    if schedule.pending:
+                        await self._mend(stage, step)
+                    if self._is_broken:
                         why = f"the application did not recover from {step.fault}:{step.subject}"
                         break
-                    self._is_broken = False
                 if not (schedule.pending or self._is_broken):
                     await repeat_control(cluster, recorder, self.deadline_s - clock.monotonic())
                 if len(self._played) > 1:
-                    await attribute_damage(await _trials_of(recorder), repeat, blame)
+                    repeat = partial(self._repeat, stage)
+                    await attribute_damage(await _trials_of(recorder), repeat, self._blame)
         except TimeoutError:
             cluster.say(_NO_TIME)
         except QuarterdeckError as error:
@@ -173,19 +173,54 @@ class AppConductor:
             notes.append(f"Judged without --check, because it already failed before the fault: {names}.")
         if not (notes or has_hit):
             notes.append("No fault hit a pod that the requests need; change --only or --url, or give --check.")
-        recorder.mark("run", 1, "attributed", **asdict(blame))
+        recorder.mark("run", 1, "attributed", **asdict(self._blame))
         recorder.mark(
             "run", 1, "left-out", items=[*notes, *self.notes], incomplete=bool(notes), untested=list(self.untested)
         )
         return why if schedule.pending else " ".join(notes)
 
-    async def _play(self, cluster: TestCluster, play: PlayTrial, step: PlannedTrial, given: Conditions) -> None:
-        log = await play(experiment_of(step, given), 1 + sum(one.step == step for one in self._played))
+    def _watched_longer(self, given: Conditions, ends_s: float) -> Conditions:
+        """Return the conditions of the last trial, which is expected to end at this time."""
+        wanted_s = self.settle_s + given.settle_s
+        if (watch_s := min(wanted_s, max(0.0, self.deadline_s - ends_s) / 2)) < wanted_s:
+            self.untested = [*self.untested, "Late damage of the last fault, because --budget left too little time."]
+        return replace(given, watch_s=watch_s)
+
+    async def _play(self, stage: _Stage, step: PlannedTrial, given: Conditions) -> None:
+        cluster = stage.cluster
+        pods = {pod.name: pod for pod in cluster.pods.views()}
+        log = await stage.play(experiment_of(step, given), 1 + sum(one.step == step for one in self._played))
         now_s = cluster.clock.monotonic()
-        self._played.append(_Played(step, now_s - given.settle_s, now_s))
+        outputs = (one.output for one in log.run if isinstance(one.output, dict))
+        victims = (str(name).rpartition("/")[2] for output in outputs for name in output.get("victims", ()))
+        victim = next((name for name in victims if name in pods), "")
+        self._played.append(_Played(step, victim, now_s - given.settle_s - given.watch_s, now_s))
         self._is_check_doubted |= bool(log.deviations)
-        self._is_broken = not log.recovered
         self._calm_at_s = now_s + _DISTRUSTED_S * (step.fault == "unplug" and given.on_machines)
+        self._is_broken = not log.recovered
+
+    async def _repeat(self, stage: _Stage, index: int, until: int) -> tuple[int, AppTrial] | None:
+        """See ``RepeatTrial``."""
+        cluster, old = stage.cluster, self._played[index]
+        waits_s = round(self._played[until].ended_s - old.recovered_s) + self.settle_s * (index != until)
+        ends_s = cluster.clock.monotonic() + Schedule((), waits_s).expected_s(old.step.fault)
+        if self._is_broken or ends_s > self.deadline_s:
+            return None
+        self._is_check_doubted = True
+        given = await self._prepare(cluster, stage.steady_state, old.step, stage.first)
+        if given.check != self.given.check:
+            return None
+        if any(pod.name == old.victim for pod in cluster.pods.views()):
+            given = replace(given, victim=old.victim)
+        cluster.say(f"alone, because damage may appear late: {old.step}")
+        self._blame.set_aside.append(number := len(self._played))
+        settle_s = self.settle_s if given.check else 0.0
+        await self._play(stage, old.step, replace(given, settle_s=settle_s, watch_s=max(0.0, waits_s - settle_s)))
+        await self._mend(stage, old.step)
+        return number, (await _trials_of(stage.recorder))[number]
+
+    async def _mend(self, stage: _Stage, step: PlannedTrial) -> None:
+        self._is_broken = self._is_broken and not await _recover(stage.cluster, stage.steady_state, step)
 
     def _ordered(self, first: Placement) -> list[PlannedTrial]:
         """With a limited time, begin the faults of nodes with the node that has the most pods."""

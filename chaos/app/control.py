@@ -67,7 +67,13 @@ async def find_unreached(cluster: TestCluster) -> tuple[list[str], list[str]]:
     connections = await asyncio.to_thread(connections_of, [pid for own in groups.values() for pid in own])
     seen = pods, services, {url.service for url in cluster.target.urls}, connections
     own = {str(name) for name in cluster.target.workloads}
-    uncalled = [one for one, workloads, is_called in _calls(*seen) if workloads & own and not is_called]
+    calls = list(_calls(*seen))
+    reached = {workload for _, workloads, is_called in calls if is_called for workload in workloads}
+    uncalled = [
+        one
+        for one, workloads, is_called in calls
+        if workloads & own and not is_called and not (one.spec.clusterIP == "None" and workloads <= reached)
+    ]  # many headless Services only give the pods of a StatefulSet their names
     return idle_workloads(*seen), sorted(map(_name_of, uncalled))
 
 

@@ -147,7 +147,8 @@ class Conditions:
         may_split_data: several pods may have different data, so one run of the check is not enough.
         leaves_no_pod: the fault hits all pods of a Service, so even a short outage is the manifest's fault.
         victim: the pod to kill. Empty: any pod of the workload.
-        settle_s: the time after the recovery in which the trial waits for late damage.
+        settle_s: the time after the first check until the one that counts.
+        watch_s: a further time in which the trial waits for late damage.
     """
 
     on_machines: bool = True
@@ -162,6 +163,7 @@ class Conditions:
     victim: str = ""
     dependencies: Sequence[Dependency] = ()
     settle_s: float = 0.0
+    watch_s: float = 0.0
 
 
 def aimed(
@@ -189,10 +191,11 @@ def experiment_of(step: PlannedTrial, given: Conditions) -> Experiment:
             "within_s": _CHECK_WITHIN_S,
             "again": _CHECKS_AGAIN * given.may_split_data,
             "settle_s": given.settle_s,
+            "watch_s": given.watch_s,
         }
         method.append(_probe("check_passes", command=given.check, environment=variables, **limits))
-    elif given.settle_s:
-        method[-1]["pauses"] = {"after": given.settle_s}
+    elif given.watch_s:
+        method[-1]["pauses"] = {"after": given.watch_s}
     settings = {
         "name": "quarterdeck", "workload": ["urls"] * given.has_urls + ["objects"], "steady_s": _STEADY_S,
         "budgets": {"downtime": True, "pods_restarted": None, **budgets},

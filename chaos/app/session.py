@@ -41,7 +41,7 @@ from chaos.cluster.workloads import MESSAGES, pods_wanted, read_workload, worklo
 from chaos.faults.objects import rollout_progress
 from chaos.history import load
 from chaos.judge.dependencies import DEPENDENCY
-from chaos.judge.urls import shown_url, shown_urls
+from chaos.judge.urls import described_failures, shown_urls
 from chaos.judge.verdict import judge_history
 from chaos.report import write_all
 from chaos.run import runner
@@ -335,7 +335,7 @@ class _RunningApp:
             if not is_complete or pods_wanted(workload) < least.get(str(name), 0):
                 return f"{name}: {text}"
         failures = await unanswered_urls(self._target.urls, self._local, times=_ANSWERS)
-        return "; ".join(f"{shown_url(url)}: {why}" for url, why in failures.items())
+        return described_failures((one.url for one in self._target.urls), failures)
 
 
 def _plan(

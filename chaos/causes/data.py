@@ -9,9 +9,11 @@ from chaos.causes.cause import TrialCause, short
 from chaos.causes.scene import Scene
 from chaos.judge.objects import RecordedWorkload
 
-__all__ = ["data_causes", "lost_all_pods", "unread_data"]
+__all__ = ["UNREAD_DATA", "data_causes", "lost_all_pods", "unread_data"]
 
 
+#: The text with which each result of :func:`unread_data` begins.
+UNREAD_DATA = "The data of"
 #: ``advice`` says how.
 _KEEP = "keep the data in a place that outlives the pod"
 
@@ -36,9 +38,9 @@ def unread_data(
         if facts.is_prerequisite or "/job/" in name or not own_data(name, facts):
             continue
         hits = [scene for scene in checked if name in scene.workloads()]
-        passes = (scene for scene in hits if not scene.mark("deviated"))
+        passes = (scene for scene in hits if scene.has_passed_check)
         if not checked:
-            reason = "there is no --check"
+            reason = "no --check ran after a fault"
         elif not hits:
             reason = "no checked fault hit its pods"
         elif facts.replicas == 1 and not facts.claims and any(_cause(scene, name, facts, "") for scene in passes):
@@ -48,7 +50,7 @@ def unread_data(
         else:
             continue
         by_reason.setdefault(reason, []).append(short(name))
-    return [f"The data of {', '.join(names)}, because {reason}." for reason, names in by_reason.items()]
+    return [f"{UNREAD_DATA} {', '.join(names)}, because {reason}." for reason, names in by_reason.items()]
 
 
 def data_causes(scene: Scene, said: str, stateless: Collection[str]) -> list[TrialCause]:

@@ -204,8 +204,8 @@ def _warnings(workloads: Mapping[str, RecordedWorkload], scenes: Sequence[Scene]
     ]
     if late := [f"{scene.fault} {short(scene.subject)}" for scene in scenes if scene.mark("check-passed-late")]:
         warnings.append(
-            f"The check failed while all pods were Ready, and passed later, after: {', '.join(late)}. A readiness "
-            "probe should fail until its pod has the data."
+            f"The check failed while all pods were Ready, and passed later, after: {', '.join(late)}. Meanwhile "
+            "clients may have got missing or old data. A readiness probe should fail until its pod has the data."
         )
     return warnings
 
@@ -230,13 +230,8 @@ def _cleared(scenes: Sequence[Scene]) -> _Cleared:
     return _Cleared(
         {name for scene, name in hit if is_dispensable(scene, name)},
         {name for scene, name in hit if not scene.failures and scene.ends(name)},
-        {name for scene, name in hit if _passed_check(scene) and lost_all_pods(scene, name)},
+        {name for scene, name in hit if scene.has_passed_check and lost_all_pods(scene, name)},
     )
-
-
-def _passed_check(scene: Scene) -> bool:
-    """Report whether the trial ran to its end, and so through the check, without a deviation."""
-    return scene.mark("observed") is not None and scene.mark("deviated") is None
 
 
 def _scene(trial: TrialReport, history: History, ops: Sequence[Op], objects: Objects) -> Scene:

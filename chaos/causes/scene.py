@@ -65,6 +65,11 @@ class Scene:
         return bool(at(begin.detail, "app", "checked")) if (begin := self.mark("begin")) else False
 
     @property
+    def has_passed_check(self) -> bool:
+        """Whether the trial ran to its end, and so through the check, without a deviation."""
+        return self.mark("observed") is not None and self.mark("deviated") is None
+
+    @property
     def hits_node(self) -> bool:
         """Whether the subject is a node."""
         return self.fault in ("drain", "unplug")

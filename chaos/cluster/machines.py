@@ -367,12 +367,22 @@ class Machines:
 
     def _marks_of_pods(self, name: str) -> list[str]:
         """Return texts of which one is in the mount table of each pod of the machine."""
-        top = f"/{self.folder.parent.name}/{self.folder.name}"
+        top = _mount_source(self.folder)
         marks = [f"{top}/{name}/node/pods/", f"{top}/{name}-lib/quarterdeck/node/pods/"]
         if os.path.ismount(self.folder / name):
             device = (self.folder / name).stat().st_dev
             marks.append(f" {os.major(device)}:{os.minor(device)} /node/pods/")
         return marks
+
+
+def _mount_source(folder: Path) -> str:
+    """Return the device and the path with which a mount table shows a bind mount of this folder. The whole path is
+    needed, because the machines of another run have the same names, and often the same parent folders."""
+    path = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", str(folder.resolve()))
+    mounts = (line.split(" ")[2:5] for line in Path("/proc/self/mountinfo").read_text().splitlines())
+    above = [one for one in mounts if Path(path).is_relative_to(one[2])]
+    device, root, place = max(reversed(above), key=lambda one: len(one[2]))
+    return f" {device} {Path(root, Path(path).relative_to(place))}"
 
 
 def _is_pod(pid: int, marks: Sequence[str]) -> bool:

@@ -313,7 +313,7 @@ class _ExperimentReader(ProviderReader):
             self.require_permission(f"{where}.func", f"{func} runs a command")
             self.text(arguments.get("command"), f"{where}.arguments.command")
             self.mapping(arguments.get("environment", {}), f"{where}.arguments.environment")
-            for name in ("within_s", "timeout_s"):
+            for name in ("within_s", "timeout_s", "settle_s", "watch_s"):
                 self.number(arguments.get(name, 0), f"{where}.arguments.{name}")
         if func == "promql":
             self._url(arguments, f"{where}.arguments")

@@ -307,16 +307,17 @@ class H2Client(asyncio.Protocol):
         self._out.clear()
 
 
-async def connect(endpoint: str, tls: ssl.SSLContext | None = None) -> H2Client:
-    """Connect to ``host:port``.
+async def connect(endpoint: str, tls: ssl.SSLContext | None = None, source: str = "") -> H2Client:
+    """Connect to ``host:port``, from the address ``source`` if it is given.
 
     Raises:
         OSError: the connection failed.
     """
     host, _, port = endpoint.rpartition(":")
     _, client = await asyncio.get_running_loop().create_connection(
-        lambda: H2Client(endpoint, "http" if tls is None else "https"), host, int(port), ssl=tls
-    )
+        lambda: H2Client(endpoint, "http" if tls is None else "https"), host, int(port), ssl=tls,
+        local_addr=(source, 0) if source else None,
+    )  # fmt: skip
     return client
 
 

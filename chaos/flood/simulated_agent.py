@@ -33,10 +33,11 @@ _CONDITIONS: Final = ("Initialized", "ContainersReady", "Ready")
 
 
 class SimulatedAgent:
-    """The state of one agent. ``send`` writes to its current session."""
+    """The state of one agent. ``send`` writes to its current session, and ``source`` is the address from which it
+    connects, if it has its own."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, source: str = "") -> None:
+        self.name, self.source = name, source
         self.send: Callable[[AgentMessage], None] = lambda _: None
         self.welcomed = asyncio.Event()
         self.heartbeat_s, self.slack_s = 0.5, 0.0
@@ -133,7 +134,7 @@ class SimulatedAgent:
 async def hold_session(agent: SimulatedAgent, endpoint: str, tls: ssl.SSLContext | None) -> None:
     """Run one session until it breaks. Raises OSError if the replica cannot be reached."""
     ended: list[str | None] = []
-    with closing(await connect(endpoint, tls)) as client:
+    with closing(await connect(endpoint, tls, agent.source)) as client:
 
         def end(why: str | None, *_: object) -> None:
             ended.append(why)

@@ -18,9 +18,21 @@ from chaos.judge.findings import Finding, Verdict, judge
 from chaos.judge.stalls import doubted, spoiled_by_stall
 
 __all__ = [
-    "KEPT", "NEW", "OUTAGE_REQUESTS_MIN", "SLOW", "URL_PARTS", "UrlResult", "is_answer", "only_client",
-    "only_requests_urls", "shown_url", "shown_urls",
-    "steady_urls", "url_findings", "url_results",
+    "KEPT",
+    "NEW",
+    "OUTAGE_REQUESTS_MIN",
+    "SLOW",
+    "URL_PARTS",
+    "UrlResult",
+    "described_failures",
+    "is_answer",
+    "only_client",
+    "only_requests_urls",
+    "shown_url",
+    "shown_urls",
+    "steady_urls",
+    "url_findings",
+    "url_results",
 ]  # fmt: skip
 
 #: The parts of requests: on a new connection, on a kept connection, and sent slowly on a new connection.
@@ -69,6 +81,11 @@ def shown_url(url: str) -> str:
 def shown_urls(urls: Iterable[str]) -> dict[str, str]:
     """Return the name of each URL for messages. The position of a URL replaces its query."""
     return {url: f"{shown_url(url)}{n}" if url.partition("?")[2] else url for n, url in enumerate(urls, 1)}
+
+
+def described_failures(urls: Iterable[str], errors: Mapping[str, str]) -> str:
+    """Join the errors of some of these URLs into one line."""
+    return "; ".join(f"{shown}: {errors[url]}" for url, shown in shown_urls(urls).items() if url in errors)
 
 
 def is_answer(error: str) -> bool:

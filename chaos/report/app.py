@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from chaos.causes import AppResult, AppTrial, TrialCause, explain
 from chaos.causes.cause import short
+from chaos.causes.data import UNREAD_DATA
 from chaos.history import History
 from chaos.judge.findings import Verdict
 from chaos.judge.verdict import Report
@@ -98,12 +99,13 @@ class AppSummary:
     def notes(self) -> list[tuple[str, str]]:
         """Return (label, sentence) for all that limits the result."""
         result = self.result
+        is_pass = result.verdict is Verdict.PASS
         doubts: dict[str, list[str]] = {}
         for trial in result.trials:
             if trial.doubt:
                 doubts.setdefault(trial.doubt, []).append(f"{trial.fault} {self._name(trial.subject)}")
         return [
-            *(("Not tested", item) for item in result.untested if result.verdict is Verdict.PASS),
+            *(("Not tested", item) for item in result.untested if is_pass or not item.startswith(UNREAD_DATA)),
             *(("Warning", warning) for warning in result.warnings),
             *(("Inconclusive", f"{_some(trials, 2)}: {doubt}") for doubt, trials in doubts.items()),
             *(("Note", item) for item in result.left_out),

@@ -137,11 +137,8 @@ def _app_suite(suites: ET.Element, result: AppResult) -> None:
     for item in map(_clean, result.left_out):
         case = ET.SubElement(suite, "testcase", classname="left out", name=item, time="0")
         ET.SubElement(case, "skipped", message=item)
-    notes = [
-        *(f"Not tested: {one}" for one in result.untested),
-        *(f"On Kubernetes: {one}" for one in result.kubernetes),
-    ]
-    if notes:
+    labelled = {"Warning": result.warnings, "Not tested": result.untested, "On Kubernetes": result.kubernetes}
+    if notes := [f"{label}: {one}" for label, own in labelled.items() for one in own]:
         ET.SubElement(suite, "system-out").text = _clean("\n".join(notes))
 
 

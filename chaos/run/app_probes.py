@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from chaos.cluster.undo import DeviationError, FaultError
-from chaos.judge.urls import shown_url
+from chaos.judge.urls import described_failures
 from chaos.run.commands import CommandTimeoutError, cluster_environment, run_command
 from chaos.run.trial import Trial
 from chaos.workload.urls import unanswered_urls
@@ -33,7 +33,7 @@ async def urls_answer(trial: Trial, within_s: float = 30.0) -> bool:
     deadline_s = trial.now_s() + within_s
     while errors := await unanswered_urls(urls, cluster.local, timeout_s, times=_ANSWERS_IN_A_ROW):
         if trial.at_once or trial.now_s() >= deadline_s:
-            said = "; ".join(f"{shown_url(url)}: {why}" for url, why in errors.items())
+            said = described_failures((one.url for one in urls), errors)
             raise DeviationError(f"not within {within_s:g} s: every URL answers ({said})")
         await cluster.clock.sleep(_URLS_PAUSE_S)
     return True
@@ -57,12 +57,14 @@ async def check_passes(
     environment: Mapping[str, str] | None = None,
     again: int = 0,
     settle_s: float = 0.0,
+    watch_s: float = 0.0,
 ) -> bool:
     """Repeat a shell command until it exits with 0. No run starts after ``within_s``, and each run may take
     ``timeout_s``. The command must then pass ``again`` more times, because each run may reach another pod.
 
     With ``settle_s``, all this is done again after that time, and only the second result counts. A restarted primary
-    may erase its replicas seconds later, and a new replica may get its data seconds later.
+    may erase its replicas seconds later, and a new replica may get its data seconds later. With ``watch_s``, a check
+    that has passed must pass again after this further time.
 
     Raises:
         DeviationError: the last run failed.
@@ -80,13 +82,15 @@ async def check_passes(
                 return f"passed and then failed, as if the pods had different data: {why}"
         return ""
 
-    last = first = await failure()
-    if settle_s and not trial.at_once:
-        trial.cluster.say(f"the check {'fails' if first else 'passes'}; it runs again in {settle_s:.0f} s")
-        await trial.cluster.clock.sleep(settle_s)
-        last = await failure()
+    first = await failure()
+    last, waited_s = first, 0.0
+    for pause_s, forgives in () if trial.at_once else ((settle_s, True), (watch_s, False)):
+        if pause_s and (forgives or not last):
+            trial.cluster.say(f"the check {'fails' if last else 'passes'}; it runs again in {pause_s:.0f} s")
+            await trial.cluster.clock.sleep(pause_s)
+            last, waited_s = await failure(), waited_s + pause_s
     if last:
-        raise DeviationError(f"the check {f'passed at first, but {settle_s:.0f} s later it ' * (not first)}{last}")
+        raise DeviationError(f"the check {f'passed at first, but {waited_s:.0f} s later it ' * (not first)}{last}")
     if first:
         trial.mark("check-passed-late")
     return True

@@ -488,6 +488,7 @@ PROBES: Final[Mapping[str, Probe]] = {
         "repeat a shell command until it exits with 0; needs --allow-commands", check_passes,
         {"command": "the command", **_WITHIN, "timeout_s": "time limit of each run", "environment": "more variables",
          "again": "number of further runs that must pass too",
-         "settle_s": "check again after this time, and judge only that result"},
+         "settle_s": "check again after this time, and judge only that result",
+         "watch_s": "check once more after this further time"},
     ),
 }  # fmt: skip

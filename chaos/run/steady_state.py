@@ -17,7 +17,7 @@ from chaos.cluster.cluster import TestCluster
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.cluster.observe import POLL_S, processes_of_pods
 from chaos.experiment.file import Activity
-from chaos.judge.urls import shown_url
+from chaos.judge.urls import described_failures
 from chaos.run.probes import node_ready
 from chaos.run.providers import abridged, ask, is_tolerated
 from chaos.run.trial import Trial
@@ -115,7 +115,7 @@ class SteadyState:
         deadline_s = cluster.clock.monotonic() + _URLS_TIMEOUT_S
         while failures := await unanswered_urls(cluster.target.urls, cluster.local, _ANSWER_S, times=_URL_ANSWERS):
             if cluster.clock.monotonic() > deadline_s:
-                said = "; ".join(f"{shown_url(url)}: {why}" for url, why in failures.items())
+                said = described_failures((one.url for one in cluster.target.urls), failures)
                 raise NotSteadyError(f"after {_URLS_TIMEOUT_S:g} s, the pods are Ready, but a URL fails: {said}")
             await cluster.clock.sleep(_URLS_AGAIN_S)
 

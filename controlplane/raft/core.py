@@ -447,18 +447,19 @@ class Core:
 
     # -- shortcuts ---------------------------------------------------------------------------------------------
     #
-    # A step waits for the sync of the step before it. These five methods do without a step, and so without that wait.
+    # A step waits for the sync of the step before it. These five methods act without a step, and so without that wait.
     # None of them changes the term or the vote, and none acknowledges an entry that this disk may lack. If its
-    # condition does not hold, each returns None, and the caller requests a step. ``ReadyLoop`` knows the state of the
-    # disk, so it checks the two conditions that are marked with *.
+    # condition does not hold, each returns None, and a step does the work. Only ``commit_during_sync`` is always
+    # followed by a step. ``ReadyLoop`` knows the state of the disk, so it checks the two conditions with a *.
     #
     # method                 | condition                      | may change              | may send or answer
     # -----------------------+--------------------------------+-------------------------+-----------------------------
     # receive_without_step   | the whole journal is durable*, | timers, a follower's    | the answer to a heartbeat,
-    #                        | and no message waits           | progress, the queue     | which acknowledges the log
-    # commit_during_sync     | a sync is under way and the    | the commit index; a     | a leader's commit index,
-    #                        | previous one was slow*; the    | follower also extends   | and the outcomes of entries
-    #                        | step is safe                   | its log in memory       | that a majority has synced
+    #                        | no message waits, no handover  | progress, the queue of  | which acknowledges the log
+    #                        | or promotion is under way      | writes                  |
+    # commit_during_sync     | a sync is under way and the    | the commit index and    | a leader's commit index; the
+    #                        | previous one was slow*; the    | the state; a follower's | writes and reads of entries
+    #                        | step is safe                   | log in memory           | that a majority has synced
     # advance_waiting_writes | the writes may wait, or this   | which writes were sent  | forwarded writes
     #                        | follower's disk is slow        |                         |
     # advance_reads          | the step is safe, and there    | the waiting reads       | probes, read indexes and

@@ -30,8 +30,12 @@ _FILES = (
     "basic", "bindings_ext", "comparisons", "conversions", "fields", "fp_math", "integer_math", "lists", "logic",
     "macros", "macros2", "optionals", "parse", "plumbing", "string", "string_ext", "timestamps",
 )  # fmt: skip
-#: Our maps are dictionaries, in which ``true`` and 1 are one key. Only ``format`` and ``dyn`` let a map have both.
-_KNOWN_MISSES = {"string_ext/format/map support (all key types)"}
+_KNOWN_MISSES = {
+    # Our maps are dictionaries, in which true and 1 are one key. Only format() and dyn() let a map have both.
+    "string_ext/format/map support (all key types)",
+    # Stored rules may use the name dyn.
+    "conversions/type/dyn_no_denotation",
+}
 
 
 @pytest.fixture(scope="module")

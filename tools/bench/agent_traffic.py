@@ -51,8 +51,8 @@ class BusyAgent(SimulatedAgent):
         has_view: is set when it has received the objects of the cluster.
     """
 
-    def __init__(self, name: str, endpoints: Sequence[str], tls: ssl.SSLContext | None) -> None:
-        super().__init__(name)
+    def __init__(self, name: str, endpoints: Sequence[str], tls: ssl.SSLContext | None, source: str = "") -> None:
+        super().__init__(name, source)
         self.has_view = asyncio.Event()
         self._endpoints = endpoints
         self._tls = tls
@@ -98,7 +98,7 @@ class BusyAgent(SimulatedAgent):
     async def _keep_view(self) -> None:
         for endpoint in self._replicas():
             try:
-                self._client = await connect(endpoint, self._tls)
+                self._client = await connect(endpoint, self._tls, self.source)
             except OSError:
                 await asyncio.sleep(MOVE_JITTER_S / 4)
                 continue

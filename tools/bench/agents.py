@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,8 @@ __all__ = ["CAPACITY", "PROCESS", "room_for", "start_agents"]
 PROCESS: Final = "simulated-nodes"
 #: Number of new nodes that register at the same time.
 _JOINING: Final = 4
+#: Each agent has its own address, as on real machines. A replica paces the handshakes of one address as of one client.
+_FIRST_ADDRESS: Final = IPv4Address("127.20.0.1")
 
 
 def room_for(nodes: int) -> tuple[str, ...]:
@@ -40,8 +43,9 @@ async def _simulate(cluster: LocalCluster, nodes: range) -> None:
     authority, numbers = str(cluster.pki.ca) if cluster.spec.tls else "", iter(nodes)
 
     async def join() -> None:
-        for name in (f"simulated-{number}" for number in numbers):
-            agent = BusyAgent(name, cluster.spec.endpoints, tls_of_node(authority, name) if authority else None)
+        for number in numbers:
+            name, source = f"simulated-{number}", str(_FIRST_ADDRESS + number)
+            agent = BusyAgent(name, cluster.spec.endpoints, tls_of_node(authority, name) if authority else None, source)
             tasks.create_task(agent.run())
             await agent.welcomed.wait()
             gc.freeze()  # a full collection would pause all agents together

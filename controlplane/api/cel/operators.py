@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from dataclasses import replace
 from datetime import datetime
 from decimal import Decimal
@@ -103,7 +104,8 @@ def _comparable(one: Any, other: Any) -> tuple[Any, Any]:
     """Return two values that have an order. Unlike Python, CEL rounds an integer to compare it with a double."""
     kind, second = type(one), type(other)
     if kind in _NUMBERS and second in _NUMBERS:
-        return (float(one), float(other)) if float in (kind, second) else (one, other)
+        is_rounded = float in (kind, second) and max(abs(one), abs(other)) <= sys.float_info.max
+        return (float(one), float(other)) if is_rounded else (one, other)
     if kind is second and kind in _ORDERED:
         return one, other
     raise EvaluationError("no such overload")

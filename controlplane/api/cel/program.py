@@ -167,9 +167,10 @@ for _declared in (OPERATORS, LIBRARY, KUBERNETES, AUTHORIZER):
     for _name, _ways in _declared.items():
         _FUNCTIONS.setdefault(_name, []).extend(_ways)
 
+#: Kubernetes has no name ``dyn``, but earlier releases have accepted it in rules that are now stored.
 _TYPE_NAMES: Final = frozenset(
     {
-        *("bool", "bytes", "double", "int", "list", "map", "null_type", "optional_type"),
+        *("bool", "bytes", "double", "dyn", "int", "list", "map", "null_type", "optional_type"),
         *("string", "type", "uint", "google.protobuf.Duration", "google.protobuf.Timestamp"),
     }
 )

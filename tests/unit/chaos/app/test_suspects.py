@@ -26,6 +26,7 @@ async def outcome(first: list[AppTrial], alone: dict[str, str | None]) -> tuple[
     async def repeat(index: int, until: int) -> tuple[int, AppTrial] | None:
         if (damage := alone.get(trials[index].subject, "")) is None:
             return None
+        found.set_aside.append(len(trials))
         trials.append(kill(trials[index].subject, damage))
         return len(trials) - 1, trials[-1]
 
@@ -47,6 +48,11 @@ async def test_a_trial_that_fails_alone_too_keeps_its_verdict_and_its_cause_is_n
     assert await outcome(first, {"db": "data"}) == (first, ["db"], [])
 
 
+async def test_failed_requests_in_the_earlier_trial_do_not_hide_its_late_loss_of_data() -> None:
+    counted, _, _ = await outcome([kill("main", "requests"), kill("copy", "data")], {"main": "data"})
+    assert counted == [kill("copy"), kill("main", "data")]
+
+
 async def test_a_first_trial_is_not_repeated() -> None:
     first = [kill("db", "data"), kill("web")]
     assert await outcome(first, {}) == (first, [], [])
@@ -62,11 +68,12 @@ async def test_damage_that_no_repetition_explains_still_fails_its_trial(
     assert said in note
 
 
-async def test_each_trial_counts_once_and_no_damage_disappears() -> None:
+async def test_each_trial_counts_once_and_is_cleared_only_by_a_harmless_repetition() -> None:
     kinds = ("", "data", "requests")
     for damages, alone in product(product(kinds, repeat=4), product((*kinds, None), repeat=4)):
         first = [kill(name, damage) for name, damage in zip("abcd", damages, strict=True)]
         counted, _, _ = await outcome(first, dict(zip("abcd", alone, strict=True)))
         assert sorted(one.subject for one in counted) == list("abcd")
-        assert sum(one.failed_check for one in counted) == damages.count("data")
-        assert sum(one.verdict is Verdict.FAIL for one in counted) >= sum(map(bool, damages))
+        assert any(one.verdict is Verdict.FAIL for one in counted) == any(damages)
+        cleared = [one.subject for one in first if one.causes and kill(one.subject) in counted]
+        assert all(alone["abcd".index(name)] == "" for name in cleared)

@@ -31,9 +31,7 @@ def marked(run: Run, name: str, **detail: object) -> Run:
 def test_a_pass_without_a_check_names_the_workloads_with_data_and_the_uncalled_services() -> None:
     history = marked(application().trial("kill", WEB), "left-out", untested=["No call to shop/mail."]).finished()
     text = render_app(judge_history(history), history)
-    assert (
-        "Not tested: No call to shop/mail.\nNot tested: The data of deployment/db, because there is no --check." in text
-    )
+    assert "Not tested: No call to shop/mail.\nNot tested: The data of deployment/db, because no --check ran" in text
 
 
 def test_data_is_untested_if_no_checked_fault_hit_it() -> None:

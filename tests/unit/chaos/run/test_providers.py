@@ -265,3 +265,13 @@ async def test_data_that_is_lost_while_the_application_settles_fails_the_check(t
 
 async def test_data_that_arrives_while_the_application_settles_passes_the_check(trial: Trial, tmp_path: Path) -> None:
     assert await check_passes(trial, f"! mkdir {tmp_path}/ran", within_s=0, settle_s=10)
+
+
+async def test_a_longer_watch_can_only_add_a_failure(trial: Trial, tmp_path: Path) -> None:
+    def runs(name: str, test: str) -> str:
+        return f'echo run >>{tmp_path}/{name}; test "$(wc -l <{tmp_path}/{name})" {test}'
+
+    with pytest.raises(DeviationError, match="passed at first, but 30 s later it failed"):
+        await check_passes(trial, runs("lost", "-lt 3"), within_s=0, settle_s=10, watch_s=20)
+    with pytest.raises(DeviationError, match="the check failed"):
+        await check_passes(trial, runs("late", "-ge 3"), within_s=0, settle_s=10, watch_s=20)
