@@ -54,6 +54,9 @@ _BURST_UNFINISHED_MAX: Final = 64
 _UNFINISHED_S: Final = 0.2
 #: An origin with this number of unfinished handshakes has silent clients. The others do not wait for those.
 _SILENT_MIN: Final = 128
+#: Beyond this number of callers with handshakes, a whole network is one origin. Otherwise a client would wait for a
+#: turn of each of the hundreds of agents that move here from a failed replica, at each step of its handshake.
+_ORIGINS_MAX: Final = 32
 #: After the server has answered a ClientHello, the connection belongs to a caller whose name ends with this.
 _ANSWERED: Final = ", answered"
 _ACCEPTED_IN_A_TURN: Final = 32
@@ -107,7 +110,7 @@ class PacedPort:
         self._waits: dict[PortCaller, tuple[PortCaller, asyncio.TimerHandle]] = {}
         #: When the last handshakes of administrators ended.
         self._burst: deque[float] = deque([float("-inf")] * _BURST_HANDSHAKES, _BURST_HANDSHAKES)
-        self._count = 0
+        self._count = self._origins = 0
         #: The bytes of each connection at the last audit, and for how long they have not shrunk.
         self._held: dict[PacedTransport, tuple[int, float]] = {}
         #: The times of the last audit and of the next one.
@@ -185,7 +188,7 @@ class PacedPort:
             if self._detects_tls and not is_tls:
                 transport.context = None
             library = _library_of(first) if is_tls else "none"
-            self._move(transport, self._caller(Lane.HANDSHAKES, f"{transport.address[0]} with TLS library {library}"))
+            self._move(transport, self._caller(Lane.HANDSHAKES, f"{transport.caller.name} with TLS library {library}"))
             self._wait_for_clients(transport.caller)
 
     def on_handshake_begun(self, transport: PacedTransport) -> None:
@@ -227,6 +230,7 @@ class PacedPort:
         if caller is None:
             caller = self._callers[lane, name] = PortCaller(name, lane, is_known=is_known)
             self._members[caller] = {}
+            self._origins += lane is Lane.HANDSHAKES
         return caller
 
     def _move(self, transport: PacedTransport, caller: PortCaller) -> None:
@@ -242,6 +246,7 @@ class PacedPort:
         self._end_wait(caller)
         if not members:
             del self._members[caller], self._callers[caller.lane, caller.name]
+            self._origins -= caller.lane is Lane.HANDSHAKES
 
     # -- limits
 
@@ -276,7 +281,7 @@ class PacedPort:
         except OSError:  # the client has reset the connection already
             connection.close()
             return
-        caller = self._caller(Lane.HANDSHAKES, address[0])
+        caller = self._caller(Lane.HANDSHAKES, address[0] if self._origins < _ORIGINS_MAX else _network_of(address[0]))
         transport = PacedTransport(self, self._scheduler, connection, address, caller, context)
         transport.deadline_s = SOCKET_CLOCK.monotonic() + _HANDSHAKE_S
         self._scheduler.add(connection.fileno(), transport)
@@ -359,6 +364,11 @@ class PacedPort:
             if excess > 0 and sizes[transport] > _SMALL_BYTES:
                 excess -= sizes[transport]
                 self._evict(transport, "memory")
+
+
+def _network_of(address: str) -> str:
+    """Return the first two parts of an IPv4 address. An IPv6 address is returned unchanged."""
+    return f"{address.rsplit('.', 2)[0]}.0.0/16" if "." in address else address
 
 
 def _library_of(hello: bytes) -> str:

@@ -324,3 +324,26 @@ async def test_only_a_single_answer_may_exceed_the_limit_of_memory(rig: Rig, ans
     Holding(small, 0.01)
     rig.port.limit_memory(0.0)
     assert (large.is_lost, small.is_lost) == (is_closed, False)
+
+
+async def test_a_client_does_not_wait_behind_the_handshakes_of_hundreds_of_machines(tmp_path: Path) -> None:
+    """Regression: while 333 agents moved to a replica, a new connection of another client took over 4 s."""
+    pki, sockets, origins = TestPki(tmp_path), bind("127.0.0.1", 0), asyncio.Queue[str]()
+    address, context = sockets[0].getsockname(), client_context(pki.files(ALICE))
+
+    class Noted(asyncio.Protocol):
+        def connection_made(self, transport) -> None:
+            origins.put_nowait(transport.address[0])
+
+    sources = [*(f"127.20.0.{n}" for n in range(1, 121)), "127.0.0.1"]
+    waiting = [socket.create_connection(address, source_address=(source, 0)) for source in sources]
+    connects = asyncio.gather(
+        *(asyncio.open_connection(sock=one, ssl=context, server_hostname=address[0]) for one in waiting)
+    )
+    with closing(PacedPort("test", Noted, connections_max=200, files_share=1.0)) as port:
+        await asyncio.sleep(0.05)
+        port.start(sockets, server_context(pki.files(member("r1"))))
+        order = [await origins.get() for _ in sources]
+        for _, writer in await connects:
+            writer.transport.abort()
+    assert order.index("127.0.0.1") < 60
