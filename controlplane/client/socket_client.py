@@ -25,7 +25,7 @@ __all__ = ["ReplicaCaller", "SocketCalls", "encode_error"]
 AnswerT = TypeVar("AnswerT", bound=Message)
 
 #: Methods that only read. Their errors never have an unknown outcome.
-_READS: Final = frozenset({"Get", "List", "Watch", "Usage", "Changes"})
+_READS: Final = frozenset({"Get", "List", "Watch", "Usage", "Changes", "ConnectedNodes"})
 
 
 class ReplicaCaller(Protocol):

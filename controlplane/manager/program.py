@@ -32,7 +32,7 @@ from controlplane.client.events import EventRecorder
 from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.client.socket_client import SocketCalls
-from controlplane.manager.remote import RemoteAgents, RemoteKinds, read_extension
+from controlplane.manager.remote import RemoteAgents, RemoteKinds, connected_nodes, read_extension
 from controlplane.manager.standby import StandbyCaches
 from controlplane.manager.watchdog import PendingStep, StalledError, Watchdog
 from controlplane.manager.workers import Workers
@@ -207,6 +207,7 @@ class Manager:
             marks=self._marks,
             choice=self._settings.controllers,
             schedules=self._settings.scheduler,
+            connected=partial(connected_nodes, self._calls),
             pod_autoscaler=self._settings.pod_autoscaler,
             name=self._settings.name,
             clock=self._clock,

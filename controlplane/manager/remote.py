@@ -20,7 +20,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Node
 from controlplane.pb.quarterdeck.internal.v1 import manager_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2
 
-__all__ = ["RemoteAgents", "RemoteKinds", "read_extension"]
+__all__ = ["RemoteAgents", "RemoteKinds", "connected_nodes", "read_extension"]
 
 log = logging.getLogger("quarterdeck.manager")
 
@@ -34,6 +34,12 @@ async def read_extension(calls: SocketCalls, path: str) -> bytes:
     these servers trust. Raises ApiError."""
     answer: BytesValue = await calls.call("ReadExtension", StringValue(value=path), BytesValue)
     return answer.value
+
+
+async def connected_nodes(calls: SocketCalls) -> list[str]:
+    """Ask the replica which nodes are connected. Raises ApiError."""
+    answer: StringValue = await calls.call("ConnectedNodes", StringValue(), StringValue)
+    return answer.value.split()
 
 
 class RemoteAgents:

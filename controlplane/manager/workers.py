@@ -37,6 +37,7 @@ from controlplane.manager.leases import CONTROLLERS, SCHEDULER, work_while_held
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.rebalance.controller import Rebalancer
+from controlplane.scheduler.moving_nodes import ConnectedNodes
 from controlplane.scheduler.scheduler import DEFAULT_SCHEDULER, Scheduler
 
 __all__ = ["Workers"]
@@ -62,6 +63,7 @@ class Workers:
             provider.
         marks, choice: see ControllerManager.
         schedules: whether the scheduler runs.
+        connected: see Scheduler.
         pod_autoscaler: the settings of that controller. None: the defaults.
         name: name of the replica. The Leases show it.
 
@@ -86,6 +88,7 @@ class Workers:
         marks: WorkMarks | None = None,
         choice: ControllerChoice | None = None,
         schedules: bool = True,
+        connected: ConnectedNodes | None = None,
         pod_autoscaler: AutoscalerSettings | None = None,
         name: str,
         clock: Clock,
@@ -94,7 +97,9 @@ class Workers:
         scheduling = client.with_field_manager(managers.SCHEDULER)
         named = ComponentEvents(events, DEFAULT_SCHEDULER) if isinstance(events, EventRecorder) else events
         self.scheduler = (
-            Scheduler(scheduling, caches, events=named, clock=clock, rand=rand, marks=marks) if schedules else None
+            Scheduler(scheduling, caches, events=named, clock=clock, rand=rand, marks=marks, connected=connected)
+            if schedules
+            else None
         )
         scheduler = self.scheduler
         balances = not cloud[0] and (choice or ControllerChoice()).includes("service-lb")

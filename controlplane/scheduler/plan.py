@@ -133,14 +133,17 @@ def plan(
     strategy: Strategy = Strategy.LEAST_ALLOCATED,
     nominated: Mapping[str, tuple[PodFacts, str]] | None = None,
     marks: WorkMarks | None = None,
+    avoided: Iterable[str] = (),
 ) -> SchedulingPlan:
     """Place the pods in order. This modifies the snapshot, so each plan needs a new one.
 
     ``nominated`` has pending pods by uid, with the nodes where other pods are evicted for them. The room on such a node
     is reserved for the nominated pod and for pods of higher priority. So nominated pods are placed before other pods of
-    the same priority, and on their node if they fit there. ``marks`` records which pod is being placed.
+    the same priority, and on their node if they fit there. ``marks`` records which pod is being placed. A pod
+    gets one of the ``avoided`` nodes only if it fits no other.
     """
     marks = marks or WorkMarks()
+    last_resort = sum(1 << snapshot.rows[name] for name in avoided if name in snapshot.rows)
     if nominated:
         candidates = sorted(candidates, key=lambda one: (-one.facts.priority, one.facts.uid not in nominated))
     classes: dict[tuple[Hashable, ...], PodClass] = {}
@@ -154,7 +157,7 @@ def plan(
         own = room.give_to(candidate)
         pod_class = classes.get(candidate.class_key)
         if pod_class is None:
-            pod_class = classes[candidate.class_key] = PodClass(snapshot, candidate, strategy)
+            pod_class = classes[candidate.class_key] = PodClass(snapshot, candidate, strategy, last_resort)
         row = own if own is not None and pod_class.fits(own) else pod_class.best_row(changed, rand)
         if row is None:
             failures.append(Failure(candidate, snapshot.node_count, pod_class.reasons()))
@@ -214,8 +217,8 @@ class _KeptRoom:
 class PodClass:
     """The fitting nodes and their scores for a class of pods."""
 
-    def __init__(self, snapshot: Snapshot, candidate: Candidate, strategy: Strategy) -> None:
-        self._snapshot = snapshot
+    def __init__(self, snapshot: Snapshot, candidate: Candidate, strategy: Strategy, avoided: int = 0) -> None:
+        self._snapshot, self._avoided = snapshot, avoided
         self._spreads = strategy is Strategy.LEAST_ALLOCATED
         context, present = PluginContext(snapshot, strategy), snapshot.present
         self._context = context
@@ -329,6 +332,7 @@ class PodClass:
             fit &= ~excluded(rule.filter(fit))
         if not fit:
             return 0
+        fit = fit & ~self._avoided or fit
         tiers: Tiers = {score: nodes & fit for score, nodes in self._static_tiers.items() if nodes & fit}
         for rule in (*related, *self._scorers):
             tiers = rule.add_scores(tiers)

@@ -39,6 +39,7 @@ from controlplane.kube.volumes import claims_of
 from controlplane.pb.k8s.core_v1_pb2 import Namespace, Node, Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.scheduler import metrics
+from controlplane.scheduler.moving_nodes import ConnectedNodes, MovingNodes
 from controlplane.scheduler.plan import Candidate, Failure, Placement, Strategy, mark_of, plan
 from controlplane.scheduler.preemptor import Preemptor
 from controlplane.scheduler.queue import QueuedPod, SchedulingQueue
@@ -72,6 +73,7 @@ class Scheduler:
         strategy: whether to prefer the emptiest or the fullest nodes.
         name: the ``schedulerName`` of the pods to schedule.
         marks: as in ControllerManager.
+        connected: see ``moving_nodes``. None: all Ready nodes count as connected.
     """
 
     def __init__(
@@ -85,7 +87,9 @@ class Scheduler:
         strategy: Strategy = Strategy.LEAST_ALLOCATED,
         name: str = DEFAULT_SCHEDULER,
         marks: WorkMarks | None = None,
+        connected: ConnectedNodes | None = None,
     ) -> None:
+        self._moving = MovingNodes(connected, clock)
         self._marks = marks or WorkMarks()
         self._client = FencedClient(client, self._fenced_off)
         self._caches = caches
@@ -125,6 +129,7 @@ class Scheduler:
         )
         caches.of(Namespace).on_change(self._namespace_changed)
         caches.of(Node).on_change(self._node_changed)
+        caches.of(Node).on_change(self._moving.node_changed)
         caches.of(Pod).on_change(self._pod_changed)
 
     def snapshot(self) -> Snapshot:
@@ -275,6 +280,7 @@ class Scheduler:
                     while len(binds) >= _BINDS_IN_FLIGHT_MAX:
                         await asyncio.wait(binds, return_when=asyncio.FIRST_COMPLETED)
                         binds = {b for b in binds if not b.done()}
+                    await self._moving.refresh()
                     binds.add(group.create_task(self._place(batch)))
                     await asyncio.sleep(0)  # let the new task make its plan, and then let other tasks run
         finally:
@@ -288,7 +294,9 @@ class Scheduler:
         candidates, refused = await self._admit(by_uid)
         nominated = self._preemptor.nominated()
         candidates = [one for one in candidates if not self._puts_off(one)]
-        decided = plan(self._table.snapshot(), candidates, self._rand, self._strategy, nominated, self._marks)
+        decided = plan(
+            self._table.snapshot(), candidates, self._rand, self._strategy, nominated, self._marks, self._moving.names
+        )
         for candidate in candidates:
             self._marks.went_well(mark_of(candidate))
         metrics.ALGORITHM.observe(self._clock.monotonic() - started)

@@ -331,6 +331,7 @@ class App:
             clock=self._clock,
             rand=self._rand,
             flow=self.flow,
+            view_nodes=lambda: self._views.followers.values(),
             unread_s=lambda: self._server.cluster_wait_s() if isinstance(self._server, H2Server) else 0.0,
             revocations=self._revocations,
             agents=agents,
@@ -612,6 +613,7 @@ class App:
             clock=self._clock,
             changes=later.ChangeReader(self.kv, self.api.served_kinds, self._clock),
             stands_by=lambda: any(one.name == config.name and not one.learner for one in self.group.status().members),
+            connected=self.sessions.connected_nodes,
         )
         self._remote_managers.serve(manager.methods(), later.watch_method(self.api))
         appointer: Appointer = later.Appointer(

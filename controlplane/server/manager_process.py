@@ -91,6 +91,7 @@ class ManagerProcess(ManagerLink):
         changes: answers the requests of a standby.
         cluster_id, authorities, stands_by: see ManagerLink.
         read_extension: returns the document at a path of an extension API server.
+        connected: returns the nodes whose agents are connected.
     """
 
     def __init__(
@@ -106,9 +107,11 @@ class ManagerProcess(ManagerLink):
         clock: Clock,
         changes: ChangeReader | None = None,
         stands_by: Callable[[], bool] = lambda: False,
+        connected: Callable[[], Sequence[str]] = list,
     ) -> None:
         super().__init__(cluster_id=cluster_id, authorities=authorities, clock=clock, stands_by=stands_by)
         self._changes = changes
+        self._connected = connected
         self._read_extension = read_extension
         self._options = options
         self._api = api
@@ -248,6 +251,7 @@ class ManagerProcess(ManagerLink):
             "Kinds": _method(api_pb2.KindsRequest, self._serve_kinds),
             "AskAgent": _method(manager_pb2.AgentCall, self._ask_agent),
             "ReadExtension": _method(StringValue, self._serve_extension),
+            "ConnectedNodes": _method(StringValue, self._serve_connected),
         }
         if self._changes is not None:
             methods["Changes"] = _method(manager_pb2.ChangesRequest, self._changes.read)
@@ -264,6 +268,9 @@ class ManagerProcess(ManagerLink):
 
     async def _serve_extension(self, path: StringValue) -> BytesValue:
         return BytesValue(value=await self._read_extension(path.value))
+
+    async def _serve_connected(self, _request: StringValue) -> StringValue:
+        return StringValue(value=" ".join(self._connected()))
 
     async def _ask_agent(self, call: manager_pb2.AgentCall) -> Message:
         node: Node = (await self._api.stored(api_pb2.GetRequest(resource="nodes", name=call.node))).message()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from typing import Any, Final
 
 import grpc
@@ -36,6 +36,8 @@ class ViewService:
 
     def __init__(self, informers: SharedInformers, kv: KVStore, clock: Clock, *, adapts_pings: bool) -> None:
         self._kv = kv
+        #: The node of each open view.
+        self.followers: dict[object, str] = {}
         informers.of(Namespace).defer()
         self._nodes = informers.of(Node)
         self._publisher = ViewPublisher(informers.of, clock, lambda: len(self._nodes) if adapts_pings else 0)
@@ -68,7 +70,9 @@ class ViewService:
         newest = max(request.revisions.values(), default=0)
         if newest > self._kv.revision and newest > (await self._kv.range(RangeRequest(key=b"\0"))).header.revision:
             request.revisions.clear()  # etcd was restored to an older state, which would never catch up
-        with _OPEN.track_inprogress():
+        self.followers[key := object()] = request.node_name
+        with _OPEN.track_inprogress(), ExitStack() as stack:
+            stack.callback(self.followers.pop, key)
             async with aclosing(self._publisher.follow(request)) as updates:
                 async for update in updates:
                     _SENT.inc(len(update))

@@ -132,7 +132,8 @@ def test_the_commands_for_a_stolen_machine_end_its_access_while_the_application_
                 assert "m4: it has not confirmed" in attempt(machines, name, f"{line} --timeout 2").stderr
                 os.kill(machines.command_pid("m4"), signal.SIGCONT)
             if "backup move" not in line:
-                run(machines, name, line.replace("NAME", "client").replace("rotate", "rotate --pod-wait 30"))
+                patient = "rotate --pod-wait 30 --timeout 60"  # or the resumed run would keep the short timeout
+                run(machines, name, line.replace("NAME", "client").replace("rotate", patient))
         assert accepted(machines, admin, survivors) == {False}
         assert accepted(machines, certificate_of(machines, "m2", "admin"), survivors) == {True}
         run(machines, "m1", "qd rollout status deployment/client --timeout 120s")

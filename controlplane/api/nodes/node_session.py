@@ -66,6 +66,8 @@ class NodeSession:
         self._sent_revocations = Revocations()
         self.node_name = hello.node_name
         self.boot_id = hello.boot_id
+        #: Views came with the same release as slower heartbeats.
+        self.expects_view = hello.adapts_heartbeats
         self._hello = hello
         #: Why the node cannot run pods now; empty if it can. ``on_ready`` is called when this changes.
         self.not_ready = hello.not_ready[:_NOT_READY_CHARS_MAX]

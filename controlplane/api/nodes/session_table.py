@@ -22,6 +22,8 @@ __all__ = ["NodeContact", "SessionTable"]
 
 #: A replica of an earlier release that sent a report within this time may come back with the same release.
 _RETURNS_S: Final = 60.0
+#: A replica reports at least twice in this time. In a large cluster, a report may take a quarter of the slack more.
+_REPORTS_S: Final = 1.0
 #: A report with this many new sessions shows that many agents connect.
 _CROWD: Final = 3
 #: The crowd is assumed to last for this time and the slack, and so until the next report.
@@ -70,6 +72,7 @@ class _Replica:
     spares_pods: bool
     #: The slack is None if the replica belongs to an earlier release.
     slack_s: float | None
+    last: sessions_pb2.SessionReport
 
 
 @dataclass(slots=True)
@@ -129,7 +132,7 @@ class SessionTable:
         sessions = {session.node_name: session.boot_id for session in report.sessions}
         slack_s = report.slack_ms / 1000 if report.knows_slack else None
         self._replicas[report.replica] = _Replica(
-            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s
+            report.replica_boot_id, report.sequence, now_s, sessions, report.spares_pods, slack_s, report
         )
         self._reported_slack_s = max(one.slack_s or 0.0 for one in self._recent(now_s))
         if before is not None and len(sessions.keys() - before.sessions.keys()) >= _CROWD:
@@ -158,6 +161,13 @@ class SessionTable:
     def allows_slack(self, now_s: float) -> bool:
         """Whether agents may extend their intervals. A leader of an earlier release would take that for silence."""
         return all(one.slack_s is not None for one in self._recent(now_s))
+
+    def connected(self, now_s: float) -> list[str]:
+        """Return the nodes that have their session and their view on replicas that still report."""
+        alive = [one.last for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4]
+        views = {name for report in alive for name in report.view_nodes}
+        sessions = (session for report in alive for session in report.sessions)
+        return [one.node_name for one in sessions if one.node_name in views or not one.expects_view]
 
     def _recent(self, now_s: float) -> list[_Replica]:
         return [one for one in self._replicas.values() if now_s - one.heard_s < _RETURNS_S]

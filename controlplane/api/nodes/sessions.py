@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -118,8 +118,8 @@ class SessionConfig:
 
 class Sessions(node_pb2_grpc.NodesServicer):
     """All node sessions of this replica. Register this object as the ``Nodes`` service, and keep :meth:`run`
-    running. ``unread_s`` returns how long messages of agents have been waiting in their sockets, and ``nodes`` the
-    number of nodes in the cluster."""
+    running. ``unread_s`` returns how long messages of agents have been waiting in their sockets, ``nodes`` the
+    number of nodes in the cluster, and ``view_nodes`` the nodes that get their view from this replica."""
 
     def __init__(
         self,
@@ -136,8 +136,9 @@ class Sessions(node_pb2_grpc.NodesServicer):
         revocations: Callable[[], Revocations] = Revocations,
         agents: Agents | None = None,
         nodes: Callable[[], int] = lambda: 0,
+        view_nodes: Callable[[], Iterable[str]] = tuple,
     ) -> None:
-        self._nodes = nodes
+        self._nodes, self._view_nodes = nodes, view_nodes
         self._revocations = revocations
         self._agents = agents
         self._unread_s = unread_s
@@ -168,6 +169,15 @@ class Sessions(node_pb2_grpc.NodesServicer):
     def open_nodes(self) -> Sequence[str]:
         """The nodes whose sessions this replica holds."""
         return tuple(self._sessions)
+
+    def connected_nodes(self) -> list[str]:
+        """Return the nodes whose agents are connected to a replica. Only the leader knows them."""
+        if self._group.status().role != "leader":
+            return []
+        now_s = self._clock.monotonic()
+        if not (connected := self.table.connected(now_s)):  # a new leader need not wait for its own first report
+            self.table.report(self._report(), now_s)
+        return connected or self.table.connected(now_s)
 
     # -- one session -----------------------------------------------------------------------------------------------
 
@@ -433,12 +443,14 @@ class Sessions(node_pb2_grpc.NodesServicer):
                     boot_id=session.boot_id,
                     idle_ms=int((now_s - session.last_heard_s) * 1000),
                     not_ready=session.not_ready,
+                    expects_view=session.expects_view,
                 )
                 for session in (*self._sessions.values(), *(released for _, released in self._released.values()))
             ],
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
             knows_slack=True,
+            view_nodes=self._view_nodes() if self.table.own_slack_s else (),
             is_late=self._is_late,
             slack_ms=int(1000 * max((session.slack_s for session in self._sessions.values()), default=0.0)),
         )

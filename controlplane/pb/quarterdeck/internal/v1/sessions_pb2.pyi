@@ -37,6 +37,7 @@ class SessionReport(_message.Message):
     IS_LATE_FIELD_NUMBER: _builtins.int
     SLACK_MS_FIELD_NUMBER: _builtins.int
     KNOWS_SLACK_FIELD_NUMBER: _builtins.int
+    VIEW_NODES_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     replica_boot_id: _builtins.str
     """Random per process of the replica."""
@@ -56,6 +57,10 @@ class SessionReport(_message.Message):
     def departures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Departure]:
         """Nodes that said goodbye to this replica a short while ago."""
 
+    @_builtins.property
+    def view_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """In a large cluster: the nodes that get their view from this replica. Their calls use the same connection."""
+
     def __init__(
         self,
         *,
@@ -68,10 +73,11 @@ class SessionReport(_message.Message):
         is_late: _builtins.bool = ...,
         slack_ms: _builtins.int = ...,
         knows_slack: _builtins.bool = ...,
+        view_nodes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "knows_slack", b"knows_slack", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["departures", b"departures", "is_late", b"is_late", "knows_slack", b"knows_slack", "replica", b"replica", "replica_boot_id", b"replica_boot_id", "sequence", b"sequence", "sessions", b"sessions", "slack_ms", b"slack_ms", "spares_pods", b"spares_pods", "view_nodes", b"view_nodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -85,12 +91,15 @@ class OpenSession(_message.Message):
     BOOT_ID_FIELD_NUMBER: _builtins.int
     IDLE_MS_FIELD_NUMBER: _builtins.int
     NOT_READY_FIELD_NUMBER: _builtins.int
+    EXPECTS_VIEW_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     boot_id: _builtins.str
     idle_ms: _builtins.int
     """How long ago the replica last heard from the node, on the replica's own monotonic clock."""
     not_ready: _builtins.str
     """What the node's agent says of itself; empty: it can run pods, or its agent does not tell."""
+    expects_view: _builtins.bool
+    """Whether the agent's release follows a view."""
     def __init__(
         self,
         *,
@@ -98,10 +107,11 @@ class OpenSession(_message.Message):
         boot_id: _builtins.str = ...,
         idle_ms: _builtins.int = ...,
         not_ready: _builtins.str = ...,
+        expects_view: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "idle_ms", b"idle_ms", "node_name", b"node_name", "not_ready", b"not_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "expects_view", b"expects_view", "idle_ms", b"idle_ms", "node_name", b"node_name", "not_ready", b"not_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
