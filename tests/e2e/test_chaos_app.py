@@ -102,3 +102,31 @@ def test_proven_advice_is_a_patch_that_kubectl_applies(qd: Qd) -> None:
     (patch,) = qd.root.glob("app/chaos/*/advice.patch.yaml")
     patched = subprocess.check_output(["kubectl", "patch", "--local", "-f", web, "--patch-file", patch, "-ojson"])
     assert (json.loads(patched)["spec"]["replicas"], web.read_text()) == (2, before)
+
+
+#: The kill of ``a-main`` erases the data after a delay, as a primary of Redis erases its replicas.
+_LATE_LOSS = """case $QD_FAULT:$QD_SUBJECT in
+  none:*) rm -f lost ;;
+  kill:*a-main) [ -f lost ] || date +%s >lost ;;
+esac
+[ ! -f lost ] || [ $(($(date +%s) - $(cat lost))) -lt {delay_s} ]"""
+
+
+@pytest.mark.parametrize(("delay_s", "names"), [(2, ["a-main", "b-copy"]), (9, ["a-main", "b-copy"]), (9, ["a-main"])])
+def test_a_late_loss_of_data_fails_only_the_trial_that_caused_it(qd: Qd, delay_s: int, names: list[str]) -> None:
+    def deployment(name: str) -> dict[str, object]:
+        pod = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [sleeper]}}
+        spec = {"selector": {"matchLabels": {"app": name}}, "template": pod}
+        return {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name}, "spec": spec}
+
+    sleeper = {"name": "main", "image": "host", "command": ["sleep", "600"]}
+    (qd.folder / "app.json").write_text(
+        json.dumps({"apiVersion": "v1", "kind": "List", "items": [*map(deployment, names)]})
+    )
+    check = f"cd {qd.folder}; {_LATE_LOSS.format(delay_s=delay_s)}"
+    done = qd.run(
+        "chaos", "app", "app.json", "--no-machines", "--only=kill", "--settle=4", "--check", check, "-o", "json"
+    )
+    trials = json.loads(done.stdout)["app"]["trials"]
+    verdicts = sorted((one["subject"].rpartition("/")[2], one["verdict"]) for one in trials)
+    assert verdicts == list(zip(names, ("FAIL", "PASS"), strict=False)), done.stderr

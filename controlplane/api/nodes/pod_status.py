@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from controlplane.api.flow.control import FlowControl
@@ -32,6 +32,10 @@ _PARALLEL: Final = 32
 _RETRY_S: Final = 0.1
 #: For flow control, the reports of all agents are one class of requests.
 _AGENTS: Final = UserInfo("system:nodes", ("system:nodes", AUTHENTICATED))
+#: An agent that has moved here sends all its reports again. Such a batch has its own class, so that the hundreds after
+#: a failure do not delay the pods that are starting.
+_BULK_MIN: Final = 3
+_AGENTS_IN_BULK: Final = UserInfo("system:nodes:bulk", _AGENTS.groups)
 _STATUS_UPDATE: Final = Attributes("update", resource="pods", subresource="status")
 #: Conditions that a pod has only while its agent reports them.
 _REMOVED_BY_AGENTS: Final = ("PodResizePending", "PodResizeInProgress")
@@ -54,26 +58,36 @@ class PodStatusWriter:
         self._flow = flow
         self._clock = clock
 
-    async def store(self, node_name: str, reports: Iterable[node_pb2.PodStatusReport]) -> None:
+    async def store(self, node_name: str, reports: Sequence[node_pb2.PodStatusReport]) -> None:
         """Store the reports. Returns when each report is stored or has proven invalid (the pod is gone, was replaced,
         or was never on this node).
 
         While the API has no quorum, this method waits. Cancel it to stop waiting.
         """
-        slots = asyncio.Semaphore(_PARALLEL)
+        slots, is_bulk = asyncio.Semaphore(_PARALLEL), len(reports) >= _BULK_MIN
+        is_current = is_bulk and await self._catch_up(node_name, reports[0])
 
         async def one(report: node_pb2.PodStatusReport) -> None:
             async with slots:
-                await self._store_one(node_name, report)
+                await self._flow.pace(self._flow.classify(_AGENTS_IN_BULK if is_bulk else _AGENTS, _STATUS_UPDATE))
+                if report.terminated or not await self._update_at_once(node_name, report, is_current=is_current):
+                    await self._store_one(node_name, report)
 
         async with TaskGroup() as group:
             for report in reports:
                 group.create_task(one(report))
 
+    async def _catch_up(self, node_name: str, report: node_pb2.PodStatusReport) -> bool:
+        """Make one linearizable read, after which no read of this replica is older than the batch. Return whether it
+        has succeeded."""
+        try:
+            await self._read(node_name, report)
+        except ApiError as error:
+            log.debug("statuses are read one by one node=%s reason=%s", node_name, error)
+            return False
+        return True
+
     async def _store_one(self, node_name: str, report: node_pb2.PodStatusReport) -> None:
-        await self._flow.pace(self._flow.classify(_AGENTS, _STATUS_UPDATE))
-        if not report.terminated and await self._update_at_once(node_name, report):
-            return
         while True:
             try:
                 if report.terminated:
@@ -95,11 +109,12 @@ class PodStatusWriter:
                 log.error("status refused node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
                 return
 
-    async def _update_at_once(self, node_name: str, report: node_pb2.PodStatusReport) -> bool:
+    async def _update_at_once(self, node_name: str, report: node_pb2.PodStatusReport, *, is_current: bool) -> bool:
         """Try to write the status without a quorum round for the read, because the write compares the revision that
-        was read. Returns whether it was written. Any other outcome may result from a stale read."""
+        was read. Returns whether that has settled the report. Unless the replica ``is_current``, any outcome but a
+        write may result from a stale read."""
         try:
-            return await self._update(node_name, report, serializable=True)
+            return await self._update(node_name, report, serializable=True) or is_current
         except ApiError as error:
             log.debug("status tried again node=%s pod=%s/%s reason=%s", node_name, report.namespace, report.name, error)
             return False

@@ -62,6 +62,26 @@ async def test_a_replica_that_is_behind_loses_no_status() -> None:
     assert (await leader.get("pods", "one")).status.phase == "Running"
 
 
+async def test_the_reports_of_an_agent_that_has_moved_need_one_quorum_round_and_none_is_lost() -> None:
+    leader = Cluster()
+    follower = Cluster(join=leader, name="r2", seed=2)
+    await leader.start()
+    names = ("other", "third", "one")
+    uids = [(await leader.create(pod(name, node="n1"))).metadata.uid for name in names]
+    reports = [
+        PodStatusReport(namespace="default", name=name, uid=uid, status=PodStatus(phase="Running"))
+        for name, uid in zip(names, uids, strict=True)
+    ]
+    writer = PodStatusWriter(follower.api, follower.api.flow, follower.clock)
+    await writer.store("n1", reports)
+    follower.raft.lags = True
+    await report_phase(leader, uids[-1], "Unknown")  # in the follower's store, the pod still has the reported status
+    barriers = follower.raft.barriers
+    await writer.store("n1", reports)
+    assert follower.raft.barriers == barriers + 1
+    assert (await leader.get("pods", "one")).status.phase == "Running"
+
+
 def test_the_conditions_of_a_resize_end_when_the_agent_no_longer_reports_them() -> None:
     types = ("PodScheduled", "PodResizePending", "PodResizeInProgress")
     stored = PodStatus(conditions=[PodCondition(type=one, status="True") for one in types])
