@@ -152,7 +152,7 @@ class AppConductor:
                     await self._play(stage, step, given)
                     schedule.played(step, clock.monotonic() - began_s - given.watch_s)
                     if schedule.pending:
-                        await self._mend(stage, step)
+                        await self._recover_if_broken(stage, step)
                     if self._is_broken:
                         why = f"the application did not recover from {step.fault}:{step.subject}"
                         break
@@ -188,7 +188,7 @@ class AppConductor:
 
     async def _play(self, stage: _Stage, step: PlannedTrial, given: Conditions) -> None:
         cluster = stage.cluster
-        pods = {pod.name: pod for pod in cluster.pods.views()}
+        pods = {pod.name for pod in cluster.pods.views()}
         log = await stage.play(experiment_of(step, given), 1 + sum(one.step == step for one in self._played))
         now_s = cluster.clock.monotonic()
         outputs = (one.output for one in log.run if isinstance(one.output, dict))
@@ -210,16 +210,16 @@ class AppConductor:
         given = await self._prepare(cluster, stage.steady_state, old.step, stage.first)
         if given.check != self.given.check:
             return None
-        if any(pod.name == old.victim for pod in cluster.pods.views()):
+        if not given.victim and any(pod.name == old.victim for pod in cluster.pods.views()):
             given = replace(given, victim=old.victim)
         cluster.say(f"alone, because damage may appear late: {old.step}")
         self._blame.set_aside.append(number := len(self._played))
         settle_s = self.settle_s if given.check else 0.0
         await self._play(stage, old.step, replace(given, settle_s=settle_s, watch_s=max(0.0, waits_s - settle_s)))
-        await self._mend(stage, old.step)
+        await self._recover_if_broken(stage, old.step)
         return number, (await _trials_of(stage.recorder))[number]
 
-    async def _mend(self, stage: _Stage, step: PlannedTrial) -> None:
+    async def _recover_if_broken(self, stage: _Stage, step: PlannedTrial) -> None:
         self._is_broken = self._is_broken and not await _recover(stage.cluster, stage.steady_state, step)
 
     def _ordered(self, first: Placement) -> list[PlannedTrial]:

@@ -80,7 +80,7 @@ async def _is_confirmed(
     for other in earlier if _is_harmless(alone[1]) else ():
         if (again := await repeat(other, index)) is None:
             return False
-        if _damage(again[1]) - _damage(trials[other]):
+        if _damage(again[1]) - _damage(trials[other]) and (again[1].failed_check or not suspect.failed_check):
             found.set_aside[:] = sorted({*found.set_aside, index, other} - {alone[0], again[0]})
             found.notes[-1] = (
                 f"Damage appeared during {_name(suspect)}. Repeated alone, that trial caused none, "

@@ -382,7 +382,7 @@ def _mount_source(folder: Path) -> str:
     mounts = (line.split(" ")[2:5] for line in Path("/proc/self/mountinfo").read_text().splitlines())
     above = [one for one in mounts if Path(path).is_relative_to(one[2])]
     device, root, place = max(reversed(above), key=lambda one: len(one[2]))
-    return f" {device} {Path(root, Path(path).relative_to(place))}"
+    return f" {device} {Path(root, Path(path).relative_to(place))}".rstrip("/")
 
 
 def _is_pod(pid: int, marks: Sequence[str]) -> bool:

@@ -23,6 +23,8 @@ log = logging.getLogger("quarterdeck.scheduler")
 #: Returns the nodes whose agents are connected. It returns none if that is unknown. Raises ApiError.
 ConnectedNodes = Callable[[], Awaitable[Collection[str]]]
 _FRESH_S: Final = 0.5
+#: A new leader at first knows only its own agents. Fewer nodes than this would be crowded with all new pods.
+_CONNECTED_MIN: Final = 50
 
 
 class MovingNodes:
@@ -51,5 +53,5 @@ class MovingNodes:
             except ApiError as error:  # as from a replica of an earlier release
                 log.debug("event=sessions_unknown reason=%s", error)
                 connected = ()
-            self.names = self._with_agent.difference(connected) if connected else ()
+            self.names = self._with_agent.difference(connected) if len(connected) >= _CONNECTED_MIN else ()
             self._asked_s = self._clock.monotonic()

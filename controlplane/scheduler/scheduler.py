@@ -293,7 +293,8 @@ class Scheduler:
         by_uid = {q.candidate.facts.uid: q for q in batch}
         candidates, refused = await self._admit(by_uid)
         nominated = self._preemptor.nominated()
-        candidates = [one for one in candidates if not self._puts_off(one)]
+        # A pod may have been deleted or bound while its batch waited.
+        candidates = [one for one in candidates if one.facts.uid in self._queue and not self._puts_off(one)]
         decided = plan(
             self._table.snapshot(), candidates, self._rand, self._strategy, nominated, self._marks, self._moving.names
         )

@@ -147,7 +147,7 @@ _SECTIONS: dict[str, dict[str, str | int]] = {
         f"handshakes that one address may leave unfinished for {paced_port._UNFINISHED_S:g} s; further ones wait": (
             paced_port._UNFINISHED_MAX
         ),
-        "origins of handshakes that take their own turns; further ones share them with their /16 network": (
+        "queues of handshakes, up to three for each address; further IPv4 addresses share those of their /16 network": (
             paced_port._ORIGINS_MAX
         ),
         "buffers of stalled connections": _size(paced_port._STALLED_BYTES_MAX),

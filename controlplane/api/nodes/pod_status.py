@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from controlplane.api.flow.control import FlowControl
@@ -81,7 +82,8 @@ class PodStatusWriter:
         """Make one linearizable read, after which no read of this replica is older than the batch. Return whether it
         has succeeded."""
         try:
-            await self._read(node_name, report)
+            with suppress(NotFoundError):
+                await self._read(node_name, report)
         except ApiError as error:
             log.debug("statuses are read one by one node=%s reason=%s", node_name, error)
             return False

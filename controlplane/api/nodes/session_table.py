@@ -72,7 +72,7 @@ class _Replica:
     spares_pods: bool
     #: The slack is None if the replica belongs to an earlier release.
     slack_s: float | None
-    last: sessions_pb2.SessionReport
+    last_report: sessions_pb2.SessionReport
 
 
 @dataclass(slots=True)
@@ -164,7 +164,9 @@ class SessionTable:
 
     def connected(self, now_s: float) -> list[str]:
         """Return the nodes that have their session and their view on replicas that still report."""
-        alive = [one.last for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4]
+        alive = [
+            one.last_report for one in self._replicas.values() if now_s - one.heard_s < _REPORTS_S + self.slack_s / 4
+        ]
         views = {name for report in alive for name in report.view_nodes}
         sessions = (session for report in alive for session in report.sessions)
         return [one.node_name for one in sessions if one.node_name in views or not one.expects_view]

@@ -450,7 +450,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             departures=[departure for _, departure in self._departures.values()],
             spares_pods=True,
             knows_slack=True,
-            view_nodes=self._view_nodes() if self.table.own_slack_s else (),
+            view_nodes=self._view_nodes() if heartbeat_interval_s(self._nodes()) > NODE_HEARTBEAT_S else (),
             is_late=self._is_late,
             slack_ms=int(1000 * max((session.slack_s for session in self._sessions.values()), default=0.0)),
         )

@@ -39,8 +39,8 @@ async def test_a_small_cluster_does_not_ask() -> None:
     assert (await moving(100, connected), connected.await_count) == (set(), 0)
 
 
-@pytest.mark.parametrize("answer", [[], ApiError(Code.UNIMPLEMENTED, "no such method")])
-async def test_no_node_is_avoided_if_the_replica_does_not_know_the_sessions(answer) -> None:
+@pytest.mark.parametrize("answer", [[], ["n0", "n1"], ApiError(Code.UNIMPLEMENTED, "no such method")])
+async def test_no_node_is_avoided_if_the_replica_knows_few_sessions_or_none(answer) -> None:
     assert await moving(101, AsyncMock(side_effect=[answer])) == set()
 
 

@@ -160,6 +160,22 @@ async def test_a_pod_that_goes_makes_room() -> None:
         assert set(bound(w)) == {"second"}
 
 
+async def test_a_pod_that_is_deleted_while_its_batch_waits_takes_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: the scheduler counted the deleted pod on its node for good."""
+    async with world([], nodes=1) as w:
+        answered = asyncio.Event()
+        monkeypatch.setattr(w.scheduler._moving, "refresh", answered.wait)
+        await w.lead()
+        submit(w, pod("first", cpu="3"))
+        await w.settle()
+        w.api.remove(Pod, "first", "default")
+        await w.settle()
+        answered.set()
+        submit(w, pod("second", cpu="3"))
+        await w.settle()
+        assert set(bound(w)) == {"second"}
+
+
 async def test_pods_that_are_going_do_not_count_for_the_spread_of_those_that_come() -> None:
     """Regression: of replicas that were spread over three nodes, two were deleted with a grace period of twelve
     seconds. The new distribution was 2/0/1."""

@@ -117,6 +117,7 @@ def test_a_traceback_fails_a_step_that_was_otherwise_only_slow():
 
 @pytest.mark.slow
 def test_a_failed_test_fails_its_step_although_a_later_test_is_interrupted(tmp_path):
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop of an earlier test may have left its own
     hang = f"import os, time; os.kill({os.getpid()}, {signal.SIGINT.value}); time.sleep(600)"
     (tmp_path / "test_x.py").write_text(f"def test_a(): assert 0\ndef test_b(): {hang}")
     with pytest.raises(StepError, match="test_a") as raised:

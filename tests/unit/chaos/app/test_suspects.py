@@ -75,5 +75,6 @@ async def test_each_trial_counts_once_and_is_cleared_only_by_a_harmless_repetiti
         counted, _, _ = await outcome(first, dict(zip("abcd", alone, strict=True)))
         assert sorted(one.subject for one in counted) == list("abcd")
         assert any(one.verdict is Verdict.FAIL for one in counted) == any(damages)
+        assert any(one.failed_check for one in counted) or "data" not in damages
         cleared = [one.subject for one in first if one.causes and kill(one.subject) in counted]
         assert all(alone["abcd".index(name)] == "" for name in cleared)
