@@ -85,9 +85,10 @@ async def test_other_clusters_leave_the_backups_of_the_first_one_alone(site: Dri
     await site.destroy()
     newest = (site.folder / "n1.lost/pki/ca.crt").read_text()
     assert newest != authority
-    for name, options, wanted in (("n2", (), newest), ("n3", ("--cluster", first), authority)):
-        assert "its certificates stay valid" in await site.found(name, *restore, *options)
-        assert (site.folder / name / "pki/ca.crt").read_text() == wanted
+    # The state of the first cluster must not bring back the CA that its successor has replaced.
+    for name, options, said in (("n2", (), "certificates stay valid"), ("n3", ("--cluster", first), "CA was replaced")):
+        assert said in await site.found(name, *restore, *options)
+        assert (site.folder / name / "pki/ca.crt").read_text() == newest
 
 
 @pytest.mark.needs("etcd", "etcd-server")
