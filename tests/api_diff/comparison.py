@@ -60,6 +60,11 @@ _WORDING: Final = re.compile(r"status\.(error|evaluationError|reason)")
 _WARNINGS_CHARS_MAX: Final = 4_096
 #: Kubernetes adds these words to its warning about repeated owners if the request is a patch.
 _AFTER_ADMISSION: Final = " after mutating admission happens"
+#: Kubernetes validates a volume for each claim template of a StatefulSet, and takes their order from a Go map.
+#: Such a volume has only these two fields.
+_PLACE_OF_CLAIM: Final = re.compile(
+    r"(?<=^spec\.template\.spec\.volumes\[)\d+(?=\]\.(name|persistentVolumeClaim\.claimName)$)"
+)
 
 
 def _path(place: Place) -> str:
@@ -164,7 +169,10 @@ def compare_causes(theirs: Answer, ours: Answer) -> Iterator[Difference]:
     left, right = (defaultdict[str, set[str]](set) for _ in range(2))
     for types, answer in ((left, theirs), (right, ours)):
         for cause in answer.causes:
-            types[cause.get("field", "")].add(cause.get("reason", ""))
+            path = cause.get("field", "")
+            if answer.body["details"].get("kind") == "StatefulSet":
+                path = _PLACE_OF_CLAIM.sub("", path)
+            types[path].add(cause.get("reason", ""))
     if left.keys() != right.keys():
         missing, extra = sorted(left.keys() - right.keys()), sorted(right.keys() - left.keys())
         name = "other path" if missing and extra else "cause missing" if missing else "cause extra"

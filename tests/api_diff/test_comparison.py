@@ -90,6 +90,18 @@ def test_values_that_each_server_chooses_may_differ(place):
     assert differences(CREATED, created(place, "2")) == []
 
 
+@pytest.mark.parametrize(
+    ("kind", "field", "is_by_chance"),
+    [("StatefulSet", "name", True), ("StatefulSet", "configMap.name", False), ("Deployment", "name", False)],
+)
+def test_only_the_volumes_of_claim_templates_may_be_refused_at_another_index(kind, field, is_by_chance):
+    first, second = (
+        refusal(causes=[(f"spec.template.spec.volumes[{index}].{field}", "FieldValueRequired")], kind=kind)
+        for index in (0, 1)
+    )
+    assert (differences(first, second) == []) == is_by_chance
+
+
 def test_json_in_place_of_protobuf_is_a_difference():
     assert differences(Answer(201, {}, protobuf=b"k8s\0"), CREATED) == [(Aspect.STATUS, "JSON instead of protobuf", "")]
 
