@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.hosts]
 _POD = 'mount --bind "$0" /mnt && echo mounted && exec cat'
 
 
-def test_the_pods_of_another_run_are_not_taken_for_those_of_a_machine_with_the_same_name(tmp_path):
+def test_a_machine_does_not_claim_the_pods_of_another_run(tmp_path):
     """Regression: the end of one `qd chaos app` killed all pods of another one, which then failed its trial."""
     folders, pids = [tmp_path / project / "app" / "hosts" for project in ("my shop", "blog")], []
     with ExitStack() as stack:

@@ -203,8 +203,8 @@ class Connection(StreamConnection):
         self._rest = b""
         self._headers = HeaderReader(server.memory)
         self._last_stream_id = 0
-        #: The streams that this side closed first. Their frames may still be on the way, and are ignored. So are those
-        #: of all closed streams up to the highest one that had to be dropped from here.
+        #: The streams that this side closed first. Their frames may still be on the way, and are ignored. When this
+        #: table drops a stream, frames of all closed streams up to ``_dropped_id`` are ignored too.
         self._cut_short: dict[int, None] = {}
         self._dropped_id = 0
         # An incomplete header block: its stream, its flags, and its bytes so far. Stream 0 means that there is none.

@@ -28,7 +28,7 @@ def played(text: str) -> str:
 
 
 @pytest.mark.parametrize("file", _FILES, ids=lambda file: file.stem)
-def test_the_replicas_do_what_the_transcript_says(file: Path) -> None:
+def test_playing_a_transcript_reproduces_its_text(file: Path) -> None:
     told = file.read_text()
     happened = played(told)
     if os.environ.get("QD_REWRITE"):
