@@ -11,7 +11,7 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any, Final
 
-from controlplane.api.columns import AGE, Column
+from controlplane.api.columns import AGE, NAME, Column
 from controlplane.base.errors import Code
 from controlplane.kube.encoding.originals import message_from, without_metadata
 from controlplane.kube.encoding.unstructured import fields_of, set_fields
@@ -359,6 +359,21 @@ class Kind:
         wrapped = api_pb2.Object()
         getattr(wrapped, self.field).CopyFrom(self.to_wire(obj))
         return wrapped
+
+    @cached_property
+    def table_columns(self) -> tuple[Column, ...]:
+        """All columns of the kind's Table. The name comes first, unless ``columns`` lists ``NAME`` itself."""
+        if any(column.read is NAME.read for column in self.columns):
+            return self.columns
+        if not self.is_json:
+            return NAME, *self.columns
+        mark = f"{self.kind.lower()}.kubernetes.io/is-default-class"  # of IngressClasses and StorageClasses
+
+        def name(obj: Any) -> str:
+            meta = obj.metadata
+            return f"{meta.name} (default)" if meta.annotations.get(mark) == "true" else str(meta.name)
+
+        return Column("Name", name), *self.columns
 
     @cached_property
     def field_number(self) -> int:

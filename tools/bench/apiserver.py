@@ -15,6 +15,7 @@ import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -165,6 +166,8 @@ def server_flags(folder: Path, own: TlsFiles, etcd_urls: list[str], address: str
         "--client-ca-file", str(own.ca), "--tls-cert-file", str(own.cert), "--tls-private-key-file", str(own.key),
         "--bind-address", address,
         "--advertise-address", address,
+        # The Service `kubernetes` may have no endpoint on loopback, and newer releases refuse to start with one.
+        "--endpoint-reconciler-type", "none" if ip_address(address).is_loopback else "lease",
         "--secure-port", str(port),
         "--service-account-issuer", "https://benchmark.invalid",
         "--service-account-key-file", str(folder / _ACCOUNTS_PUBLIC_KEY),

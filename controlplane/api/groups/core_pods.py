@@ -28,9 +28,10 @@ _CONNECT: Final = ("create", "get")
 
 
 def _readiness_gates(obj: core.Pod) -> str:
-    gates = [gate.conditionType for gate in obj.spec.readinessGates]
+    if not (gates := [gate.conditionType for gate in obj.spec.readinessGates]):
+        return "<none>"
     passed = sum(1 for c in obj.status.conditions if c.type in gates and c.status == "True")
-    return f"{passed}/{len(gates)}" if gates else "<none>"
+    return f"{passed}/{len(gates)}"
 
 
 KINDS: Final = (
