@@ -57,14 +57,14 @@ class _Call:
 
 class H2Client(asyncio.Protocol):
     """An HTTP/2 connection. ``call`` and ``open`` never wait: data that flow control does not allow yet are sent
-    later."""
+    later. ``retry_after_s`` is the pause for which the server has asked in its last refusal."""
 
     def __init__(self, authority: str, scheme: str) -> None:
         self._authority = authority
         self._scheme = scheme
         self._encoder = Encoder()
         self._decoder = Decoder()
-        self._paths: dict[str, bytes] = {}
+        self._paths: dict[tuple[str, int], bytes] = {}
         self._transport: asyncio.Transport | None = None
         self._received = bytearray()
         self._calls: dict[int, _Call] = {}
@@ -76,7 +76,8 @@ class H2Client(asyncio.Protocol):
         self._waiting: deque[tuple[int, bytes]] = deque()
         self._out = bytearray()
         self._flushing = False
-        self._statuses: dict[bytes, str | None] = {}
+        self._statuses: dict[bytes, tuple[str | None, float]] = {}
+        self.retry_after_s = 0.0
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     # -- calls ---------------------------------------------------------------------------------------------------
@@ -94,8 +95,8 @@ class H2Client(asyncio.Protocol):
         """Send another message on an open stream."""
         self._write_data(stream_id, message, end=False)
 
-    async def unary(self, path: str, message: bytes) -> bytes:
-        """Send one request and wait for its answer.
+    async def unary(self, path: str, message: bytes, timeout_s: int = 0) -> bytes:
+        """Send one request and wait for its answer. Only the server enforces ``timeout_s``; 0 means no deadline.
 
         Raises:
             CallFailedError: the call did not end with OK.
@@ -110,7 +111,7 @@ class H2Client(asyncio.Protocol):
             else:
                 answer.set_exception(CallFailedError(error))
 
-        self.call(path, message, done)
+        self._start(path, message, _Call(done, None), end=True, timeout_s=timeout_s)
         return await answer
 
     async def stream(self, path: str, message: bytes, on_message: OnMessage) -> str:
@@ -133,7 +134,7 @@ class H2Client(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _start(self, path: str, message: bytes, call: _Call, *, end: bool) -> int:
+    def _start(self, path: str, message: bytes, call: _Call, *, end: bool, timeout_s: int = 0) -> int:
         stream_id = self._next_id
         self._next_id += 2
         if self._transport is None or self._transport.is_closing():
@@ -141,25 +142,25 @@ class H2Client(asyncio.Protocol):
             return stream_id
         self._calls[stream_id] = call
         call.window = self._stream_window
-        block = self._block(path)
+        block = self._block(path, timeout_s)
         self._out += _frame(_HEADERS, _END_HEADERS, stream_id, block)
         self._write_data(stream_id, message, end=end)
         return stream_id
 
-    def _block(self, path: str) -> bytes:
+    def _block(self, path: str, timeout_s: int) -> bytes:
         """Return the header block of a call. The first block fills the server's dynamic table, and later blocks refer
         to it."""
-        block = self._paths.get(path)
+        block = self._paths.get((path, timeout_s))
         if block is None:
             headers = [
                 (":method", "POST"), (":scheme", self._scheme), (":path", path), (":authority", self._authority),
                 ("content-type", "application/grpc"), ("te", "trailers"), ("user-agent", "quarterdeck-bench"),
             ]  # fmt: skip
-            block = self._encoder.encode(headers)
+            block = self._encoder.encode([*headers, ("grpc-timeout", f"{timeout_s}S")] if timeout_s else headers)
             # RFC 7541, section 6: a reference starts with the bit 1, and a change of the table's size with 001.
             only_refers, resizes = min(block) >= 0x80, block[0] >> 5 == 0b001
             if only_refers or (self._encoder.header_table_size == 0 and not resizes):
-                self._paths[path] = block
+                self._paths[path, timeout_s] = block
             else:
                 self._paths.clear()  # the entries of the table have moved, so older references are wrong now
         return block
@@ -279,8 +280,11 @@ class H2Client(asyncio.Protocol):
             text = None if status == b"0" else f"{status.decode()}: {headers.get(b'grpc-message', b'').decode()}"
             if len(self._statuses) > 1_000:  # prevents unlimited growth if every error has a different text
                 self._statuses.clear()
-            self._statuses[block] = text
-        return self._statuses[block]
+            self._statuses[block] = text, int(headers.get(b"grpc-retry-pushback-ms", 0)) / 1000
+        text, retry_after_s = self._statuses[block]
+        if text is not None:
+            self.retry_after_s = retry_after_s
+        return text
 
     def _send_waiting(self) -> None:
         while self._waiting:

@@ -1,7 +1,8 @@
 """A simulated agent that sends the requests of a real one on a machine with a pod network and nftables.
 
 Beside its session, it follows its view, pings the replica, and reads and writes what each pod needs. It discards the
-answers. With replicas of 0.8.0, it opens the watches of that release's agent.
+answers. Its calls have the deadlines and pauses of a real agent's, and leave a replica that refuses them. With replicas
+of 0.8.0, it opens the watches of that release's agent.
 ``tests/e2e/test_agent_traffic.py`` compares it with a real agent.
 """
 
@@ -14,12 +15,17 @@ import ssl
 import time
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import closing
+from itertools import count
 from typing import Any, Final
 
 from chaos.flood.h2client import CallFailedError, H2Client, connect
 from chaos.flood.simulated_agent import SimulatedAgent, hold_session
+from controlplane.base.backoff import Backoff
 from controlplane.base.failure_timings import ping_interval_s, refresh_interval_s
 from controlplane.base.limits import LIST_PAGE_MAX
+from controlplane.base.rand import SystemRand
+from controlplane.client.grpc_client import ATTEMPT_TIMEOUT_MS
+from controlplane.client.retry import AttemptTimeout
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
@@ -33,7 +39,10 @@ log = logging.getLogger(__name__)
 
 _API: Final = "/quarterdeck.v1.Resources/"
 _FOLLOW: Final = "/quarterdeck.internal.v1.Views/Follow"
-_UNIMPLEMENTED, _UNAVAILABLE = "12:", "14:"
+_UNIMPLEMENTED, _DEADLINE_EXCEEDED, _UNAVAILABLE = "12:", "4:", "14:"
+#: A real agent gives a call this time, and its pod tries again soon afterwards.
+_CALL_S: Final = 10
+_RAND: Final = SystemRand()
 #: The time for which an agent remembers the Service of the API, and the Services of a namespace.
 _API_SERVICE_S, _SERVICES_S = 10.0, 1.0
 _OLD_WATCHES: Final[tuple[dict[str, Any], ...]] = (
@@ -45,7 +54,7 @@ _OLD_PEER_WATCHES: Final = ({"resource": "pods", "field_selector": UNFINISHED}, 
 
 
 class BusyAgent(SimulatedAgent):
-    """Simulates one agent with all its requests. :meth:`run` keeps its two connections open.
+    """Simulates one agent with all its requests. :meth:`run` keeps its connections open.
 
     Attributes:
         has_view: is set when it has received the objects of the cluster.
@@ -57,7 +66,11 @@ class BusyAgent(SimulatedAgent):
         self._endpoints = endpoints
         self._tls = tls
         self._tasks = asyncio.TaskGroup()
-        self._client: H2Client | None = None
+        #: The connections for the view and for calls, by endpoint, and the endpoint that gets the calls.
+        self._clients: dict[str, H2Client] = {}
+        self._current = ""
+        self._connecting = asyncio.Lock()
+        self._attempt_timeout = AttemptTimeout(ATTEMPT_TIMEOUT_MS / 1000)
         self._connected = asyncio.Event()
         self._view = ViewRequest(node_name=name, resources=[*KINDS, POLICIES])
         self._heard_s = 0.0
@@ -70,9 +83,20 @@ class BusyAgent(SimulatedAgent):
 
     async def run(self) -> None:
         """Run until cancelled."""
-        async with self._tasks:
-            for work in (self._keep_session(), self._keep_view(), self._ping(), self._refresh_volumes()):
-                self._tasks.create_task(work)
+        try:
+            async with self._tasks:
+                for work in (self._keep_session(), self._keep_view(), self._ping(), self._refresh_volumes()):
+                    self._tasks.create_task(work)
+        finally:
+            for client in self._clients.values():
+                client.close()
+
+    async def _client_of(self, endpoint: str) -> H2Client:
+        """Return the open connection to a replica, or a new one. Raises OSError."""
+        async with self._connecting:
+            if endpoint not in self._clients or self._clients[endpoint].closed.done():
+                self._clients[endpoint] = await connect(endpoint, self._tls, self.source)
+            return self._clients[endpoint]
 
     def _replicas(self) -> Iterator[str]:
         """Yield the replicas to try. Each one is a random other than the last."""
@@ -98,11 +122,12 @@ class BusyAgent(SimulatedAgent):
     async def _keep_view(self) -> None:
         for endpoint in self._replicas():
             try:
-                self._client = await connect(endpoint, self._tls, self.source)
+                client = await self._client_of(endpoint)
             except OSError:
                 await asyncio.sleep(MOVE_JITTER_S / 4)
                 continue
-            with closing(self._client) as client:
+            with closing(client):
+                self._current = endpoint
                 self._connected.set()
                 why = await client.stream(_FOLLOW, self._view.SerializeToString(), self._updated)
                 if why.startswith(_UNIMPLEMENTED):
@@ -129,8 +154,8 @@ class BusyAgent(SimulatedAgent):
             interval_s = ping_interval_s(self.heartbeat_s + self.slack_s)
             if time.monotonic() >= self._heard_s + interval_s:
                 self._heard_s = time.monotonic()
-                if self._client is not None:
-                    self._client.ping()
+                for client in self._clients.values():
+                    client.ping()
             await asyncio.sleep(self._heard_s + interval_s - time.monotonic())
 
     async def _watch_as_before(self, client: H2Client) -> str:
@@ -238,13 +263,24 @@ class BusyAgent(SimulatedAgent):
 
     async def _call(self, method: str, request: Any) -> bytes:
         """Send a request until a replica answers. Return nothing if it refuses, as it does for a pod that is gone."""
+        backoff, attempts = Backoff(_RAND, base_s=0.01, cap_s=0.25), count()
         while True:
             await self._connected.wait()
-            assert self._client is not None
+            endpoint, began_s, asked_s = self._current, time.monotonic(), 0.0
+            timeout_s = min(_CALL_S, round(self._attempt_timeout.seconds(next(attempts) // len(self._endpoints))))
             try:
-                return await self._client.unary(_API + method, request.SerializeToString())
+                client = await self._client_of(endpoint)
+                answer = await client.unary(_API + method, request.SerializeToString(), timeout_s)
             except CallFailedError as error:
-                if str(error)[0].isdigit() and not str(error).startswith(_UNAVAILABLE):
+                if str(error)[0].isdigit() and not str(error).startswith((_UNAVAILABLE, _DEADLINE_EXCEEDED)):
                     log.warning("%s of %s was refused: %s", method, self.name, error)
                     return b""
-            await asyncio.sleep(1 + random.random())  # noqa: S311
+                asked_s = client.retry_after_s
+            except OSError as error:
+                log.warning("%s cannot reach %s: %s", self.name, endpoint, error)
+            else:
+                self._attempt_timeout.answered(time.monotonic() - began_s)
+                return answer
+            if endpoint == self._current:
+                self._current = self._endpoints[(self._endpoints.index(endpoint) + 1) % len(self._endpoints)]
+            await asyncio.sleep(backoff.next_s(asked_s))
