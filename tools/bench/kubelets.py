@@ -12,6 +12,7 @@ import random
 import sys
 from collections.abc import Mapping
 from datetime import UTC, datetime
+from functools import partial
 from ipaddress import IPv4Address
 from itertools import count
 from pathlib import Path
@@ -86,7 +87,7 @@ async def _renew(client: KubeClient, name: str) -> None:
         await asyncio.sleep(_RENEW_S)
 
 
-async def _simulate(client: KubeClient, nodes: int) -> None:
+async def _simulate(client: KubeClient, reporter: KubeClient, nodes: int) -> None:
     names, addresses = (f"simulated-{number}" for number in range(nodes)), count()
     # This holds at most the pods of the run. A limit would stop the watch, and the replica would end it.
     starting: asyncio.Queue[Any] = asyncio.Queue()
@@ -99,12 +100,12 @@ async def _simulate(client: KubeClient, nodes: int) -> None:
     async def report() -> None:
         while pod := await starting.get():
             path = "/api/v1/namespaces/{namespace}/pods/{name}/status".format_map(pod["metadata"])
-            await _patch(client, path, ready_status(pod, str(_FIRST_ADDRESS + next(addresses)), _now()))
+            await _patch(reporter, path, ready_status(pod, str(_FIRST_ADDRESS + next(addresses)), _now()))
 
     async with asyncio.TaskGroup() as tasks:
         for work in (*[join] * _JOINING, *[report] * _REPORTING):
             tasks.create_task(work())
-        async for event, pod in client.watch(_STARTING_PODS):
+        async for event, pod in reporter.watch(_STARTING_PODS):
             if event == "ADDED" and pod["spec"]["nodeName"].startswith("simulated-"):
                 starting.put_nowait(pod)
 
@@ -113,8 +114,10 @@ async def _main(cluster: LocalCluster, nodes: int, urls: list[str]) -> None:
     credentials = cluster.credentials()
     assert credentials is not None
     # Kubelets and KWOK use HTTP/2, so they need no further connections while a server is slow.
-    async with kube_client(urls, with_fast_curve(credentials.client), connects_gradually=True) as client:
-        await _simulate(client, nodes)
+    connect = partial(kube_client, urls, with_fast_curve(credentials.client), connects_gradually=True)
+    # With common connections, a pod's status would wait behind the late renewals of all nodes.
+    async with connect() as client, connect() as reporter:
+        await _simulate(client, reporter, nodes)
 
 
 if __name__ == "__main__":
