@@ -38,11 +38,16 @@ OnMessage = Callable[[bytes], None]
 
 
 class CallFailedError(Exception):
-    """A call ended with another status than OK. The text is the status."""
+    """A call ended with another status than OK. The text is the status, and ``retry_after_s`` is the pause for which
+    the server has asked."""
+
+    def __init__(self, status: str, retry_after_s: float = 0.0) -> None:
+        super().__init__(status)
+        self.retry_after_s = retry_after_s
 
 
 class _Call:
-    __slots__ = ("buffer", "count", "done", "first", "on_message", "window")
+    __slots__ = ("buffer", "count", "done", "first", "on_message", "retry_after_s", "window")
 
     def __init__(self, done: Done, on_message: OnMessage | None) -> None:
         self.done = done
@@ -53,11 +58,12 @@ class _Call:
         self.buffer = bytearray()
         self.first = b""
         self.count = 0
+        self.retry_after_s = 0.0
 
 
 class H2Client(asyncio.Protocol):
     """An HTTP/2 connection. ``call`` and ``open`` never wait: data that flow control does not allow yet are sent
-    later. ``retry_after_s`` is the pause for which the server has asked in its last refusal."""
+    later."""
 
     def __init__(self, authority: str, scheme: str) -> None:
         self._authority = authority
@@ -77,7 +83,6 @@ class H2Client(asyncio.Protocol):
         self._out = bytearray()
         self._flushing = False
         self._statuses: dict[bytes, tuple[str | None, float]] = {}
-        self.retry_after_s = 0.0
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     # -- calls ---------------------------------------------------------------------------------------------------
@@ -109,9 +114,10 @@ class H2Client(asyncio.Protocol):
             if error is None:
                 answer.set_result(first)
             else:
-                answer.set_exception(CallFailedError(error))
+                answer.set_exception(CallFailedError(error, call.retry_after_s))
 
-        self._start(path, message, _Call(done, None), end=True, timeout_s=timeout_s)
+        call = _Call(done, None)
+        self._start(path, message, call, end=True, timeout_s=timeout_s)
         return await answer
 
     async def stream(self, path: str, message: bytes, on_message: OnMessage) -> str:
@@ -215,7 +221,8 @@ class H2Client(asyncio.Protocol):
                 raise ValueError("this client reads header blocks of one unpadded frame")
             payload = payload[5:] if flags & _PRIORITY else payload
             if flags & _END_STREAM and (call := self._calls.pop(stream_id, None)) is not None:
-                call.done(self._status(payload), call.count, call.first)
+                status, call.retry_after_s = self._status(payload)
+                call.done(status, call.count, call.first)
             elif not flags & _END_STREAM:
                 self._status(payload)
         elif kind == _SETTINGS and not flags & _ACK:
@@ -272,8 +279,8 @@ class H2Client(asyncio.Protocol):
             elif call.count == 1:
                 call.first = message
 
-    def _status(self, block: bytes) -> str | None:
-        """Return None for OK, and the status as text otherwise."""
+    def _status(self, block: bytes) -> tuple[str | None, float]:
+        """Return the status as text, or None for OK, and the pause before a retry."""
         if block not in self._statuses:
             headers = dict(self._decoder.decode(block, raw=True))
             status = headers.get(b"grpc-status", b"0")
@@ -281,10 +288,7 @@ class H2Client(asyncio.Protocol):
             if len(self._statuses) > 1_000:  # prevents unlimited growth if every error has a different text
                 self._statuses.clear()
             self._statuses[block] = text, int(headers.get(b"grpc-retry-pushback-ms", 0)) / 1000
-        text, retry_after_s = self._statuses[block]
-        if text is not None:
-            self.retry_after_s = retry_after_s
-        return text
+        return self._statuses[block]
 
     def _send_waiting(self) -> None:
         while self._waiting:

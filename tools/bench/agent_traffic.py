@@ -1,8 +1,8 @@
 """A simulated agent that sends the requests of a real one on a machine with a pod network and nftables.
 
 Beside its session, it follows its view, pings the replica, and reads and writes what each pod needs. It discards the
-answers. Its calls have the deadlines and pauses of a real agent's, and leave a replica that refuses them. With replicas
-of 0.8.0, it opens the watches of that release's agent.
+answers. Its calls send a real agent's deadlines, use its back-off, and move to another replica if one is unavailable.
+With replicas of 0.8.0, it opens the watches of that release's agent.
 ``tests/e2e/test_agent_traffic.py`` compares it with a real agent.
 """
 
@@ -39,7 +39,9 @@ log = logging.getLogger(__name__)
 
 _API: Final = "/quarterdeck.v1.Resources/"
 _FOLLOW: Final = "/quarterdeck.internal.v1.Views/Follow"
-_UNIMPLEMENTED, _DEADLINE_EXCEEDED, _UNAVAILABLE = "12:", "4:", "14:"
+_UNIMPLEMENTED: Final = "12:"
+#: CANCELLED, DEADLINE_EXCEEDED and UNAVAILABLE.
+_RETRIED: Final = ("1:", "4:", "14:")
 #: A real agent gives a call this time, and its pod tries again soon afterwards.
 _CALL_S: Final = 10
 _RAND: Final = SystemRand()
@@ -69,7 +71,7 @@ class BusyAgent(SimulatedAgent):
         #: The connections for the view and for calls, by endpoint, and the endpoint that gets the calls.
         self._clients: dict[str, H2Client] = {}
         self._current = ""
-        self._connecting = asyncio.Lock()
+        self._connecting = {endpoint: asyncio.Lock() for endpoint in endpoints}
         self._attempt_timeout = AttemptTimeout(ATTEMPT_TIMEOUT_MS / 1000)
         self._connected = asyncio.Event()
         self._view = ViewRequest(node_name=name, resources=[*KINDS, POLICIES])
@@ -93,7 +95,7 @@ class BusyAgent(SimulatedAgent):
 
     async def _client_of(self, endpoint: str) -> H2Client:
         """Return the open connection to a replica, or a new one. Raises OSError."""
-        async with self._connecting:
+        async with self._connecting[endpoint]:
             if endpoint not in self._clients or self._clients[endpoint].closed.done():
                 self._clients[endpoint] = await connect(endpoint, self._tls, self.source)
             return self._clients[endpoint]
@@ -262,7 +264,7 @@ class BusyAgent(SimulatedAgent):
                 await self._call("Get", request)
 
     async def _call(self, method: str, request: Any) -> bytes:
-        """Send a request until a replica answers. Return nothing if it refuses, as it does for a pod that is gone."""
+        """Send a request until a replica answers. Return nothing after a final error, as for a pod that is gone."""
         backoff, attempts = Backoff(_RAND, base_s=0.01, cap_s=0.25), count()
         while True:
             await self._connected.wait()
@@ -272,10 +274,10 @@ class BusyAgent(SimulatedAgent):
                 client = await self._client_of(endpoint)
                 answer = await client.unary(_API + method, request.SerializeToString(), timeout_s)
             except CallFailedError as error:
-                if str(error)[0].isdigit() and not str(error).startswith((_UNAVAILABLE, _DEADLINE_EXCEEDED)):
+                if str(error)[0].isdigit() and not str(error).startswith(_RETRIED):
                     log.warning("%s of %s was refused: %s", method, self.name, error)
                     return b""
-                asked_s = client.retry_after_s
+                asked_s = error.retry_after_s
             except OSError as error:
                 log.warning("%s cannot reach %s: %s", self.name, endpoint, error)
             else:

@@ -144,6 +144,7 @@ def main(
         program = kwok.find_kwok(program) if program else None
         earlier = prepare_release(release, click.echo, compiled=compiled()) if release else None
         plan = ScalePlan(nodes, pods, program, with_agents, kill, timeout, store == "etcd", earlier)
+        # An agent has a session and a view. Under overload, its calls go to one more replica on average.
         _allow_open_files((3 if with_agents else 1) * nodes + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
             if plan.on_etcd or stock:
