@@ -22,7 +22,7 @@ RESULTS = {
     "writes of one client": ("writes, 1 client: throughput",),
     "writes in `etcdctl check perf`": ("writes",),
     "restart with 20,000 keys": ("20,000 keys of 1 KB: restart of a member",),
-    "pods started on simulated nodes": ("3,000 pods on 500 nodes: pods ready",),
+    "simulated pods started": ("3,000 pods on 500 nodes: pods ready",),
     "first list of 3,000 pods": ("first list of these pods as JSON",),
     "idle memory of three machines": ("proportional memory",),
 }
