@@ -118,7 +118,8 @@ class Writes:
 
     async def all_at(self, client: str) -> None:
         """Wait until this replica alone returns all written keys."""
-        async with grpc.aio.insecure_channel(client) as channel:
+        # A fast machine writes more than the 4 MiB that a client accepts by default.
+        async with grpc.aio.insecure_channel(client, options=[("grpc.max_receive_message_length", -1)]) as channel:
             kv: Any = rpc_pb2_grpc.KVStub(channel)
             for _ in patience("the replica to have caught up"):
                 request = rpc_pb2.RangeRequest(key=b"key-", range_end=b"key.", limit=100_000, serializable=True)
