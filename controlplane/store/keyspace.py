@@ -102,6 +102,8 @@ class KeyEvent(NamedTuple):
 
 
 _CHUNK_KEYS = 256
+#: The lists in pages that can go on at the same time without counting their keys again.
+_NOTED_COUNTS_MAX = 256
 #: Memory that a retained version needs in addition to its frame, for its objects and table entries. Measured: 370 to
 #: 410 bytes with CPython 3.11 on 64 bits.
 _VERSION_BYTES = 400
@@ -131,6 +133,7 @@ class Keyspace:
         self._pins: WeakSet[Pin] = WeakSet()
         self._open: list[KeyEvent] = []  # events of the revision that is not committed yet
         self._dismantled = False
+        self._noted_counts: dict[tuple[KeyRange, int], int] = {}
 
     # -- writes
 
@@ -280,6 +283,16 @@ class Keyspace:
             return sum(1 for _ in self.scan_at(keys, revision))
         since = chain.from_iterable(self.events(later) for later in range(revision + 1, self.revision + 1))
         return self.count(keys) - sum(event.keys_added for event in chain(since, self._open) if event.key in keys)
+
+    def note_count(self, keys: KeyRange, revision: int, count: int) -> None:
+        """Remember the number of keys at a committed revision, which never changes. The oldest note is forgotten."""
+        self._noted_counts[keys, revision] = count
+        if len(self._noted_counts) > _NOTED_COUNTS_MAX:
+            del self._noted_counts[next(iter(self._noted_counts))]
+
+    def take_count(self, keys: KeyRange, revision: int) -> int | None:
+        """Return and forget the number from :meth:`note_count`. None if there is none."""
+        return self._noted_counts.pop((keys, revision), None)
 
     @property
     def key_count(self) -> int:

@@ -26,9 +26,18 @@ from sortedcontainers import SortedDict, SortedList
 from controlplane.base.limits import LEASE_TTL_S_MAX, TXN_OPS_MAX
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.store import errors
-from controlplane.store.keyspace import Keyspace, Version, key_range
+from controlplane.store.keyspace import KeyRange, Keyspace, Version, key_range
 from controlplane.store.leases import Leases
-from controlplane.store.wire import frame_kv, kv_bytes, put_reply, range_header, range_kvs, range_totals, value_of
+from controlplane.store.wire import (
+    frame_kv,
+    key_of,
+    kv_bytes,
+    put_reply,
+    range_header,
+    range_kvs,
+    range_totals,
+    value_of,
+)
 
 # These are looked up once, because protobuf's enum wrappers resolve a name in Python on every access.
 _NONE = e.RangeRequest.SortOrder.NONE
@@ -408,22 +417,27 @@ class Scan:
             more = False
             count = yield from self._counted()
         elif in_key_order(request):
-            yield from self._in_key_order()
+            last = yield from self._in_key_order()
             count = yield from self._counted()
             more = 0 < request.limit < count
+            if more and last is not None:  # otherwise each page would look at all writes since the first page
+                rest = KeyRange(key_of(last.frame) + b"\0", self._keys.high)
+                self._keyspace.note_count(rest, self._at, count - request.limit)
         else:
             found = yield from self._sorted()
             count = yield from self._counted()
             more = 0 < request.limit < found
         yield range_totals(count, more=more)
 
-    def _in_key_order(self) -> Iterator[bytes]:
+    def _in_key_order(self) -> Generator[bytes, None, Version | None]:
+        """Returns the last version if the limit was reached."""
         left = self._request.limit if self._request.limit > 0 else 1 << 62
         for versions in self._keyspace.chunks_at(self._keys, self._at):
             yield self._fields(versions[:left])
+            if left <= len(versions):
+                return versions[left - 1]
             left -= len(versions)
-            if left <= 0:
-                return
+        return None
 
     def _sorted(self) -> Generator[bytes, None, int]:
         """Read and sort the whole range, because the first key of the answer is known only at the end. Returns the
@@ -457,6 +471,9 @@ class Scan:
         """Count the keys that the range had at the revision. This subtracts the later changes from the present number,
         or looks at each key if that is less work."""
         keyspace, keys = self._keyspace, self._keys
+        noted = keyspace.take_count(keys, self._at)
+        if noted is not None:
+            return noted
         if self._newest - self._at > keyspace.count_retained(keys):
             count = 0
             for versions in keyspace.chunks_at(keys, self._at):

@@ -64,6 +64,11 @@ def kv_bytes(frame: bytes) -> bytes:
     return frame[start + 1 :]
 
 
+def key_of(frame: bytes) -> bytes:
+    """The key of the KeyValue inside a frame."""
+    return KeyValue.FromString(kv_bytes(frame)).key
+
+
 def value_of(frame: bytes) -> bytes:
     """The value of the KeyValue inside a frame."""
     return KeyValue.FromString(kv_bytes(frame)).value

@@ -3,6 +3,7 @@ steps."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Generator
 
 import pytest
@@ -170,3 +171,44 @@ def test_a_revision_created_during_a_transaction_still_counts_as_a_future_revisi
     request = e.TxnRequest(success=[e.RequestOp(request_range=each) for each in (ALL, future)])
     with pytest.raises(StatusError, match="future revision"):
         finish(driver.store.read_txn(request), lambda: driver.put(b"k/00007", b"new"))
+
+
+def test_the_work_of_a_page_does_not_grow_with_the_writes_since_the_first_page() -> None:
+    """Regression: each page counted its keys from all later revisions, so a list of 150,000 pods took minutes."""
+    driver, rand = Driver(), random.Random(1)
+    for n in range(10 * KEYS):
+        driver.put(b"k/%05d" % n)
+    request = e.RangeRequest(key=ALL.key, range_end=ALL.range_end, limit=100, revision=driver.store.revision)
+    steps = []
+    for page in range(20):
+        for _ in range(100):
+            key = b"k/%05d" % rand.randrange(11 * KEYS)
+            driver.put(key) if rand.random() < 0.5 else driver.delete(key)
+        scan = driver.store.scan(request)
+        assert scan is not None
+        fields = list(scan.steps())
+        scan.close()
+        response = e.RangeResponse.FromString(b"".join(fields))
+        assert (response.count, response.more) == (10 * KEYS - 100 * page, True)
+        steps.append(len(fields))
+        request.key = response.kvs[-1].key + b"\0"
+    assert max(steps) == steps[0]
+
+
+def test_interleaved_lists_at_other_revisions_and_ends_get_their_own_counts() -> None:
+    driver, rand = Driver(), random.Random(2)
+    for n in range(2 * KEYS):
+        driver.put(b"k/%05d" % n)
+    lists = [
+        e.RangeRequest(key=ALL.key, range_end=end, limit=100, revision=driver.store.revision - earlier)
+        for end in (ALL.range_end, b"k/02000", b"\0")
+        for earlier in (1, 2)
+    ]
+    for _ in range(40):
+        request = rand.choice(lists)
+        scan = driver.store.scan(request)
+        assert scan is not None
+        response = read(scan)
+        assert response == driver.store.range(request)
+        request.key = response.kvs[-1].key + b"\0" if rand.random() < 0.8 else request.key
+        driver.delete(b"k/%05d" % rand.randrange(2 * KEYS))
