@@ -16,14 +16,13 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.api.registry import Kind, built_in, invalid, kind_of, kind_of_manifest
-from controlplane.base.byte_limited_cache import ByteLimitedCache
 from controlplane.base.cooperative import let_others_run
-from controlplane.base.limits import MIB
 from controlplane.kube.encoding.answer_messages import answer_bytes
 from controlplane.kube.encoding.answer_texts import answer_text
 from controlplane.kube.encoding.answers import answer_json
 from controlplane.kube.encoding.documents import DocumentError, dump_yaml, load_json, load_yaml_documents
 from controlplane.kube.encoding.envelope import wire_message_of
+from controlplane.kube.encoding.field_sets import is_compact_field_set
 from controlplane.kube.encoding.jsonpb import EMBEDDED_KIND, MessageReader, fields_v1_values, to_json
 from controlplane.kube.encoding.originals import copy_of, fits, with_empty_lists
 from controlplane.kube.encoding.structural import with_defaults
@@ -57,7 +56,6 @@ __all__ = [
 #: The API versions of the kinds that are answered and never stored.
 _OF_REVIEWS: Final = ("authentication.k8s.io/v1", "authorization.k8s.io/v1")
 _TYPE_META: Final = ("apiVersion", "kind")
-_NAMES_FIELDS: Final = ByteLimitedCache[bool](MIB, "valid_field_sets")
 _JSON: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 
 
@@ -136,19 +134,17 @@ def as_answered_message(obj: Any) -> bytes:
         MessageReader(unknown=[]).read(fields, obj)
     elif not isinstance(obj, PartialObjectMetadata):
         obj = filled(kind_of(obj), obj)
-    if isinstance(obj, Pod) and not obj.spec.HasField("enableServiceLinks"):
-        obj.spec.enableServiceLinks = True
-    for entry in obj.metadata.managedFields:
+    if isinstance(obj, Pod):
+        spec = obj.spec
+        spec.securityContext.SetInParent()  # most pods lack no other value, so they are encoded only once
+        if not spec.HasField("enableServiceLinks"):
+            spec.enableServiceLinks = True
+    for entry in obj.metadata.managedFields[:]:
         # Go clients could not convert an object with invalid JSON, which a client of the etcd API may have stored.
-        if entry.HasField("fieldsV1") and not _names_fields(entry.fieldsV1.Raw):
+        raw = entry.fieldsV1.Raw
+        if not is_compact_field_set(raw) and entry.HasField("fieldsV1") and fields_v1_values(raw) == {}:
             entry.fieldsV1.Raw = b"{}"
     return answer_bytes(obj)  # without values of a wrong type, for which Go clients would refuse a whole list
-
-
-def _names_fields(text: bytes) -> bool:
-    if (known := _NAMES_FIELDS.get(text)) is None:
-        known = _NAMES_FIELDS.keep(text, fields_v1_values(text) != {}, len(text) + 100)
-    return known
 
 
 def _inner(obj: Any) -> Any:

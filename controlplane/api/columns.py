@@ -204,15 +204,18 @@ def pod_status(pod: core.Pod) -> str:
 
 
 def _running_status(pod: core.Pod) -> str:
-    reason = pod.status.reason or pod.status.phase or "Pending"
-    if any(c.type == "PodScheduled" and c.reason == "SchedulingGated" for c in pod.status.conditions):
-        reason = "SchedulingGated"
+    whole = pod.status
+    reason = whole.reason or whole.phase or "Pending"
+    for condition in whole.conditions[:]:  # a slice is faster than an iterator
+        if condition.reason == "SchedulingGated" and condition.type == "PodScheduled":
+            reason = "SchedulingGated"
     running = False
     # Kubernetes reports the first container that has a reason. So the loop runs backwards, and each reason overwrites
     # the last.
-    for status in reversed(pod.status.containerStatuses):
-        running = running or (status.ready and status.state.HasField("running"))
-        reason = _state_reason(status.state) or reason
+    for status in whole.containerStatuses[::-1]:
+        state = status.state
+        running = running or (status.ready and state.HasField("running"))
+        reason = _state_reason(state) or reason
     if reason == "Completed" and running:
         ready = any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions)
         return "Running" if ready else "NotReady"
@@ -257,16 +260,16 @@ def _state_reason(state: core.ContainerState) -> str:
 def pod_restarts(pod: core.Pod) -> Cell:
     """The RESTARTS column: their number, and the age of the last one."""
     starting = bool(_init_status(pod))
-    statuses = pod.status.initContainerStatuses if starting else [*_sidecars(pod), *pod.status.containerStatuses]
-    count = sum(status.restartCount for status in statuses)
-    last_s = max((s.lastState.terminated.finishedAt.seconds for s in statuses), default=0)
-    return AgeCell((f"{count} (", last_s, " ago)")) if count and last_s else str(count)
+    statuses = pod.status.initContainerStatuses if starting else _sidecars(pod) + pod.status.containerStatuses[:]
+    count = sum([status.restartCount for status in statuses])
+    last_s = max(s.lastState.terminated.finishedAt.seconds for s in statuses) if count else 0
+    return AgeCell((f"{count} (", last_s, " ago)")) if last_s else str(count)
 
 
 def pod_ready(pod: core.Pod) -> str:
     """The READY column: the number of ready containers, and of all containers."""
     sidecars = _sidecars(pod)
-    ready = sum(status.ready for status in (*sidecars, *pod.status.containerStatuses))
+    ready = sum([status.ready for status in sidecars + pod.status.containerStatuses[:]])
     return f"{ready}/{len(pod.spec.containers) + len(sidecars)}"
 
 

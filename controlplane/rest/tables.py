@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from json.encoder import encode_basestring_ascii
 from typing import Any, Final
 
@@ -74,14 +74,18 @@ def _metadata_message(_kind: Kind, obj: Any) -> bytes:
 _METADATA: Final = {version: partial(_metadata, version) for version in ("meta.k8s.io/v1", "meta.k8s.io/v1beta1")}
 
 
-def _row(kind: Kind, obj: Any) -> bytes:
-    """A row of a Table, up to its object."""
-    return b'{"cells":[%b],"object":' % ",".join([_cell(cell) for cell in tables.row(kind, obj)]).encode()
+@cache
+def _row_encoder(carried: Encoder | None) -> Encoder:
+    """The encoder of a Table's rows, in which ``carried`` writes the object."""
+
+    def row(kind: Kind, obj: Any) -> bytes:
+        cells = [encode_basestring_ascii(one) if type(one) is str else _cell(one) for one in tables.row(kind, obj)]
+        return b'{"cells":[%b],"object":%b}' % (",".join(cells).encode(), carried(kind, obj) if carried else b"null")
+
+    return row
 
 
 def _cell(cell: Any) -> str:
-    if isinstance(cell, str):
-        return encode_basestring_ascii(cell)
     if not isinstance(cell, AgeCell):
         return _ENCODER.encode(cell)
     parts = [_ENCODER.encode(part)[1:-1] if isinstance(part, str) else f"\0{part}\0" for part in cell]
@@ -138,14 +142,15 @@ class ObjectTexts:
         ages: dict[bytes, bytes] = {}  # many objects were created in the same second
         carried = {"None": None, "Object": _whole}.get(form.include, _METADATA[form.api_version])
         rows: list[bytes] = []
-        for item in items:
-            await turns.give()
-            parts = item.encoding(_row).split(_TIME)
+        for number, row in enumerate(await self._encoded(_row_encoder(carried), items)):
+            if not number % _KNOWN_AT_ONCE:
+                await turns.give()
+            parts = row.split(_TIME)
             for time in parts[1::2]:
                 if time not in ages:
                     ages[time] = age(now_s - float(time)).encode()
             parts[1::2] = [ages[time] for time in parts[1::2]]
-            rows.append(b"".join((*parts, b"null" if carried is None else item.encoding(carried), b"}")))
+            rows.append(b"".join(parts))
         head = {
             "kind": TABLE,
             "apiVersion": form.api_version,

@@ -28,7 +28,7 @@ _CONNECT: Final = ("create", "get")
 
 
 def _readiness_gates(obj: core.Pod) -> str:
-    if not (gates := [gate.conditionType for gate in obj.spec.readinessGates]):
+    if not (gates := [gate.conditionType for gate in obj.spec.readinessGates[:]]):
         return "<none>"
     passed = sum(1 for c in obj.status.conditions if c.type in gates and c.status == "True")
     return f"{passed}/{len(gates)}"

@@ -50,7 +50,7 @@ class Stored:
 
     kind: Kind
     key: bytes
-    content: bytes | slice
+    content: bytes | range
     mod_revision: int
     value: bytes = b""
     encodings: dict[Encoder, bytes] = field(default_factory=dict)
@@ -67,12 +67,13 @@ class Stored:
     @property
     def raw(self) -> bytes:
         """The canonical bytes of the message, without a resource version."""
-        return self.value[self.content] if isinstance(self.content, slice) else self.content
+        content = self.content
+        return content if isinstance(content, bytes) else self.value[content.start : content.stop]
 
     @property
     def size_bytes(self) -> int:
         """The length of :attr:`raw`."""
-        return self.content.stop - self.content.start if isinstance(self.content, slice) else len(self.content)
+        return len(self.content)
 
     def message(self) -> Any:
         """Decode the object into a new message with its resource version. The caller may change it."""
@@ -159,10 +160,10 @@ def _wrapped(kind: Kind, obj: Any) -> bytes:
     return kind.wrap(obj).SerializeToString(deterministic=True)
 
 
-def _content(value: bytes, raw: bytes) -> bytes | slice:
+def _content(value: bytes, raw: bytes) -> bytes | range:
     """The position of a message in its envelope, which saves a copy. The message itself if the value lacks it."""
     start = value.find(raw, 0, len(raw) + 128)
-    return raw if start < 0 else slice(start, start + len(raw))
+    return raw if start < 0 else range(start, start + len(raw))
 
 
 def _replace(older: Stored | None, stored: Stored) -> Stored:

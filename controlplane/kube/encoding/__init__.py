@@ -4,7 +4,7 @@ Start with ``documents``, which parses text into plain values, and ``jsonpb``, w
 
 - Plain values: ``values``, ``json_path``, ``column_path``. Settings files: ``config_file``.
 - Typed messages: ``answers`` writes them as Kubernetes does, ``presence`` compares them, and ``utf8`` checks their
-  strings.
+  strings. ``answer_texts``, ``answer_messages`` and ``field_sets`` write answers quickly, from the encoded message.
 - Objects that are stored as JSON: ``unstructured``; their protobuf form: ``messages``, ``originals``, ``envelope``.
 - Schemas: ``schema`` reads them, and ``structural`` and ``formats`` apply them. Kubernetes' own are in the archive
   kubernetes.zip.

@@ -1,7 +1,8 @@
 """Write the JSON text of ``answers.answer_json`` directly from the encoded message.
 
 The pods of one controller, and the versions of one object, have mostly equal fields. So the text of each field is
-remembered by its bytes. ``answers`` still defines the form: this module converts only strings and nested messages.
+remembered by its bytes. ``answers`` still defines the form: this module converts only strings, nested messages and
+sets of managed fields.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from controlplane.kube.encoding.answers import absent_fields, answer_json, present_fields
+from controlplane.kube.encoding.field_sets import is_compact_field_set
 from controlplane.kube.encoding.jsonpb import special_writer
 from controlplane.kube.encoding.presence import is_inlined
 from controlplane.kube.encoding.wire import DELIMITED, FIXED_64, VARINT, after_field, after_varint, varint_at
+from controlplane.pb.k8s.meta_v1_pb2 import FieldsV1
 
 __all__ = ["answer_text"]
 
@@ -26,6 +29,9 @@ _REMEMBERED_BYTES_MAX: Final = 4 * 1024 * 1024
 #: The memory that a text needs besides its bytes.
 _ENTRY_BYTES: Final = 200
 _FIELD_BYTES_MAX: Final = 8 * 1024
+#: After this many new values in a row, a field is taken to differ in all objects, as a name does. Then only one in
+#: this many of its texts is remembered, until a value is repeated.
+_MISSES_MAX: Final = 32
 
 
 class _FieldText:
@@ -46,6 +52,8 @@ class _Field:
         self.bit: int = bits.get(field.json_name, 0)
         self.is_repeated: bool = bool(field.is_repeated)
         self.is_string: bool = field.type == FieldDescriptor.TYPE_STRING and not field.is_repeated
+        self.is_field_set: bool = message is FieldsV1.DESCRIPTOR and not field.is_repeated
+        self.misses = 0
         self.nested: Descriptor | None = message if is_plain else None
         self.wire_type: int = VARINT
         if field.cpp_type in (FieldDescriptor.CPPTYPE_STRING, FieldDescriptor.CPPTYPE_MESSAGE):
@@ -81,9 +89,12 @@ class _Writer:
             known = self.remembered.get(encoded)
             if known is None:
                 known = self._converted(field, encoded)
-                if at - start <= _FIELD_BYTES_MAX:
+                field.misses += 1
+                if at - start <= _FIELD_BYTES_MAX and (field.misses < _MISSES_MAX or not field.misses % _MISSES_MAX):
                     _MEMORY.reserve(at - start + len(known.text))
                     self.remembered[encoded] = known
+            else:
+                field.misses = 0
             if len(known.text):
                 parts.append(known.text)
                 replaced |= known.replaced
@@ -106,6 +117,10 @@ class _Writer:
             value = encoded[after_varint(encoded, after_varint(encoded, 0)) :]
             if value and value.isascii():
                 return _FieldText(field.head + encode_basestring_ascii(value.decode()).encode(), field.bit)
+        if field.is_field_set:
+            raw: bytes = FieldsV1.FromString(encoded[after_varint(encoded, after_varint(encoded, 0)) :]).Raw
+            if is_compact_field_set(raw):
+                return _FieldText(field.head + raw, field.bit)
         values = present_fields(self._message.FromString(encoded))
         return _FieldText(_members(values), sum([self._bits.get(name, 0) for name in values]))
 

@@ -21,7 +21,7 @@ from controlplane.kube.kinds import built_in_kinds
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 
 TEXTS = ("", "a", "b", 'quote" \\ \n \x7f', "größe 😀", "x" * 200)
-JSON_TEXTS = (b"", b"{}", b'{"f:a":{}}', b'{ "b": [1.0, "\\u00e9"] }')
+JSON_TEXTS = (b"", b"{}", b'{"f:a":{}}', b'{"k:{\\"a\\":1}":{".":{}}}', b'{ "b": [1.0, "\\u00e9"] }')
 
 
 def scalar(field: FieldDescriptor, rand: random.Random) -> Any:
@@ -112,7 +112,7 @@ def test_unknown_fields_and_text_that_is_not_utf8_are_written_as_before() -> Non
 
 
 def test_the_remembered_texts_have_a_limited_size() -> None:
-    for number in range(20_000):
-        answer_text(Pod(metadata={"name": f"{number:0250}"}))
+    for number in range(40_000):
+        answer_text(Pod(metadata={"name": f"{number // 2:0250}", "uid": str(number)}))
     remembered = [one for writer in answer_texts._WRITERS.values() for one in writer.remembered.items()]
     assert 0 < sum(len(encoded) + len(known.text) for encoded, known in remembered) < 4 * 1024 * 1024
