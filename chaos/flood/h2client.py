@@ -11,6 +11,7 @@ Do not use it in production: it has no retries, metadata or compression, and a b
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import struct
 from collections import deque
@@ -315,17 +316,22 @@ class H2Client(asyncio.Protocol):
         self._out.clear()
 
 
-async def connect(endpoint: str, tls: ssl.SSLContext | None = None, source: str = "") -> H2Client:
-    """Connect to ``host:port``, from the address ``source`` if it is given.
+async def connect(
+    endpoint: str, tls: ssl.SSLContext | None = None, source: str = "", receive_bytes: int = 0
+) -> H2Client:
+    """Connect to ``host:port``, from the address ``source`` if it is given. ``receive_bytes`` is the size of the
+    socket's receive buffer; 0 leaves it to the kernel.
 
     Raises:
         OSError: the connection failed.
     """
     host, _, port = endpoint.rpartition(":")
-    _, client = await asyncio.get_running_loop().create_connection(
+    transport, client = await asyncio.get_running_loop().create_connection(
         lambda: H2Client(endpoint, "http" if tls is None else "https"), host, int(port), ssl=tls,
         local_addr=(source, 0) if source else None,
     )  # fmt: skip
+    if receive_bytes and not transport.is_closing():
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_bytes)
     return client
 
 

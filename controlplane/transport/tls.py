@@ -63,8 +63,9 @@ _CHECK_PERIOD_S: Final = 2.0
 #: If a certificate in use expires within this time, a warning is logged repeatedly.
 _EXPIRES_SOON_S: Final = 7 * 86_400.0
 _SAY_AGAIN_S: Final = 3_600.0
-#: Maximum number of cached client certificates. Each takes about half a kilobyte.
-_SEEN_MAX: Final = 4_096
+#: Maximum number of cached client certificates. Each takes about half a kilobyte. With fewer than a port may have
+#: connections, each periodic check would parse them all again.
+_SEEN_MAX: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)

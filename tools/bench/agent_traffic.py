@@ -44,6 +44,8 @@ _UNIMPLEMENTED: Final = "12:"
 _RETRIED: Final = ("1:", "4:", "14:")
 #: A real agent gives a call this time, and its pod tries again soon afterwards.
 _CALL_S: Final = 10
+#: The event loop keeps buffers as large as a connection's largest read. With the default, 5,000 views took 3 GB.
+_RECEIVE_BYTES: Final = 32 * 1024
 _RAND: Final = SystemRand()
 #: The time for which an agent remembers the Service of the API, and the Services of a namespace.
 _API_SERVICE_S, _SERVICES_S = 10.0, 1.0
@@ -97,7 +99,7 @@ class BusyAgent(SimulatedAgent):
         """Return the open connection to a replica, or a new one. Raises OSError."""
         async with self._connecting[endpoint]:
             if endpoint not in self._clients or self._clients[endpoint].closed.done():
-                self._clients[endpoint] = await connect(endpoint, self._tls, self.source)
+                self._clients[endpoint] = await connect(endpoint, self._tls, self.source, _RECEIVE_BYTES)
             return self._clients[endpoint]
 
     def _replicas(self) -> Iterator[str]:

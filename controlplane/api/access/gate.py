@@ -79,7 +79,7 @@ _ANONYMOUS: Final = AuthenticatedCaller(UserInfo("system:anonymous", ("system:un
 _CLUSTER_INFO: Final = Attributes("get", "", "configmaps", "", "kube-public", "cluster-info")
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=8_192)
 def _certified(identity: Identity) -> AuthenticatedCaller:
     """Return the user that a certificate identifies."""
     if identity.kind is IdentityKind.USER:
@@ -91,7 +91,7 @@ def _certified(identity: Identity) -> AuthenticatedCaller:
     return AuthenticatedCaller(user, identity.kind is not IdentityKind.NODE, str(identity))
 
 
-@lru_cache(maxsize=4_096)
+@lru_cache(maxsize=8_192)
 def _certified_exactly(identity: Identity) -> AuthenticatedCaller:
     """Return the user that a certificate identifies, with only the groups that Kubernetes would give it."""
     caller = _certified(identity)

@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base.clock import Clock
+from controlplane.base.cooperative import share_loop
 from controlplane.base.listener import Refusals, bind, start_listening
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
@@ -42,6 +43,7 @@ _FILES_SHARE: Final = 0.65
 #: Interval between checks of client certificates, and the time that a connection with an invalid
 #: certificate has for its running calls.
 _CERTIFICATES_PERIOD_S: Final = 5.0
+_CERTIFICATES_AT_ONCE: Final = 32
 _LEAVING_S: Final = 5.0
 #: Maximum number of cached header blocks, and maximum size of a cached block.
 _REQUESTS_MAX: Final = 4_096
@@ -324,14 +326,22 @@ class H2Server(grpc.aio.Server):
             now_s = self.clock.monotonic()
             if now_s - certified_s >= _CERTIFICATES_PERIOD_S:
                 certified_s = now_s
-                self.check_certificates()
+                connections = self._everybody
+                for start in range(0, len(connections), _CERTIFICATES_AT_ONCE):
+                    self._check_certificates_of(connections[start : start + _CERTIFICATES_AT_ONCE])
+                    await share_loop()
             for connection in self._everybody:
                 connection.check(now_s, handshake_s=_HANDSHAKE_TIMEOUT_S, idle_s=idle_s, answer_s=answer_s)
 
     def check_certificates(self) -> None:
         """Close connections whose certificate is no longer accepted. Unless its name is revoked, running calls have a
         short time to finish."""
-        for connection in self._everybody:
+        self._check_certificates_of(self._everybody)
+
+    def _check_certificates_of(self, connections: list[Connection | UnidentifiedConnection]) -> None:
+        for connection in connections:
+            if connection not in self._set_of(connection):  # it has ended meanwhile
+                continue
             context = connection.extra_info("sslcontext", None)
             why = context.refuses(connection.extra_info("ssl_object", None)) if hasattr(context, "refuses") else ""
             if why == REVOKED:
