@@ -25,8 +25,15 @@ def test_only_a_long_series_of_reconciles_is_delayed_and_never_for_long() -> Non
     delays = [gathering.plan(f"set-{number}", 3) for number in range(1_000)]
     assert set(delays[:99]) == {0.0}
     assert 0 < delays[110] < delays[120] < delays[-1] == 2.0
-    clock.advance(3)
+    clock.advance(11)
     assert gathering.plan("later", 3) == 0.0
+
+
+def test_under_load_large_objects_wait_longer_than_small_ones() -> None:
+    gathering = Gathering(ManualClock())
+    for number in range(1_000):
+        gathering.plan(f"set-{number}", 100)
+    assert [gathering.plan("next", pods) for pods in (1, 20, 50, 100, 5_000)] == [2.0, 2.0, 5.0, 10.0, 10.0]
 
 
 async def start_set(w: World) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import io
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -373,3 +374,42 @@ async def test_a_refused_handshake_is_counted(
 
 def refused(port: str) -> float:
     return REGISTRY.get_sample_value("quarterdeck_tls_handshakes_refused_total", {"port": port}) or 0.0
+
+
+async def test_the_periodic_check_ends_all_connections_whose_certificates_have_expired(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("_CHECK_PERIOD_S", 0.01), ("_CERTIFICATES_PERIOD_S", 0.01), ("_CERTIFICATES_AT_ONCE", 2)):
+        monkeypatch.setattr(f"controlplane.transport.h2.server.{name}", value)
+    pki = TestPki(tmp_path)
+    clock = ManualClock(wall_ms=SystemClock().wall_ms())
+    context = client_context(pki.admin(), protocols=["h2"])
+    async with running(tls=Reloader(pki.files(member("r1"), days=90), clock=clock)) as port:
+        clients = [Client(*await asyncio.open_connection("127.0.0.1", port.port, ssl=context)) for _ in range(5)]
+        for client in clients:
+            client.hello()
+            client.send(call(1, b"hello"))
+            assert await client.echoed(1) == b"hello"
+        clock.advance(31 * 86_400)
+        for client in clients:
+            _, said = await client.until(FrameKind.GOAWAY)
+            assert b"expired" in said
+            client.writer.transport.abort()
+
+
+def test_a_check_of_as_many_certificates_as_a_port_has_connections_parses_none_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Regression: with 5,000 agents, a replica parsed all certificates every five seconds."""
+    reloader, parsed = Reloader(TestPki(tmp_path).files(member("r1"))), []
+    monkeypatch.setattr("controlplane.transport.tls._issued", lambda *_: True)
+    monkeypatch.setattr(
+        "controlplane.transport.tls._read_certificate",
+        lambda der: parsed.append(der) or SimpleNamespace(not_after_s=float("inf")),
+    )
+    connections = [
+        SimpleNamespace(context=None, getpeercert=lambda binary_form, der=b"%d" % number: der)
+        for number in range(ServerOptions().connections_max)
+    ]
+    assert not any(map(reloader.refuses, 2 * connections))
+    assert len(parsed) == len(connections)
