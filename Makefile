@@ -230,6 +230,7 @@ test-native: setup-dev native ## Test the compiled modules
 	@$(BIN)/python -c 'from controlplane.store import store; assert store.__file__.endswith(".so"), store.__file__'
 	@$(PYTEST) $(TWO_WORKERS) --import-mode=append -m "not interpreted" $(addprefix tests/unit/,store raft transport etcd) \
 	  $(addprefix tests/unit/,api/flow api/patches/test_codec.py base/test_gaps.py kube/test_quantity.py) \
+	  $(addprefix tests/unit/api/stored/,test_byte_limited_cache.py test_versions.py) \
 	  $(addprefix tests/unit/rest/,test_deletion.py test_flow.py test_parameters.py) \
 	  tests/integration/test_histories_under_faults.py
 

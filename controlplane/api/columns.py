@@ -204,15 +204,15 @@ def pod_status(pod: core.Pod) -> str:
 
 
 def _running_status(pod: core.Pod) -> str:
-    whole = pod.status
-    reason = whole.reason or whole.phase or "Pending"
-    for condition in whole.conditions[:]:  # a slice is faster than an iterator
+    of_pod = pod.status
+    reason = of_pod.reason or of_pod.phase or "Pending"
+    for condition in of_pod.conditions[:]:  # a slice is faster than an iterator
         if condition.reason == "SchedulingGated" and condition.type == "PodScheduled":
             reason = "SchedulingGated"
     running = False
     # Kubernetes reports the first container that has a reason. So the loop runs backwards, and each reason overwrites
     # the last.
-    for status in whole.containerStatuses[::-1]:
+    for status in of_pod.containerStatuses[::-1]:
         state = status.state
         running = running or (status.ready and state.HasField("running"))
         reason = _state_reason(state) or reason

@@ -15,7 +15,7 @@ def row(kind: Kind, obj: Any) -> list[Any]:
     if kind.stored_kind is not None and kind.to_stored is not None:
         return row(kind.stored_kind, kind.to_stored(obj))
     columns = kind.table_columns
-    values = to_values(obj) if [column for column in columns if not column.reads_message] else None
+    values = None if all([column.reads_message for column in columns]) else to_values(obj)  # noqa: C419 - faster
     return [column.read(obj if column.reads_message else values) for column in columns]
 
 

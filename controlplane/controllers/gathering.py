@@ -20,10 +20,10 @@ _S_PER_POD: Final = 0.0002
 _PODS_MIN: Final = 50
 _RECONCILES_PER_S: Final = 20
 _BURST: Final = 100
-#: The longest delay by the shared rate grows with an object's pods, from the first time to the second. Otherwise the
-#: reconciles of a thousand large objects would leave the leader no time to store the statuses of their pods.
+#: The longest delay by the shared rate grows with an object's ready pods, from 2 s to 10 s. Otherwise the reconciles of
+#: a thousand large objects would leave the leader no time to store the statuses of their pods.
 _SHARED_DELAY_S_MAX, _LARGE_SHARED_DELAY_S_MAX = 2.0, 10.0
-_SHARED_DELAY_S_PER_POD: Final = 0.1
+_SHARED_DELAY_S_PER_READY_POD: Final = 0.2
 
 
 def delay_for_size_s(pods: int) -> float:
@@ -52,13 +52,14 @@ class Gathering:
         """Whether a reconcile of the key is planned and has not begun. It will see all changes until then."""
         return key in self._waiting
 
-    def plan(self, key: str, pods: int) -> float:
-        """Plan a reconcile of an object with this number of pods, and return its delay. The caller enqueues the key."""
+    def plan(self, key: str, pods: int, ready: int = 0) -> float:
+        """Plan a reconcile of an object with these numbers of pods and of ready pods, and return its delay. The caller
+        enqueues the key."""
         now_s = self._clock.monotonic()
         self._free_s = max(self._free_s, now_s - _BURST / _RECONCILES_PER_S) + 1 / _RECONCILES_PER_S
         self._free_s = min(self._free_s, now_s + _LARGE_SHARED_DELAY_S_MAX)
         self._waiting.add(key)
-        shared_s = min(self._free_s - now_s, max(_SHARED_DELAY_S_MAX, _SHARED_DELAY_S_PER_POD * pods))
+        shared_s = min(self._free_s - now_s, max(_SHARED_DELAY_S_MAX, _SHARED_DELAY_S_PER_READY_POD * ready))
         return max(shared_s, delay_for_size_s(pods))
 
     def begin(self, key: str) -> None:

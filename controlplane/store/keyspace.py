@@ -102,8 +102,8 @@ class KeyEvent(NamedTuple):
 
 
 _CHUNK_KEYS = 256
-#: The lists in pages that can go on at the same time without counting their keys again.
-_NOTED_COUNTS_MAX = 256
+#: Maximum number of paginated lists whose remaining count is remembered, and the maximum size of their ranges.
+_NOTED_COUNTS_MAX, _NOTED_RANGE_BYTES_MAX = 256, 4_096
 #: Memory that a retained version needs in addition to its frame, for its objects and table entries. Measured: 370 to
 #: 410 bytes with CPython 3.11 on 64 bits.
 _VERSION_BYTES = 400
@@ -286,7 +286,8 @@ class Keyspace:
 
     def note_count(self, keys: KeyRange, revision: int, count: int) -> None:
         """Remember the number of keys at a committed revision, which never changes. The oldest note is forgotten."""
-        self._noted_counts[keys, revision] = count
+        if len(keys.low) + len(keys.high or b"") <= _NOTED_RANGE_BYTES_MAX:
+            self._noted_counts[keys, revision] = count
         if len(self._noted_counts) > _NOTED_COUNTS_MAX:
             del self._noted_counts[next(iter(self._noted_counts))]
 

@@ -430,7 +430,7 @@ class Scan:
         yield range_totals(count, more=more)
 
     def _in_key_order(self) -> Generator[bytes, None, Version | None]:
-        """Returns the last version if the limit was reached."""
+        """Yield the keys up to the limit. Returns the last version if the limit was reached."""
         left = self._request.limit if self._request.limit > 0 else 1 << 62
         for versions in self._keyspace.chunks_at(self._keys, self._at):
             yield self._fields(versions[:left])

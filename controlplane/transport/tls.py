@@ -63,9 +63,9 @@ _CHECK_PERIOD_S: Final = 2.0
 #: If a certificate in use expires within this time, a warning is logged repeatedly.
 _EXPIRES_SOON_S: Final = 7 * 86_400.0
 _SAY_AGAIN_S: Final = 3_600.0
-#: Maximum number of cached client certificates. Each takes about half a kilobyte. With fewer than a port may have
-#: connections, each periodic check would parse them all again.
-_SEEN_MAX: Final = 20_000
+#: Maximum number of cached client certificates. Each takes about two kilobytes, but parsing it takes longer than many
+#: calls. With fewer than a port may have connections, each periodic check would parse them all again.
+_REMEMBERED_MAX: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,11 +210,6 @@ def identity_of(certificate: bytes) -> Identity:
         raise IdentityError(str(error)) from error
 
 
-#: Maximum number of cached certificates. Parsing a certificate takes longer than many calls.
-#: Each takes about two kilobytes.
-_REMEMBERED_MAX = 8_192
-
-
 @functools.lru_cache(maxsize=_REMEMBERED_MAX)
 def _named(certificate: bytes) -> Certificate | None:
     try:
@@ -333,7 +328,7 @@ class Reloader:
         same = isinstance(context, ServerContext) and context.authorities == self._now.authorities
         known = self._seen.get(der)
         if known is None:
-            if len(self._seen) >= _SEEN_MAX:
+            if len(self._seen) >= _REMEMBERED_MAX:
                 self._seen.clear()
             known = self._seen[der] = (_read_certificate(der).not_after_s, same or _issued(self._now.authorities, der))
         not_after_s, issued = known

@@ -58,8 +58,8 @@ class EndpointSliceController(Controller):
         self._nodes = env.caches.of(Node)
         self._slices = env.caches.of(EndpointSlice)
         self._expectations = Expectations(env.clock)
-        #: Service → number of its pods at the last reconcile.
-        self._sizes: dict[str, int] = {}
+        #: Service → the numbers of its pods and of its ready pods at the last reconcile.
+        self._sizes: dict[str, tuple[int, int]] = {}
         self._gathering = Gathering(env.clock)
         self._services.add_index(_BY_SELECTOR, _a_selected_label)
         self._services.on_change(self._service_changed)
@@ -89,13 +89,13 @@ class EndpointSliceController(Controller):
         takes_traffic = new is not None and bool(after) and _takes_traffic(new)
         for key in sorted(before | after):
             if key in before and not (key in after and takes_traffic):  # traffic may go to a pod that cannot take it
-                self.enqueue(key, delay_for_size_s(self._sizes.get(key, 0)))
+                self.enqueue(key, delay_for_size_s(self._sizes.get(key, (0, 0))[0]))
             else:
                 self._gather(key)
 
     def _gather(self, key: str) -> None:
         if self.is_working and not self._gathering.is_waiting(key):
-            self.enqueue(key, self._gathering.plan(key, self._sizes.get(key, 0)))
+            self.enqueue(key, self._gathering.plan(key, *self._sizes.get(key, (0, 0))))
 
     def _services_of(self, pod: Pod) -> Iterator[str]:
         """The keys of the Services that select the pod."""
@@ -136,8 +136,8 @@ class EndpointSliceController(Controller):
         seen = self._expectations.wait_s(key) is None
         slices = self._slices.by_index(BY_SERVICE, key)
         pods = self._selected(service)
-        self._sizes[key] = len(pods)
-        ready = (pod for pod in pods if pod_is_ready(pod) and not pod.metadata.HasField("deletionTimestamp"))
+        ready = (pod for pod in pods if _takes_traffic(pod))
+        self._sizes[key] = len(pods), sum(one.conditions.ready for slice_ in slices for one in slice_.endpoints)
         has_healthy_pod = any(map(node_relays, filter(None, (self._nodes.get(pod.spec.nodeName) for pod in ready))))
         parts = decide(service, pods, self._nodes.get, node_relays if has_healthy_pod else _may_relay, slices)
         plan = await run_cooperatively(parts, self.env.clock)

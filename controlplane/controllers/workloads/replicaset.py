@@ -10,7 +10,7 @@ from typing import Any
 from controlplane.base.cooperative import run_cooperatively
 from controlplane.client.interface import ApiError, FencedError, NotFoundError
 from controlplane.controllers.base import Controller, Environment
-from controlplane.controllers.gathering import Gathering, keeps_spec
+from controlplane.controllers.gathering import Gathering, delay_for_size_s, keeps_spec
 from controlplane.controllers.indexes import BY_NAMESPACE
 from controlplane.controllers.ownership import controller_of, is_a
 from controlplane.controllers.workloads.pod_control import PodControl, random_suffix
@@ -26,7 +26,7 @@ from controlplane.controllers.workloads.replicaset_decide import (
 from controlplane.kube.encoding.presence import same
 from controlplane.kube.kinds import info_of
 from controlplane.kube.labels import compile_selector
-from controlplane.kube.objects import node_serves, queue_key, split_key
+from controlplane.kube.objects import node_serves, pod_is_ready, queue_key, split_key
 from controlplane.pb.k8s.apps_v1_pb2 import ReplicaSet
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 
@@ -92,23 +92,25 @@ class ReplicaSetController(Controller):
 
     def _owned_pod_changed(self, key: str, name: str, old: Pod | None, new: Pod | None) -> None:
         """Reconcile at once if pods may have to be created or deleted. If only the status changes, wait for more
-        changes."""
+        changes, but only briefly if a pod is no longer ready: a rollout must not count it as available."""
         waited = self._expectations.pending(key)
         self._control.note(key, name, new)
         lost = old is not None and (new is None or not is_active(new)) and is_active(old)
         if (waited or lost) and not self._expectations.pending(key):
             self.enqueue(key)
+        elif old is not None and new is not None and pod_is_ready(old) and not pod_is_ready(new):
+            self.enqueue(key, delay_for_size_s(self._sizes(key)[0]))
         else:
             self._gather(key)
 
     def _gather(self, key: str) -> None:
         if self.is_working and not self._gathering.is_waiting(key):
-            self.enqueue(key, self._gathering.plan(key, self._size(key)))
+            self.enqueue(key, self._gathering.plan(key, *self._sizes(key)))
 
-    def _size(self, key: str) -> int:
-        """The approximate number of pods of a set."""
+    def _sizes(self, key: str) -> tuple[int, int]:
+        """The approximate numbers of a set's pods and of its ready pods."""
         rs = self._find(key)
-        return max(rs.spec.replicas, rs.status.replicas) if rs is not None else 0
+        return (max(rs.spec.replicas, rs.status.replicas), rs.status.readyReplicas) if rs is not None else (0, 0)
 
     def _wake_adopters(self, pod: Pod) -> None:
         for rs in self._sets.by_index(BY_NAMESPACE, pod.metadata.namespace):

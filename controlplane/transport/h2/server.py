@@ -15,7 +15,6 @@ from typing import Any, Final, cast
 import grpc
 
 from controlplane.base.clock import Clock
-from controlplane.base.cooperative import share_loop
 from controlplane.base.listener import Refusals, bind, start_listening
 from controlplane.base.options import split_address
 from controlplane.base.paced_port import PacedPort
@@ -40,10 +39,11 @@ _LAST_HANDSHAKES_S: Final = 1.0
 #: The share of the process's limit of open files that connections may take. The rest is for the HTTP port, the log and
 #: the links to peers.
 _FILES_SHARE: Final = 0.65
+#: The periodic check lets other tasks run after this many certificates.
+_CERTIFICATES_AT_ONCE: Final = 128
 #: Interval between checks of client certificates, and the time that a connection with an invalid
 #: certificate has for its running calls.
 _CERTIFICATES_PERIOD_S: Final = 5.0
-_CERTIFICATES_AT_ONCE: Final = 32
 _LEAVING_S: Final = 5.0
 #: Maximum number of cached header blocks, and maximum size of a cached block.
 _REQUESTS_MAX: Final = 4_096
@@ -324,14 +324,14 @@ class H2Server(grpc.aio.Server):
         while True:
             await self.clock.sleep(period_s)
             now_s = self.clock.monotonic()
+            for connection in self._everybody:
+                connection.check(now_s, handshake_s=_HANDSHAKE_TIMEOUT_S, idle_s=idle_s, answer_s=answer_s)
             if now_s - certified_s >= _CERTIFICATES_PERIOD_S:
                 certified_s = now_s
                 connections = self._everybody
                 for start in range(0, len(connections), _CERTIFICATES_AT_ONCE):
                     self._check_certificates_of(connections[start : start + _CERTIFICATES_AT_ONCE])
-                    await share_loop()
-            for connection in self._everybody:
-                connection.check(now_s, handshake_s=_HANDSHAKE_TIMEOUT_S, idle_s=idle_s, answer_s=answer_s)
+                    await asyncio.sleep(0)
 
     def check_certificates(self) -> None:
         """Close connections whose certificate is no longer accepted. Unless its name is revoked, running calls have a

@@ -29,11 +29,11 @@ def test_only_a_long_series_of_reconciles_is_delayed_and_never_for_long() -> Non
     assert gathering.plan("later", 3) == 0.0
 
 
-def test_under_load_large_objects_wait_longer_than_small_ones() -> None:
+def test_under_load_objects_with_many_ready_pods_wait_longest() -> None:
     gathering = Gathering(ManualClock())
     for number in range(1_000):
         gathering.plan(f"set-{number}", 100)
-    assert [gathering.plan("next", pods) for pods in (1, 20, 50, 100, 5_000)] == [2.0, 2.0, 5.0, 10.0, 10.0]
+    assert [gathering.plan("next", 5_000, ready) for ready in (0, 10, 25, 50, 5_000)] == [2.0, 2.0, 5.0, 10.0, 10.0]
 
 
 async def start_set(w: World) -> None:
@@ -93,3 +93,18 @@ async def test_the_shared_rate_delays_neither_the_replacement_of_a_pod_nor_the_r
         await w.pass_time(0.02, step_s=0.02)
         assert len(w.api.all(Pod)) == PODS
         assert ready_endpoints(w) == 0
+
+
+async def test_the_shared_rate_does_not_let_a_set_count_a_failing_pod_as_ready() -> None:
+    async with world([ReplicaSetController]) as w:
+        await start_set(w)
+        failing, *_ = w.api.all(Pod)
+        await set_ready(w, failing, "True")
+        await w.pass_time(0.5)
+        assert w.api.all(ReplicaSet)[0].status.readyReplicas == 1
+        for number in range(1_000):
+            w.manager._controllers[0]._gathering.plan(f"other-{number}", 1)
+        await set_ready(w, failing, "False")
+        await w.settle()
+        await w.pass_time(0.02, step_s=0.02)
+        assert w.api.all(ReplicaSet)[0].status.readyReplicas == 0

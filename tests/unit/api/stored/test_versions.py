@@ -62,6 +62,7 @@ async def test_a_dry_run_changes_no_record() -> None:
     assert not (await cluster.create(config_map("new"), dry_run=True)).metadata.HasField("resourceVersion")
 
 
+@pytest.mark.interpreted
 async def test_a_watch_releases_the_existing_objects_that_it_has_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """A watch of a list that exceeds the caches kept the encodings of all objects, which no limit counted."""
     monkeypatch.setattr(versions, "_keep", lambda stored, is_newest: stored)
