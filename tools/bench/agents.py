@@ -1,10 +1,12 @@
-"""Thousands of simulated node agents in one process, for `make scale SCALE=--agents`."""
+"""Thousands of simulated node agents in a process, for `make scale SCALE=--agents`."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import sys
+import time
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
@@ -20,7 +22,10 @@ from tools.bench.peers import BenchCluster
 
 __all__ = ["CAPACITY", "PROCESS", "room_for", "start_agents"]
 
+log = logging.getLogger(__name__)
+
 PROCESS: Final = "simulated-nodes"
+_LATE_S: Final = 0.5
 #: Number of new nodes that register at the same time.
 _JOINING: Final = 4
 #: Each agent has its own address, as on real machines. A replica paces the handshakes of one address as of one client.
@@ -36,7 +41,9 @@ def start_agents(ours: BenchCluster, numbers: range, process: str = PROCESS) -> 
     """Start a process that simulates the nodes with these numbers."""
     cluster = ours.cluster
     argv = [sys.executable, "-m", __name__, str(cluster.root.resolve()), str(numbers.start), str(numbers.stop)]
-    cluster.processes.start(process, argv, env=programs.environment(), cwd=Path(__file__).parents[2])
+    # Each TLS connection has a buffer of 256 KiB. As a mapping of its own, only its used part takes memory.
+    env = {**programs.environment(), "MALLOC_MMAP_THRESHOLD_": str(200 * 1024)}
+    cluster.processes.start(process, argv, env=env, cwd=Path(__file__).parents[2])
 
 
 async def _simulate(cluster: LocalCluster, nodes: range) -> None:
@@ -48,11 +55,22 @@ async def _simulate(cluster: LocalCluster, nodes: range) -> None:
             agent = BusyAgent(name, cluster.spec.endpoints, tls_of_node(authority, name) if authority else None, source)
             tasks.create_task(agent.run())
             await agent.welcomed.wait()
-            gc.freeze()  # a full collection would pause all agents together
 
     async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(_limit_pauses())
         for _ in range(_JOINING):
             tasks.create_task(join())
+
+
+async def _limit_pauses() -> None:
+    """Prevent long collections of garbage, and log the remaining pauses. A pause delays the heartbeats of all simulated
+    agents together, which real machines would not do."""
+    while True:
+        gc.freeze()
+        began_s = time.monotonic()
+        await asyncio.sleep(_LATE_S)
+        if (late_s := time.monotonic() - began_s - _LATE_S) > _LATE_S:
+            log.warning("at %s, all simulated agents were %.1f s late", time.strftime("%T", time.gmtime()), late_s)
 
 
 if __name__ == "__main__":

@@ -67,6 +67,8 @@ _DOWN_S: Final = 3.0
 _AFTER_KILL_S: Final = 22.0
 #: The live rate is the average over this number of lines.
 _RATE_LINES: Final = 5
+#: An agent may have four connections: its session, and one to each replica. Many systems allow 20,000 open files.
+_AGENTS_PER_PROCESS: Final = 2_500
 _REAL_AGENTS: Final = 2
 _AGENTS_START_S: Final = 60.0
 _FAILED, _NOT_STARTED, _INTERRUPTED = 1, 2, 130
@@ -86,9 +88,13 @@ class ScalePlan:
     release: Release | None = None
 
     @property
-    def simulator(self) -> str:
-        """The name of the process that simulates the nodes."""
-        return agents.PROCESS if self.kwok is None else kwok.PROCESS
+    def simulators(self) -> dict[str, range]:
+        """The processes that simulate the nodes by name, with the numbers of their nodes."""
+        if not self.with_agents:
+            return {agents.PROCESS if self.kwok is None else kwok.PROCESS: range(self.nodes)}
+        parts = -(-self.nodes // _AGENTS_PER_PROCESS)
+        ranges = [range(self.nodes * part // parts, self.nodes * (part + 1) // parts) for part in range(parts)]
+        return {agents.PROCESS + (f"-{part + 1}" if part else ""): numbers for part, numbers in enumerate(ranges)}
 
 
 @click.command(help=__doc__, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
@@ -144,8 +150,9 @@ def main(
         program = kwok.find_kwok(program) if program else None
         earlier = prepare_release(release, click.echo, compiled=compiled()) if release else None
         plan = ScalePlan(nodes, pods, program, with_agents, kill, timeout, store == "etcd", earlier)
-        # An agent has a session and a view. Under overload, its calls go to one more replica on average.
-        _allow_open_files((3 if with_agents else 1) * nodes + _OTHER_FILES)
+        # A replica may get two connections of each agent, and gives connections only two thirds of its files.
+        files = max(3 * nodes, 4 * min(nodes, _AGENTS_PER_PROCESS)) if with_agents else nodes
+        _allow_open_files(files + _OTHER_FILES)
         with tempfile.TemporaryDirectory(prefix="quarterdeck-scale-") as folder:
             if plan.on_etcd or stock:
                 etcd = current_etcd(etcd, click.echo)
@@ -212,7 +219,7 @@ async def _run_stock(plan: ScalePlan, folder: Path, port_base: int, program: str
     async with (
         started(PEER, folder, port_base, tls=True) as store,
         stock_on(store, program, port_base) as front,
-        observed(front, plan.simulator) as observer,
+        observed(front, *plan.simulators) as observer,
     ):
         await _create_namespaces(front, observer, NAMESPACES)
         _start_nodes(plan, front, front.urls[0])
@@ -240,7 +247,7 @@ async def _run(plan: ScalePlan, folder: Path, port_base: int, logs: Path | None)
                 await _create_namespaces(front, observer, (NAMESPACE, *NAMESPACES))
                 await _start_real_agents(ours, observer)
             real = [node.name for node in ours.cluster.spec.nodes]
-            async with observed(front, plan.simulator, *real) as observer, probing(ours.cluster) as prober:
+            async with observed(front, *plan.simulators, *real) as observer, probing(ours.cluster) as prober:
                 _start_nodes(plan, front, await front.follower_url())
                 return await _ScaleRun(plan, ours, observer, prober).play()
         finally:
@@ -260,7 +267,8 @@ async def _start_real_agents(ours: BenchCluster, observer: ClusterObserver) -> N
 
 def _start_nodes(plan: ScalePlan, front: ApiFront, follower_url: str) -> None:
     if plan.with_agents:
-        agents.start_agents(front.peer, range(plan.nodes))
+        for process, numbers in plan.simulators.items():
+            agents.start_agents(front.peer, numbers, process)
     elif plan.kwok is None:
         kubelets.start_kubelets(front, plan.nodes)
     else:
@@ -397,7 +405,7 @@ class _ScaleRun:
                 self._prober.check_alive()
             usage = await asyncio.to_thread(usage_of, self._ours.cluster)
             self._usage.add(usage)
-            memory_bytes = usage.memory_bytes - usage.resident_bytes.get(self._plan.simulator, 0)
+            memory_bytes = usage.memory_bytes - sum(usage.resident_bytes.get(one, 0) for one in self._plan.simulators)
             at_s, ready = time.monotonic() - self._began_s, observer.ready_pods
             rate = max(0, ready - recent[0][1]) / (at_s - recent[0][0])
             recent.append((at_s, ready))
