@@ -71,7 +71,9 @@ SECTIONS: Final[Mapping[str, PageSection]] = {
     "check-perf": PageSection(
         "etcd's own load test",
         "`etcdctl check perf --load=l` writes with 500 clients for a minute. Both stores use TLS and client "
-        "certificates on all links. Quarterdeck also archives its log, as it does by default.",
+        "certificates on all links. Quarterdeck also archives its log, as it does by default. On a "
+        "fast machine, the rate is that of etcdctl's own limiter, which sleeps for a millisecond whenever etcdctl is "
+        "idle: only about 20 of the clients then wait for Quarterdeck at a time. [Writes](#writes) shows the capacity.",
     ),
     "sizes": PageSection(
         "Restarts and memory",
