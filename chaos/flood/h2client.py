@@ -107,19 +107,17 @@ class H2Client(asyncio.Protocol):
         Raises:
             CallFailedError: the call did not end with OK.
         """
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        ended: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
 
-        def done(error: str | None, _count: int, first: bytes) -> None:
-            if answer.done():
-                return
-            if error is None:
-                answer.set_result(first)
-            else:
-                answer.set_exception(CallFailedError(error, call.retry_after_s))
+        def done(error: str | None, _count: int, _first: bytes) -> None:
+            if not ended.done():
+                ended.set_result(error)
 
         call = _Call(done, None)
         self._start(path, message, call, end=True, timeout_s=timeout_s)
-        return await answer
+        if (error := await ended) is not None:
+            raise CallFailedError(error, call.retry_after_s)
+        return call.first
 
     async def stream(self, path: str, message: bytes, on_message: OnMessage) -> str:
         """Send one request, and pass its answers to ``on_message``. Return why they have ended."""

@@ -28,7 +28,7 @@ from controlplane.client.grpc_client import ATTEMPT_TIMEOUT_MS
 from controlplane.client.retry import AttemptTimeout
 from controlplane.kube.objects import UNFINISHED
 from controlplane.pb.k8s.core_v1_pb2 import Pod
-from controlplane.pb.quarterdeck.internal.v1.views_pb2 import ViewRequest, ViewUpdate
+from controlplane.pb.quarterdeck.internal.v1.views_pb2 import HeldTopic, ViewRequest, ViewUpdate
 from controlplane.pb.quarterdeck.v1 import api_pb2
 from controlplane.views.contents import KINDS, POLICIES
 from node.link.session import MOVE_JITTER_S
@@ -76,7 +76,9 @@ class BusyAgent(SimulatedAgent):
         self._connecting = {endpoint: asyncio.Lock() for endpoint in endpoints}
         self._attempt_timeout = AttemptTimeout(ATTEMPT_TIMEOUT_MS / 1000)
         self._connected = asyncio.Event()
-        self._view = ViewRequest(node_name=name, resources=[*KINDS, POLICIES])
+        #: The checksum and version of each topic, and the revisions. A message would grow with each change of its maps.
+        self._held: dict[str, tuple[int, int]] = {}
+        self._revisions: dict[str, int] = {}
         self._heard_s = 0.0
         #: The last event of each watch of 0.8.0, and whether one of them was of a policy.
         self._positions: dict[str, bytes] = {}
@@ -133,24 +135,27 @@ class BusyAgent(SimulatedAgent):
             with closing(client):
                 self._current = endpoint
                 self._connected.set()
-                why = await client.stream(_FOLLOW, self._view.SerializeToString(), self._updated)
+                why = await client.stream(_FOLLOW, self._view_request().SerializeToString(), self._updated)
                 if why.startswith(_UNIMPLEMENTED):
                     why = await self._watch_as_before(client)
                 self._connected.clear()
             log.warning("the view of %s from %s ended: %s", self.name, endpoint, why)
             await asyncio.sleep(self._pause_s())
 
+    def _view_request(self) -> ViewRequest:
+        held = {name: HeldTopic(checksum=one[0], version=one[1]) for name, one in self._held.items()}
+        return ViewRequest(node_name=self.name, resources=[*KINDS, POLICIES], held=held, revisions=self._revisions)
+
     def _updated(self, data: bytes) -> None:
         self._heard_s = time.monotonic()
-        update, view = ViewUpdate.FromString(data), self._view
+        update = ViewUpdate.FromString(data)
         for topic in update.topics:
             if topic.is_dropped:
-                del view.held[topic.name]
+                del self._held[topic.name]
             else:
-                held = view.held[topic.name]
-                held.checksum, held.version = topic.checksum, view.revisions.get(topic.name, 0)
+                self._held[topic.name] = topic.checksum, self._revisions.get(topic.name, 0)
         if update.is_complete:
-            view.revisions.MergeFrom(update.revisions)
+            self._revisions.update(update.revisions)
             self.has_view.set()
 
     async def _ping(self) -> None:

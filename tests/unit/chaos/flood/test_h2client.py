@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import struct
 import time
@@ -14,7 +15,7 @@ from typing import cast
 import pytest
 from hpack import Encoder
 
-from chaos.flood.h2client import CallFailedError, connect
+from chaos.flood.h2client import CallFailedError, _Call, connect
 from controlplane.pb.etcd import rpc_pb2 as e
 from tests.integration.etcd_rig import Ours, ours
 from tools.bench import load
@@ -47,6 +48,20 @@ async def test_calls_on_one_connection_change_paths_and_sizes(target: Target) ->
         )
         assert answer.kvs[0].value == value
     client.close()
+
+
+async def test_a_finished_call_is_freed_without_the_garbage_collector(target: Target) -> None:
+    """Simulated agents freeze their objects, so a cycle would keep every answer."""
+    client = await connect(target.endpoints[0])
+    gc.collect()
+    gc.disable()
+    try:
+        before = sum(type(one) is _Call for one in gc.get_objects())
+        await client.unary(RANGE, e.RangeRequest(key=b"k").SerializeToString())
+        assert sum(type(one) is _Call for one in gc.get_objects()) == before
+    finally:
+        gc.enable()
+        client.close()
 
 
 class NarrowServer(asyncio.Protocol):
