@@ -30,6 +30,7 @@ RELEASES: Final[Mapping[str, str]] = {
     "0.6.0": "756c36a38b64fb901878eb479e80ef0974df8cf1",
     "0.7.0": "7203a08b8b7cbb2bf3663a0de58a010e4db370a8",
     "0.8.0": "98239de0ede5489bdfd0fc49fcc27fbb832ffa0f",
+    "0.9.0": "1732c7d776139756ec27e079833634b586c152d3",
 }
 #: The names that two releases had before they got numbers. Users' experiments may contain them.
 _OLD_NAMES: Final = {"c4fe91b": "0.2.0", "bc7f175": "0.3.0"}
