@@ -23,20 +23,24 @@ import grpc
 
 from chaos import releases
 from controlplane.client import OperatorClient
+from controlplane.external.config import INSTALLATION_FILE, REVISION_FILE
 from controlplane.local.cluster import FOLDER, LocalCluster
-from controlplane.local.spec import ClusterSpec
+from controlplane.local.spec import ClusterSpec, plan
 from controlplane.pb.etcd import rpc_pb2 as e
 from controlplane.pb.etcd import rpc_pb2_grpc
 from controlplane.pb.quarterdeck.v1 import operator_pb2
 from controlplane.recovery.restore import plan_of
 from controlplane.transport.channel import new_channel
 from tests.golden.make_place import make_place
+from tools.harness.waiting import until
 
 FOLDER_HERE = Path(__file__).parent
 #: Some records contain absolute paths. These replace the folder and the interpreter that were used.
 ROOT, PYTHON = "/var/lib/quarterdeck-golden", "/usr/bin/python3"
 PORT_BASE = int(os.environ.get("PORT_BASE", "13000"))
 _TIMEOUT_S = 60.0
+#: The time in which a new leader writes the keys of a new cluster.
+_SETTLE_S = 3.0
 _LEFT_OUT = ("lock", "LOCK", "*.log", "*.sock", ".volumes", ".etc", "main")
 _RESTORE_ID = b"golden restore 1"
 
@@ -109,6 +113,22 @@ async def make(version: str, into: Path) -> None:
         _keep(root, into, folder)
         (into / "expected.json").write_text(json.dumps(expected, indent=1, sort_keys=True) + "\n")
         await make_place(source, into, PORT_BASE + 200)
+        await _keep_replica_on_etcd(source, Path(folder) / "on-etcd", into / "replica-on-etcd")
+
+
+async def _keep_replica_on_etcd(source: Path, root: Path, into: Path) -> None:
+    """Keep the data directory of a replica whose store is an external etcd."""
+    cluster = LocalCluster.create(root, plan(replicas=1, nodes=0, port_base=PORT_BASE + 400, store="etcd"))
+    cluster.sources["r1"] = source
+    files = [cluster.replica_dir("r1") / name for name in (INSTALLATION_FILE, REVISION_FILE)]
+    try:
+        for name in cluster.names:
+            cluster.start(name)
+        await until("the replica has written its files", lambda: all(path.exists() for path in files))
+        await asyncio.sleep(_SETTLE_S)
+    finally:
+        cluster.down()
+    shutil.copytree(cluster.replica_dir("r1"), into, ignore=shutil.ignore_patterns(*_LEFT_OUT))
 
 
 async def _fill(cluster: LocalCluster) -> dict[str, Any]:

@@ -12,13 +12,17 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from chaos import releases
 from chaos.history import load
+from controlplane.base.rand import SystemRand
 from controlplane.client import OperatorClient
 from controlplane.diagnosis import timeline
+from controlplane.external.config import INSTALLATION_FILE
+from controlplane.external.continuity import Continuity
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.spec import ReplicaSpec
 from controlplane.machine.settings import MachineSettings
@@ -28,6 +32,7 @@ from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.raft.proposals import decode_batch
 from controlplane.raft.snapshots import read_snapshot_file
 from controlplane.recovery import lost_quorum, snapshot_file
+from controlplane.recovery.installation import Installation
 from controlplane.store import snapshot
 from controlplane.transport.channel import new_channel
 from node.layout import Layout, read_json
@@ -50,11 +55,14 @@ FORMATS = {
     "0.6.0": (4, 4, 3),
     "0.7.0": (4, 4, 3),
     "0.8.0": (4, 4, 3),
+    "0.9.0": (4, 4, 3),
 }
 #: Releases without machine.json.
 WITHOUT_MACHINES = {"0.1.0", "0.2.0"}
 #: Releases whose replicas keep no timeline.
 WITHOUT_TIMELINE = {"0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"}
+#: Releases whose replicas keep no copy of the installation while etcd is the store.
+WITHOUT_INSTALLATION = {*WITHOUT_TIMELINE, "0.8.0"}
 
 pytestmark = pytest.mark.parametrize("version", VERSIONS)
 
@@ -122,6 +130,15 @@ def test_the_timeline_of_a_replica(version: str, root: Path) -> None:
     """An unreadable timeline counts as empty, so the start of a replica would not reveal a changed format."""
     copy = timeline.load_copy(root / "replicas" / "r1" / timeline.FILE)
     assert bool(timeline.ClusterTimeline(copy.entries).entries) is (version not in WITHOUT_TIMELINE)
+
+
+def test_the_files_of_a_replica_on_etcd(version: str, root: Path) -> None:
+    """A replica only logs that it cannot read these files, so its start would not reveal a changed format."""
+    folder = root / "replica-on-etcd"
+    assert folder.exists() is (version not in WITHOUT_INSTALLATION)
+    if folder.exists():
+        assert Installation.read(folder / INSTALLATION_FILE).keys
+        assert Continuity(Mock(), folder, SystemRand(), Mock(), Mock()).has_run_before
 
 
 def test_the_state_of_a_node_agent(version: str, root: Path) -> None:
