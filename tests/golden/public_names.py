@@ -1,8 +1,8 @@
 """Lists the names that users' programs depend on, one on each line.
 
 ``python -m tests.golden.public_names VERSION`` freezes the list of a release in ``names/VERSION.txt``, and
-``tests/tidy/test_compatibility.py`` checks that this source tree still has every name. Without a version, the program
-prints the list of the source tree that Python imports.
+``tests/tidy/test_compatibility.py`` checks that the changelog mentions each name that this source tree lacks. Only the
+list of the last release is kept. Without a version, the program prints the list of the source tree that Python imports.
 
 ``buf breaking`` checks the gRPC services and messages, and the other fixtures of this folder check the stored files.
 """
