@@ -10,7 +10,7 @@ as a step function without I/O. ``replica`` runs these steps with real disks, li
 - The protocol: ``engine`` combines pysyncobj's Raft object (``library``) with our ``elections``, ``replication`` and
   ``membership``.
 - Durable state: ``storage`` recovers it from the write-ahead ``log`` and the ``snapshots``, which use the ``disk``.
-  ``reserve`` keeps space for the log on a disk that others fill.
+  ``reserve`` keeps space for the log on a disk that others fill. ``first_epochs`` exposes a member that lost its log.
 - ``snapshot_transfer`` creates snapshots, and sends them to followers that lag behind the log.
 - ``spacing`` makes the entries of a busy leader fewer and larger.
 - ``config`` has the settings, and ``metrics`` the metrics.

@@ -38,6 +38,7 @@ from controlplane.raft import metrics
 from controlplane.raft.config import RaftConfig
 from controlplane.raft.core import Core, Ready
 from controlplane.raft.disk import OpenDisk, RealDisk
+from controlplane.raft.first_epochs import FirstEpochs, forget_epochs
 from controlplane.raft.log import LogOwner
 from controlplane.raft.member_directory import MemberDirectory
 from controlplane.raft.member_directory import address_of as address_of  # for programs that import it here
@@ -49,7 +50,7 @@ from controlplane.raft.reserve import REFILL_S, LogReserve
 from controlplane.raft.snapshot_tasks import SnapshotTasks
 from controlplane.raft.snapshot_transfer import SnapshotTransfer
 from controlplane.raft.spacing import Spacing
-from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage
+from controlplane.raft.storage import Storage, create_storage, has_run_before, open_storage, supersede
 from controlplane.raft.types import (
     LeadershipListener,
     LogTail,
@@ -237,6 +238,7 @@ class Replica:
             self.has_data = ran_before
             founding = read_founding(self._disk) if ran_before else None
             if not ran_before:
+                forget_epochs(self._disk)
                 founding = Founding(self._cluster_id, self._me.id, Membership(self._first_members))
                 write_founding(self._disk, founding)
             opening = open_storage if ran_before else create_storage
@@ -251,6 +253,8 @@ class Replica:
                 self._refilling = asyncio.create_task(self._refill(self._reserve, self._storage), name="log-reserve")
             self.has_data = True
             ref = self._storage.snapshot_ref
+            first_epochs = FirstEpochs(self._disk)
+            is_still_empty = self._me.id in first_epochs and ref is None and not self._storage.wal.hard_state.term
             self._core = Core(
                 config=self._config,
                 me=self._me,
@@ -285,7 +289,8 @@ class Replica:
                 clock=self._clock,
                 rand=self._rand,
                 tls=self._tls,
-                empty_disk=not ran_before,
+                empty_disk=not ran_before or is_still_empty,
+                first_epochs=first_epochs,
                 on_outcast=self._on_outcast,
                 dial=self._dial,
                 listen=self._listen,
@@ -537,6 +542,12 @@ class Replica:
     def _on_outcast(self, peer: PeerAddress, ack: HelloAck) -> None:
         """Stop, because a peer says that this replica is no longer a member."""
         assert self._directory is not None
+        if ack.disk_lost and self._disk is not None and not self.failed.done():
+            # The leader may have sent entries meanwhile. The next start would then not be recognized as empty.
+            try:
+                supersede(self._disk, f"{peer.name} has reported that this member has lost its log")
+            except StorageError as error:
+                _log.error("event=refusal_not_saved reason=%r", str(error))
         self._fail(self._directory.refused(peer, ack, self._data_dir))
 
     # -- PeerEvents --------------------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ import errno
 import logging
 import ssl
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, MutableMapping
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
@@ -119,7 +119,7 @@ class PeerLinks:
         tls: the certificate of this member. None means no TLS, and then peers are not authenticated.
         removed: id of a former member -> index of the log entry that removed it. Such members are informed when they
             connect.
-        empty_disk: whether the data directory of this member was created at this start.
+        empty_disk, first_epochs: see :class:`Handshake`.
         on_outcast: called when a peer reports that this member was removed or must be replaced.
         dial: address of a peer -> address to connect to instead, such as a proxy or a tunnel. Both are ``host:port``.
         listen: the ``host:port`` to bind. The default is the address of ``me``.
@@ -139,6 +139,7 @@ class PeerLinks:
         tls: Reloader | None = None,
         removed: Mapping[int, int] | None = None,
         empty_disk: bool = False,
+        first_epochs: MutableMapping[int, bytes] | None = None,
         on_outcast: Callable[[PeerAddress, HelloAck], None] = lambda peer, ack: None,
         dial: Mapping[str, str] | None = None,
         listen: str | None = None,
@@ -158,6 +159,7 @@ class PeerLinks:
             address=me.address,
             epoch=rand.token(8),
             empty_disk=empty_disk,
+            first_epochs=first_epochs,
             certified=tls is not None,
         )
         self._handshake.set_peers({peer.id: peer.name for peer in self._peers.values()}, removed or {})
@@ -564,7 +566,9 @@ class Handshake:
         cluster_id: the id of the cluster. Members of other clusters are refused.
         member_id, name, address: this replica, and its address for peers.
         epoch: a random value that identifies this process.
-        empty_disk: whether the data directory of this member was created at this start.
+        empty_disk: whether the log of this member was empty at this start. It then keeps its first epoch.
+        first_epochs: member id -> the first epoch of that member, which reveals a member that returns with an empty
+            log. The handshake adds to it. Default: an empty dictionary.
         certified: whether links use TLS. Then every peer must present the certificate for its name.
     """
 
@@ -578,19 +582,19 @@ class Handshake:
         epoch: bytes,
         empty_disk: bool,
         certified: bool,
+        first_epochs: MutableMapping[int, bytes] | None = None,
     ) -> None:
         self._cluster_id = cluster_id
         self._member_id = member_id
         self._name = name
         self._address = address
-        self._epoch = epoch
+        self._first_epochs = {} if first_epochs is None else first_epochs
+        self._epoch = self._first_epochs.setdefault(member_id, epoch) if empty_disk else epoch
         self._empty_disk = empty_disk
         self._certified = certified
         self._names: dict[int, str] = {}
         self._newcomers: dict[int, str] = {}
         self._removed: dict[int, int] = {}
-        #: Peer id -> epoch of its last accepted handshake. It reveals a member that restarts with an empty disk.
-        self._epochs: dict[int, bytes] = {}
 
     def set_peers(self, names: Mapping[int, str], removed: Mapping[int, int]) -> None:
         """Set the members to accept, as id -> name. An empty name means that it is not known yet. ``removed`` has the
@@ -659,16 +663,16 @@ class Handshake:
             certified == hello.member_name and self._name_of(hello.member_id) in (None, "", hello.member_name)
         ):
             refused = f"your certificate is that of {certified}, you say {hello.member_name[:64]!r}"
-        elif disk_lost := hello.empty_disk and self._epochs.get(hello.member_id, hello.epoch) != hello.epoch:
+        elif disk_lost := hello.empty_disk and self._first_epochs.get(hello.member_id, hello.epoch) != hello.epoch:
             refused = f"member {hello.member_name[:64]!r} has lived before and comes with an empty disk"
         ack = HelloAck(member_id=self._member_id, epoch=self._epoch, refused=refused, revision=PROTOCOL_REVISION)
         if refused:
             ack.removed_at_index = self._removed.get(hello.member_id, 0) if hello.cluster_id == self._cluster_id else 0
             ack.disk_lost = disk_lost
+        elif hello.member_id in self._names:
+            self._first_epochs.setdefault(hello.member_id, hello.epoch)
         else:
-            self._epochs[hello.member_id] = hello.epoch
-            if hello.member_id not in self._names:
-                self._newcomers[hello.member_id] = hello.member_name
+            self._newcomers[hello.member_id] = hello.member_name
         return ack
 
     def _name_of(self, peer_id: int) -> str | None:
