@@ -66,6 +66,7 @@ from node.kubelet.pods import NodePods
 from node.kubelet.service_links import ServiceLinks
 from node.kubelet.usage import UsageMeter
 from node.layout import Layout
+from node.link.lineage import OwnLineage
 from node.link.node_object import node_object, resources_of, why_not_ready
 from node.link.session import GOODBYE_MAX_S, AgentSession
 from node.network.host_ports import HostPorts
@@ -135,6 +136,8 @@ class Agent:
             rand=rand,
             has_bad_disk=lambda: bool(self._disk.trouble),
         )
+        self._lineage = OwnLineage(self._layout)
+        self._network.view.lineage = self._lineage.claim
         if runtime is None and self._images:
             runtime = CriRuntime(config.cri_socket, self._layout, clock=clock, pod_logs=config.collected_logs)
         images = self._image_store(rand) if runtime is None else None
@@ -324,11 +327,13 @@ class Agent:
             protocol_version=PROTOCOL_VERSION,
             projected_volumes=True,
             adapts_heartbeats=True,
+            lineage=self._lineage.claim(),
             not_ready=self.not_ready(),
             network_problem=self.network_problem(),
         )
 
     def welcomed(self, welcome: Welcome) -> None:
+        self._lineage.remember(welcome.lineage)
         self._node_uid = welcome.node_uid
         self._lone_start.welcomed(welcome)
         self._volumes.cluster_id = welcome.cluster_id

@@ -7,6 +7,7 @@
       lock                              held by the running agent
       podips.json                       the pod range and the last allocated address
       ranges.json                       the ranges of pods and Services, for a start without a majority
+      lineage.json                      the cluster to which the pods and volumes belong
       disk-check                        the file with which the agent tests its disk
       serving.json, serving.sock        its report about the movable addresses, and the socket that renews it
       pods/UID/                         one pod
@@ -67,8 +68,8 @@ _PRIVATE: Final = 0o700
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
-        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lock", "network",
-        "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp", "serving.sock", "volumes",
+        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lineage.json", "lock",
+        "network", "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp", "serving.sock", "volumes",
     }
 )  # fmt: skip
 _SAFE: Final = re.compile(r"[A-Za-z0-9][-A-Za-z0-9._]{0,252}")
@@ -227,6 +228,11 @@ class Layout:
 
     def new_root(self, uid: str) -> Path:
         return self.pod(uid) / ".root"
+
+    def volume_handles(self) -> list[str]:
+        """Return the handles of all persistent volumes. Raises OSError."""
+        names = os.listdir(self.persistent)
+        return sorted(name for name in names if not name.startswith(".") and name != "lost+found")
 
     def pod_uids(self) -> list[str]:
         """Return the UIDs of all pods that have a directory."""

@@ -11,6 +11,7 @@ module          content
 ``replicas``    problems in the statuses of the replicas
 ``readings``    problems that a replica finds in its own metrics
 ``workload``    problems of nodes and pods
+``founding``    nodes that belong to another cluster
 ``ingresses``   Ingresses whose access rules nobody enforces
 ``symptoms``    why a replica or an agent is silent
 ``cloud``       a cloud provider that fails

@@ -18,6 +18,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.kube.backups import BackupSettings
 from controlplane.kube.movable_addresses import ANNOTATION as ADDRESSES_ANNOTATION
 from controlplane.kube.pod_moves import REBALANCE
+from controlplane.pb.etcd.kv_pb2 import KeyValue
 from controlplane.recovery.installation import Installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_KEY, InstallationObjects
 from controlplane.store import key_classes as facts
@@ -73,6 +74,7 @@ def carry_over(
                 del result.keys[key]
             result.keys |= saved.only(facts.API_ADDRESS, facts.ADDRESSES)
             kept_annotations.remove(ADDRESSES_ANNOTATION)
+    _note_former_lineage(result, theirs)
     _restore_namespace(result, theirs, kept_annotations)
     auth = _auth(present.auth, saved.auth, with_settings=with_settings)
     return replace(present, keys=result.keys, ttls={**saved.ttls, **present.ttls}, auth=auth)
@@ -133,6 +135,17 @@ def _take_backups(result: InstallationObjects, theirs: InstallationObjects, save
             spared_ms=now.since_ms + _LEAVING_MS,
         )  # fmt: skip
     result.set_backup_settings(taken)
+
+
+def _note_former_lineage(result: InstallationObjects, theirs: InstallationObjects) -> None:
+    """Let the present agents obey the restored cluster, although another cluster's snapshot changes its lineage."""
+    now = result.get(NAMESPACE_KEY)
+    then = theirs.get(NAMESPACE_KEY)
+    if now is None or then is None or now.metadata.uid == then.metadata.uid:
+        return
+    key = facts.former_lineage_key(now.metadata.uid)
+    revision = result.keys[NAMESPACE_KEY].mod_revision
+    result.keys[key] = KeyValue(key=key, create_revision=revision, mod_revision=revision, version=1)
 
 
 def _restore_namespace(result: InstallationObjects, theirs: InstallationObjects, kept_annotations: set[str]) -> None:

@@ -70,6 +70,7 @@ from controlplane.client.inprocess import InProcessClient
 from controlplane.client.shared import SharedInformers
 from controlplane.cloud.provider import load_provider
 from controlplane.config import AuditConfig, ReplicaConfig
+from controlplane.diagnosis.founding import of_refused_nodes
 from controlplane.etcd import metrics as etcd_metrics
 from controlplane.kube.admission_plugins import parse_plugins
 from controlplane.kube.kinds import KindInfo
@@ -241,7 +242,9 @@ class App:
         self._make_api(agents)
         self._make_caches()
         self._make_sessions(self.agents if agents is None else None)
-        self._views = ViewService(self.informers, self.kv, self._clock, adapts_pings=config.node_heartbeat_ms is None)
+        self._views = ViewService(
+            self.informers, self.kv, self.sessions.lineage, self._clock, adapts_pings=config.node_heartbeat_ms is None
+        )
         self._make_reports()
         self._make_client_port()
         self._leader = LeaderWork(config.name, self.backend, self.kv, self.api, stand_in, clock)
@@ -351,6 +354,7 @@ class App:
         )  # fmt: skip
         self.backend.describe = self.diagnosis.add_to
         self.diagnosis.sources.append(self._moves.findings)
+        self.diagnosis.sources.append(lambda: of_refused_nodes(self.sessions.lineage.refused_nodes()))
         self._object_counts = ObjectCounts(self.backend.kv, self.api.served_kinds, clock)
         self._timeline = TimelineRecorder(config.name, config.own_dir, self.backend, self.informers, clock)
 

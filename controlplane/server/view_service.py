@@ -10,6 +10,7 @@ import grpc
 from prometheus_client import Counter, Gauge
 
 from controlplane.api.access.node_access import check_node_session
+from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.base.clock import Clock, run_until_first
 from controlplane.base.failure_timings import NODE_HEARTBEAT_S, heartbeat_interval_s
 from controlplane.client.shared import SharedInformers
@@ -34,8 +35,11 @@ class ViewService:
         adapts_pings: whether the nodes of a large cluster ping their replica less often.
     """
 
-    def __init__(self, informers: SharedInformers, kv: KVStore, clock: Clock, *, adapts_pings: bool) -> None:
+    def __init__(
+        self, informers: SharedInformers, kv: KVStore, lineage: LineageGuard, clock: Clock, *, adapts_pings: bool
+    ) -> None:
         self._kv = kv
+        self._lineage = lineage
         #: The node of each open view.
         self.followers: dict[object, str] = {}
         informers.of(Namespace).defer()
@@ -67,6 +71,7 @@ class ViewService:
 
     async def _follow(self, request: ViewRequest, context: Any) -> None:
         check_node_session(caller_of(context), request.node_name, f"/{_SERVICE}/Follow")
+        lineage = await self._lineage.admit(request.node_name, request.lineage)
         newest = max(request.revisions.values(), default=0)
         if newest > self._kv.revision and newest > (await self._kv.range(RangeRequest(key=b"\0"))).header.revision:
             request.revisions.clear()  # etcd was restored to an older state, which would never catch up
@@ -75,5 +80,6 @@ class ViewService:
             stack.callback(self.followers.pop, key)
             async with aclosing(self._publisher.follow(request)) as updates:
                 async for update in updates:
+                    lineage = await self._lineage.admit(request.node_name, lineage)  # the store may have been emptied
                     _SENT.inc(len(update))
                     await context.write(update)

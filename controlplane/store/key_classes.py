@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-__all__ = ["INSTALLATION_PREFIXES", "STORED_FACTS", "KeyClass", "StoredFact", "fact_of"]
+__all__ = ["INSTALLATION_PREFIXES", "STORED_FACTS", "KeyClass", "StoredFact", "fact_of", "former_lineage_key"]
 
 
 class KeyClass(Enum):
@@ -76,6 +76,8 @@ NODE_RECORDS: Final = StoredFact(
     "records of nodes", _KEPT, _objects("csinodes/", "leases/kube-node-lease/"), is_busy=True
 )
 POD_RANGES: Final = StoredFact("pod ranges", _KEPT, _own("podcidrs/"))
+#: The lineages that another cluster's snapshot has replaced. Their agents still belong to this installation.
+FORMER_LINEAGES: Final = StoredFact("former lineages", _KEPT, _own("former-lineages/"), is_busy=True)
 
 STORED_FACTS: Final = (
     BACKUP_SETTINGS,
@@ -87,6 +89,7 @@ STORED_FACTS: Final = (
     NODES,
     NODE_RECORDS,
     POD_RANGES,
+    FORMER_LINEAGES,
     StoredFact("undo records", _KEPT, _objects("secrets/kube-system/quarterdeck-undo-")),
     StoredFact("name of the archive", _KEPT, _own("founding"), is_busy=True),
     StoredFact("revocations", _KEPT, _own("revoked/")),
@@ -156,6 +159,10 @@ STORED_FACTS: Final = (
 INSTALLATION_PREFIXES: Final = tuple(key for fact in STORED_FACTS if fact.key_class is _KEPT for key in fact.keys)
 _WHOLE: Final = {key: fact for fact in STORED_FACTS for key in fact.keys}
 _PREFIXES: Final = tuple(key for key in _WHOLE if key.endswith((b"/", b"-")))
+
+
+def former_lineage_key(uid: str) -> bytes:
+    return FORMER_LINEAGES.keys[0] + uid.encode()
 
 
 def fact_of(key: bytes) -> StoredFact | None:

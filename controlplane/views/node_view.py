@@ -46,6 +46,8 @@ log = logging.getLogger("quarterdeck.views")
 
 #: A request names at most this many topics. A replica sends the others again.
 _HELD_MAX: Final = 1_000
+#: The node's session reports these failures too.
+_EXPECTED: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.FAILED_PRECONDITION)
 
 _Matches = Callable[[Any], bool]
 
@@ -58,6 +60,7 @@ class NodeView:
         topics: the topics by name. Do not change them.
         listeners: are called with the changed topics after each update.
         revisions: those of the last update, which another replica must have reached.
+        lineage: returns the lineage that a cluster must have to change this view. Empty: any.
         delay_s: the time for which replicas combine changes. Other nodes may get a change so much later.
     """
 
@@ -69,6 +72,7 @@ class NodeView:
         self.resources = sorted({info_of(kind).resource for kind in kinds})
         self.topics: dict[str, Topic] = {}
         self.listeners: list[Callable[[list[TopicUpdate]], None]] = []
+        self.lineage: Callable[[], str] = str
         self.delay_s = 0.0
         self.synced = asyncio.Event()
         self._heartbeat_s = NODE_HEARTBEAT_S
@@ -233,8 +237,7 @@ class NodeView:
                     pause_s = self._rand.random() * (self._heartbeat_s - NODE_HEARTBEAT_S) / 2
                 failures += 1
                 has_old_replica |= error.code() is grpc.StatusCode.UNIMPLEMENTED
-                is_expected = error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNIMPLEMENTED)
-                level = logging.DEBUG if is_expected else logging.WARNING
+                level = logging.DEBUG if error.code() in _EXPECTED else logging.WARNING
                 log.log(level, "event=view_interrupted endpoint=%s reason=%r", endpoint, error.details())
             finally:
                 call.cancel()
@@ -250,7 +253,9 @@ class NodeView:
         held = {topic.name: topic.held() for topic in largest}
         for one in () if self._trusts_versions else held.values():
             one.version = 0
-        return ViewRequest(node_name=self._name, resources=self.resources, held=held, revisions=self.revisions)
+        return ViewRequest(
+            node_name=self._name, resources=self.resources, held=held, revisions=self.revisions, lineage=self.lineage()
+        )
 
     # -- the node's own publisher --------------------------------------------------------------------------------------
 

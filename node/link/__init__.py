@@ -1,5 +1,5 @@
 """The agent's connection to the control plane. Start reading at ``session``.
 
 ``outbox`` keeps statuses until they are acknowledged, and ``patience`` decides when to try another replica.
-``node_object`` creates the Node that the agent registers.
+``node_object`` creates the Node that the agent registers, and ``lineage`` remembers the node's cluster.
 """

@@ -109,8 +109,7 @@ class PersistentVolumes:
 
     def handles(self) -> list[str]:
         """Return the handles of all volumes. Raises OSError."""
-        names = os.listdir(self._layout.persistent)
-        return sorted(name for name in names if not name.startswith(".") and name != "lost+found")
+        return self._layout.volume_handles()
 
     def note_backup(self, handle: str, time_ms: int) -> None:
         note_volume(self._layout.root, handle, backup_ms=time_ms)

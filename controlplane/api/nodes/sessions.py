@@ -33,6 +33,7 @@ from controlplane.api.access.node_access import check_node_session
 from controlplane.api.flow.control import FlowControl
 from controlplane.api.nodes import metrics_sessions as metrics
 from controlplane.api.nodes.agents import Agents, agent_address
+from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.api.nodes.node_registration import NodeRegistration
 from controlplane.api.nodes.node_session import NodeSession, Send
 from controlplane.api.nodes.pod_status import PodStatusWriter
@@ -149,6 +150,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         self._config = config
         self._clock = clock
         self._registration = NodeRegistration(api, PodCIDRs(kv, config.cluster_cidr), clock)
+        self.lineage = LineageGuard(api, kv, clock)
         self._statuses = PodStatusWriter(api, flow or FlowControl(clock, rand), clock, self._reporting)
         self._reporter = _Reporter(group, self._report, config, clock)
         self._boot_id = rand.token(8).hex()
@@ -207,6 +209,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             return
         hello = first.hello
         check_node_session(caller, hello.node_name)
+        await self.lineage.admit(hello.node_name, hello.lineage)
         await self._refuse_duplicate(hello)
         if self._closing:
             raise StatusError(Code.UNAVAILABLE, "this replica is shutting down: try another replica")
@@ -254,10 +257,22 @@ class Sessions(node_pb2_grpc.NodesServicer):
         requests: AsyncIterator[node_pb2.AgentMessage],
         send: Send,
     ) -> None:
-        async def welcome() -> node_pb2.Welcome:
-            return self._welcome(await self._registration.register(hello))
+        lineage = hello.lineage
 
-        await session.run(welcome, requests, send)
+        async def welcome() -> node_pb2.Welcome:
+            nonlocal lineage
+            lineage = await self.lineage.admit(hello.node_name, lineage)
+            return self._welcome(await self._registration.register(hello), lineage)
+
+        async def send_within_lineage(message: node_pb2.ReplicaMessage) -> None:
+            """End the session before it ends the pods of an emptied store, or assigns pods without naming a lineage."""
+            pods = message.assignments
+            is_decisive = pods.full or pods.removed_uids or (pods.upserts and not lineage)
+            if is_decisive and await self.lineage.admit(hello.node_name, lineage) != lineage:
+                raise StatusError(Code.UNAVAILABLE, "the cluster's lineage has changed: connect again")
+            await send(message)
+
+        await session.run(welcome, requests, send_within_lineage)
 
     async def _first_message(self, requests: AsyncIterator[node_pb2.AgentMessage]) -> node_pb2.AgentMessage:
         async for message in requests:
@@ -277,7 +292,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
         """The id by which agents recognize their cluster."""
         return f"{self._group.status().cluster_id:016x}"
 
-    def _welcome(self, node: Node) -> node_pb2.Welcome:
+    def _welcome(self, node: Node, lineage: str) -> node_pb2.Welcome:
         status = self._group.status()
         return node_pb2.Welcome(
             replica=status.name,
@@ -287,6 +302,7 @@ class Sessions(node_pb2_grpc.NodesServicer):
             endpoints=self._endpoints(),
             cluster_id=self.cluster_id,
             node_uid=node.metadata.uid,
+            lineage=lineage,
         )
 
     def _endpoints(self) -> list[str]:

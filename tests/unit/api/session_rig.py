@@ -38,6 +38,7 @@ class Agent:
         #: The reason why its node cannot run pods.
         self.not_ready = ""
         self.adapts_heartbeats = False
+        self.lineage = ""
 
     async def _requests(self) -> AsyncIterator[node_pb2.AgentMessage]:
         while (message := await self._to_send.get()) is not None:
@@ -64,6 +65,7 @@ class Agent:
             node_name=self.name, boot_id=self.boot_id, node=node, protocol_version=1, not_ready=self.not_ready
         )
         hello.adapts_heartbeats = self.adapts_heartbeats
+        hello.lineage = self.lineage
         await self.send(node_pb2.AgentMessage(hello=hello))
 
     async def heartbeat(self, *pressures: str) -> None:

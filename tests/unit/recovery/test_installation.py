@@ -24,7 +24,7 @@ from controlplane.recovery.installation import Installation, with_installation
 from controlplane.recovery.installation_objects import NAMESPACE_KEY, SETTINGS_KEY, InstallationObjects
 from controlplane.recovery.installation_report import describe_differences
 from controlplane.recovery.readability import samples_of, why_unreadable
-from controlplane.store.key_classes import BACKUP_KINDS, STORED_FACTS, KeyClass, fact_of
+from controlplane.store.key_classes import BACKUP_KINDS, STORED_FACTS, KeyClass, fact_of, former_lineage_key
 from controlplane.store.keyspace import EVERY_KEY
 from controlplane.store.snapshot import load, restored_state
 from controlplane.store.store import Store
@@ -195,3 +195,14 @@ async def test_one_object_under_a_missing_key_is_found_among_many(tmp_path, kind
     assert why_unreadable(keys(new=OTHER, old=KEY), samples) == ""
     for wrong in (keys(new=OTHER), keys(new=OTHER, old=OTHER), Encryption({})):
         assert "/registry/secrets/default/s" in why_unreadable(wrong, samples)
+
+
+def test_the_snapshot_of_another_cluster_keeps_the_present_agents_and_an_own_one_adds_no_lineage():
+    present = installation_of(Rig())
+    theirs = InstallationObjects(present.keys, None)
+    namespace = theirs.get(NAMESPACE_KEY)
+    key = former_lineage_key(namespace.metadata.uid)
+    namespace.metadata.uid = "another"
+    theirs.put(NAMESPACE_KEY, namespace)
+    assert key in carry_over(present, replace(present, keys=theirs.keys)).keys
+    assert key not in carry_over(present, present).keys

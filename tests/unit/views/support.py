@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from controlplane.api import service
+from controlplane.api.nodes.lineage import LineageGuard
 from controlplane.base.clock import SystemClock, run_until_first
 from controlplane.base.rand import SeededRand
 from controlplane.client.grpc_client import GrpcClient
@@ -38,8 +39,9 @@ class ViewReplica:
         informers = SharedInformers(InProcessClient(self._cluster.api, clock=clock, rand=rand), clock=clock, rand=rand)
         for kind in (*KINDS.values(), Pod):
             informers.of(kind)
+        guard = LineageGuard(self._cluster.api, self._cluster.kv, clock)
         views, self._server = (
-            ViewService(informers, self._cluster.kv, clock, adapts_pings=True),
+            ViewService(informers, self._cluster.kv, guard, clock, adapts_pings=True),
             grpc_server.new_server(),
         )
         service.add_services(self._server, self._cluster.api)

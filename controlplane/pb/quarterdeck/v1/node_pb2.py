@@ -27,7 +27,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2 as controlplane_dot_pb_dot_qu
 from controlplane.pb.quarterdeck.v1 import backup_pb2 as controlplane_dot_pb_dot_quarterdeck_dot_v1_dot_backup__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/quarterdeck/v1/node.proto\x12\x0equarterdeck.v1\x1a!controlplane/pb/k8s/core_v1.proto\x1a(controlplane/pb/quarterdeck/v1/api.proto\x1a+controlplane/pb/quarterdeck/v1/backup.proto\"\x11\n\x0fIdentifyRequest\"J\n\x10IdentifyResponse\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"<\n\x0cImageRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"\x1a\n\nImageChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"3\n\rVolumeRequest\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"\x10\n\x0eVolumeResponse\"\xff\x01\n\x0c\x41gentMessage\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x15.quarterdeck.v1.HelloH\x00\x12.\n\theartbeat\x18\x02 \x01(\x0b\x32\x19.quarterdeck.v1.HeartbeatH\x00\x12/\n\x08statuses\x18\x03 \x01(\x0b\x32\x1b.quarterdeck.v1.StatusBatchH\x00\x12*\n\x07goodbye\x18\x04 \x01(\x0b\x32\x17.quarterdeck.v1.GoodbyeH\x00\x12/\n\x07restart\x18\x05 \x01(\x0b\x32\x1c.quarterdeck.v1.AgentRestartH\x00\x42\t\n\x07message\"2\n\x0c\x41gentRestart\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\"\xe9\x01\n\x05Hello\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12&\n\x04node\x18\x03 \x01(\x0b\x32\x18.k8s.io.api.core.v1.Node\x12\x18\n\x10running_pod_uids\x18\x04 \x03(\t\x12\x18\n\x10protocol_version\x18\x05 \x01(\r\x12\x19\n\x11projected_volumes\x18\x06 \x01(\x08\x12\x11\n\tnot_ready\x18\x07 \x01(\t\x12\x17\n\x0fnetwork_problem\x18\x08 \x01(\t\x12\x19\n\x11\x61\x64\x61pts_heartbeats\x18\t \x01(\x08\"\\\n\tHeartbeat\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x11\n\tpressures\x18\x02 \x03(\t\x12\x11\n\tnot_ready\x18\x03 \x01(\t\x12\x17\n\x0fnetwork_problem\x18\x04 \x01(\t\"Q\n\x0bStatusBatch\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x30\n\x07reports\x18\x02 \x03(\x0b\x32\x1f.quarterdeck.v1.PodStatusReport\"\x82\x01\n\x0fPodStatusReport\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12-\n\x06status\x18\x04 \x01(\x0b\x32\x1d.k8s.io.api.core.v1.PodStatus\x12\x12\n\nterminated\x18\x05 \x01(\x08\"*\n\x07Goodbye\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\"\xe3\x01\n\x0eReplicaMessage\x12*\n\x07welcome\x18\x01 \x01(\x0b\x32\x17.quarterdeck.v1.WelcomeH\x00\x12\x32\n\x0b\x61ssignments\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.AssignmentsH\x00\x12/\n\nstatus_ack\x18\x03 \x01(\x0b\x32\x19.quarterdeck.v1.StatusAckH\x00\x12\x35\n\rheartbeat_ack\x18\x04 \x01(\x0b\x32\x1c.quarterdeck.v1.HeartbeatAckH\x00\x42\t\n\x07message\"\x9a\x01\n\x07Welcome\x12\x0f\n\x07replica\x18\x01 \x01(\t\x12\x10\n\x08pod_cidr\x18\x02 \x01(\t\x12\x14\n\x0cservice_cidr\x18\x03 \x01(\t\x12\x1d\n\x15heartbeat_interval_ms\x18\x04 \x01(\x03\x12\x11\n\tendpoints\x18\x05 \x03(\t\x12\x12\n\ncluster_id\x18\x06 \x01(\t\x12\x10\n\x08node_uid\x18\x07 \x01(\t\"m\n\x0b\x41ssignments\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04\x66ull\x18\x02 \x01(\x08\x12(\n\x07upserts\x18\x03 \x03(\x0b\x32\x17.k8s.io.api.core.v1.Pod\x12\x14\n\x0cremoved_uids\x18\x04 \x03(\t\"\x1d\n\tStatusAck\x12\x10\n\x08sequence\x18\x01 \x01(\x04\"\x9e\x01\n\x0cHeartbeatAck\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12:\n\x07revoked\x18\x02 \x03(\x0b\x32).quarterdeck.v1.HeartbeatAck.RevokedEntry\x12\x10\n\x08slack_ms\x18\x03 \x01(\r\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32T\n\x05Nodes\x12K\n\x07Session\x12\x1c.quarterdeck.v1.AgentMessage\x1a\x1e.quarterdeck.v1.ReplicaMessage(\x01\x30\x01\x32\xa5\x05\n\x05\x41gent\x12?\n\x04Logs\x12\x1b.quarterdeck.v1.LogsRequest\x1a\x18.quarterdeck.v1.LogChunk0\x01\x12\x41\n\x04\x45xec\x12\x19.quarterdeck.v1.ExecInput\x1a\x1a.quarterdeck.v1.ExecOutput(\x01\x30\x01\x12J\n\x07\x46orward\x12\x1c.quarterdeck.v1.ForwardInput\x1a\x1d.quarterdeck.v1.ForwardOutput(\x01\x30\x01\x12\x44\n\x05Usage\x12\x1c.quarterdeck.v1.UsageRequest\x1a\x1d.quarterdeck.v1.UsageResponse\x12K\n\nMakeVolume\x12\x1d.quarterdeck.v1.VolumeRequest\x1a\x1e.quarterdeck.v1.VolumeResponse\x12M\n\x0cRemoveVolume\x12\x1d.quarterdeck.v1.VolumeRequest\x1a\x1e.quarterdeck.v1.VolumeResponse\x12V\n\rRunVolumeJobs\x12!.quarterdeck.v1.VolumeJobsRequest\x1a\".quarterdeck.v1.VolumeJobsResponse\x12\x43\n\x05Image\x12\x1c.quarterdeck.v1.ImageRequest\x1a\x1a.quarterdeck.v1.ImageChunk0\x01\x12M\n\x08Identify\x12\x1f.quarterdeck.v1.IdentifyRequest\x1a .quarterdeck.v1.IdentifyResponseBU\n\x11quarterdeck.pb.v1B\tNodeProtoP\x01Z3quarterdeck.invalid/pb/quarterdeck/v1;quarterdeckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n)controlplane/pb/quarterdeck/v1/node.proto\x12\x0equarterdeck.v1\x1a!controlplane/pb/k8s/core_v1.proto\x1a(controlplane/pb/quarterdeck/v1/api.proto\x1a+controlplane/pb/quarterdeck/v1/backup.proto\"\x11\n\x0fIdentifyRequest\"J\n\x10IdentifyResponse\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12\x12\n\ncluster_id\x18\x03 \x01(\t\"<\n\x0cImageRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\t\x12\x0e\n\x06offset\x18\x03 \x01(\x04\"\x1a\n\nImageChunk\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\"3\n\rVolumeRequest\x12\x0e\n\x06handle\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\"\x10\n\x0eVolumeResponse\"\xff\x01\n\x0c\x41gentMessage\x12&\n\x05hello\x18\x01 \x01(\x0b\x32\x15.quarterdeck.v1.HelloH\x00\x12.\n\theartbeat\x18\x02 \x01(\x0b\x32\x19.quarterdeck.v1.HeartbeatH\x00\x12/\n\x08statuses\x18\x03 \x01(\x0b\x32\x1b.quarterdeck.v1.StatusBatchH\x00\x12*\n\x07goodbye\x18\x04 \x01(\x0b\x32\x17.quarterdeck.v1.GoodbyeH\x00\x12/\n\x07restart\x18\x05 \x01(\x0b\x32\x1c.quarterdeck.v1.AgentRestartH\x00\x42\t\n\x07message\"2\n\x0c\x41gentRestart\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\"\xfa\x01\n\x05Hello\x12\x11\n\tnode_name\x18\x01 \x01(\t\x12\x0f\n\x07\x62oot_id\x18\x02 \x01(\t\x12&\n\x04node\x18\x03 \x01(\x0b\x32\x18.k8s.io.api.core.v1.Node\x12\x18\n\x10running_pod_uids\x18\x04 \x03(\t\x12\x18\n\x10protocol_version\x18\x05 \x01(\r\x12\x19\n\x11projected_volumes\x18\x06 \x01(\x08\x12\x11\n\tnot_ready\x18\x07 \x01(\t\x12\x17\n\x0fnetwork_problem\x18\x08 \x01(\t\x12\x19\n\x11\x61\x64\x61pts_heartbeats\x18\t \x01(\x08\x12\x0f\n\x07lineage\x18\x0b \x01(\t\"\\\n\tHeartbeat\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x11\n\tpressures\x18\x02 \x03(\t\x12\x11\n\tnot_ready\x18\x03 \x01(\t\x12\x17\n\x0fnetwork_problem\x18\x04 \x01(\t\"Q\n\x0bStatusBatch\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x30\n\x07reports\x18\x02 \x03(\x0b\x32\x1f.quarterdeck.v1.PodStatusReport\"\x82\x01\n\x0fPodStatusReport\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12-\n\x06status\x18\x04 \x01(\x0b\x32\x1d.k8s.io.api.core.v1.PodStatus\x12\x12\n\nterminated\x18\x05 \x01(\x08\"*\n\x07Goodbye\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\x0f\n\x07\x64rained\x18\x02 \x01(\x08\"\xe3\x01\n\x0eReplicaMessage\x12*\n\x07welcome\x18\x01 \x01(\x0b\x32\x17.quarterdeck.v1.WelcomeH\x00\x12\x32\n\x0b\x61ssignments\x18\x02 \x01(\x0b\x32\x1b.quarterdeck.v1.AssignmentsH\x00\x12/\n\nstatus_ack\x18\x03 \x01(\x0b\x32\x19.quarterdeck.v1.StatusAckH\x00\x12\x35\n\rheartbeat_ack\x18\x04 \x01(\x0b\x32\x1c.quarterdeck.v1.HeartbeatAckH\x00\x42\t\n\x07message\"\xab\x01\n\x07Welcome\x12\x0f\n\x07replica\x18\x01 \x01(\t\x12\x10\n\x08pod_cidr\x18\x02 \x01(\t\x12\x14\n\x0cservice_cidr\x18\x03 \x01(\t\x12\x1d\n\x15heartbeat_interval_ms\x18\x04 \x01(\x03\x12\x11\n\tendpoints\x18\x05 \x03(\t\x12\x12\n\ncluster_id\x18\x06 \x01(\t\x12\x10\n\x08node_uid\x18\x07 \x01(\t\x12\x0f\n\x07lineage\x18\t \x01(\t\"m\n\x0b\x41ssignments\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04\x66ull\x18\x02 \x01(\x08\x12(\n\x07upserts\x18\x03 \x03(\x0b\x32\x17.k8s.io.api.core.v1.Pod\x12\x14\n\x0cremoved_uids\x18\x04 \x03(\t\"\x1d\n\tStatusAck\x12\x10\n\x08sequence\x18\x01 \x01(\x04\"\x9e\x01\n\x0cHeartbeatAck\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12:\n\x07revoked\x18\x02 \x03(\x0b\x32).quarterdeck.v1.HeartbeatAck.RevokedEntry\x12\x10\n\x08slack_ms\x18\x03 \x01(\r\x1a.\n\x0cRevokedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32T\n\x05Nodes\x12K\n\x07Session\x12\x1c.quarterdeck.v1.AgentMessage\x1a\x1e.quarterdeck.v1.ReplicaMessage(\x01\x30\x01\x32\xa5\x05\n\x05\x41gent\x12?\n\x04Logs\x12\x1b.quarterdeck.v1.LogsRequest\x1a\x18.quarterdeck.v1.LogChunk0\x01\x12\x41\n\x04\x45xec\x12\x19.quarterdeck.v1.ExecInput\x1a\x1a.quarterdeck.v1.ExecOutput(\x01\x30\x01\x12J\n\x07\x46orward\x12\x1c.quarterdeck.v1.ForwardInput\x1a\x1d.quarterdeck.v1.ForwardOutput(\x01\x30\x01\x12\x44\n\x05Usage\x12\x1c.quarterdeck.v1.UsageRequest\x1a\x1d.quarterdeck.v1.UsageResponse\x12K\n\nMakeVolume\x12\x1d.quarterdeck.v1.VolumeRequest\x1a\x1e.quarterdeck.v1.VolumeResponse\x12M\n\x0cRemoveVolume\x12\x1d.quarterdeck.v1.VolumeRequest\x1a\x1e.quarterdeck.v1.VolumeResponse\x12V\n\rRunVolumeJobs\x12!.quarterdeck.v1.VolumeJobsRequest\x1a\".quarterdeck.v1.VolumeJobsResponse\x12\x43\n\x05Image\x12\x1c.quarterdeck.v1.ImageRequest\x1a\x1a.quarterdeck.v1.ImageChunk0\x01\x12M\n\x08Identify\x12\x1f.quarterdeck.v1.IdentifyRequest\x1a .quarterdeck.v1.IdentifyResponseBU\n\x11quarterdeck.pb.v1B\tNodeProtoP\x01Z3quarterdeck.invalid/pb/quarterdeck/v1;quarterdeckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,29 +54,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_AGENTRESTART']._serialized_start=697
   _globals['_AGENTRESTART']._serialized_end=747
   _globals['_HELLO']._serialized_start=750
-  _globals['_HELLO']._serialized_end=983
-  _globals['_HEARTBEAT']._serialized_start=985
-  _globals['_HEARTBEAT']._serialized_end=1077
-  _globals['_STATUSBATCH']._serialized_start=1079
-  _globals['_STATUSBATCH']._serialized_end=1160
-  _globals['_PODSTATUSREPORT']._serialized_start=1163
-  _globals['_PODSTATUSREPORT']._serialized_end=1293
-  _globals['_GOODBYE']._serialized_start=1295
-  _globals['_GOODBYE']._serialized_end=1337
-  _globals['_REPLICAMESSAGE']._serialized_start=1340
-  _globals['_REPLICAMESSAGE']._serialized_end=1567
-  _globals['_WELCOME']._serialized_start=1570
-  _globals['_WELCOME']._serialized_end=1724
-  _globals['_ASSIGNMENTS']._serialized_start=1726
-  _globals['_ASSIGNMENTS']._serialized_end=1835
-  _globals['_STATUSACK']._serialized_start=1837
-  _globals['_STATUSACK']._serialized_end=1866
-  _globals['_HEARTBEATACK']._serialized_start=1869
-  _globals['_HEARTBEATACK']._serialized_end=2027
-  _globals['_HEARTBEATACK_REVOKEDENTRY']._serialized_start=1981
-  _globals['_HEARTBEATACK_REVOKEDENTRY']._serialized_end=2027
-  _globals['_NODES']._serialized_start=2029
-  _globals['_NODES']._serialized_end=2113
-  _globals['_AGENT']._serialized_start=2116
-  _globals['_AGENT']._serialized_end=2793
+  _globals['_HELLO']._serialized_end=1000
+  _globals['_HEARTBEAT']._serialized_start=1002
+  _globals['_HEARTBEAT']._serialized_end=1094
+  _globals['_STATUSBATCH']._serialized_start=1096
+  _globals['_STATUSBATCH']._serialized_end=1177
+  _globals['_PODSTATUSREPORT']._serialized_start=1180
+  _globals['_PODSTATUSREPORT']._serialized_end=1310
+  _globals['_GOODBYE']._serialized_start=1312
+  _globals['_GOODBYE']._serialized_end=1354
+  _globals['_REPLICAMESSAGE']._serialized_start=1357
+  _globals['_REPLICAMESSAGE']._serialized_end=1584
+  _globals['_WELCOME']._serialized_start=1587
+  _globals['_WELCOME']._serialized_end=1758
+  _globals['_ASSIGNMENTS']._serialized_start=1760
+  _globals['_ASSIGNMENTS']._serialized_end=1869
+  _globals['_STATUSACK']._serialized_start=1871
+  _globals['_STATUSACK']._serialized_end=1900
+  _globals['_HEARTBEATACK']._serialized_start=1903
+  _globals['_HEARTBEATACK']._serialized_end=2061
+  _globals['_HEARTBEATACK_REVOKEDENTRY']._serialized_start=2015
+  _globals['_HEARTBEATACK_REVOKEDENTRY']._serialized_end=2061
+  _globals['_NODES']._serialized_start=2063
+  _globals['_NODES']._serialized_end=2147
+  _globals['_AGENT']._serialized_start=2150
+  _globals['_AGENT']._serialized_end=2827
 # @@protoc_insertion_point(module_scope)

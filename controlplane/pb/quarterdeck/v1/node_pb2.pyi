@@ -243,6 +243,7 @@ class Hello(_message.Message):
     NOT_READY_FIELD_NUMBER: _builtins.int
     NETWORK_PROBLEM_FIELD_NUMBER: _builtins.int
     ADAPTS_HEARTBEATS_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
     boot_id: _builtins.str
     """16 random hex digits, new at each start of the agent."""
@@ -257,6 +258,10 @@ class Hello(_message.Message):
     """As in Heartbeat."""
     adapts_heartbeats: _builtins.bool
     """Whether the agent follows the interval in HeartbeatAck."""
+    lineage: _builtins.str
+    """As in the last Welcome, if the node has pods or volumes. A cluster of another lineage refuses the session with
+    FAILED_PRECONDITION, so that the agent keeps them. Empty: the agent obeys any cluster.
+    """
     @_builtins.property
     def node(self) -> _core_v1_pb2.Node:
         """Creates or updates the Node: its name, labels, annotations, capacity, allocatable, addresses, nodeInfo and
@@ -279,10 +284,11 @@ class Hello(_message.Message):
         not_ready: _builtins.str = ...,
         network_problem: _builtins.str = ...,
         adapts_heartbeats: _builtins.bool = ...,
+        lineage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_heartbeats", b"adapts_heartbeats", "boot_id", b"boot_id", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adapts_heartbeats", b"adapts_heartbeats", "boot_id", b"boot_id", "lineage", b"lineage", "network_problem", b"network_problem", "node", b"node", "node_name", b"node_name", "not_ready", b"not_ready", "projected_volumes", b"projected_volumes", "protocol_version", b"protocol_version", "running_pod_uids", b"running_pod_uids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -457,6 +463,7 @@ class Welcome(_message.Message):
     ENDPOINTS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     NODE_UID_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
     replica: _builtins.str
     """The name of the replica that answers."""
     pod_cidr: _builtins.str
@@ -466,6 +473,10 @@ class Welcome(_message.Message):
     cluster_id: _builtins.str
     node_uid: _builtins.str
     """The uid of the Node, which owns the mirror pods of static pods."""
+    lineage: _builtins.str
+    """Names this cluster and all that are restored from it. Keep it on the node's disk, and send it in each Hello. It is
+    the uid of the namespace kube-system.
+    """
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The client endpoints of all replicas, as HOST:PORT."""
@@ -480,10 +491,11 @@ class Welcome(_message.Message):
         endpoints: _abc.Iterable[_builtins.str] | None = ...,
         cluster_id: _builtins.str = ...,
         node_uid: _builtins.str = ...,
+        lineage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "endpoints", b"endpoints", "heartbeat_interval_ms", b"heartbeat_interval_ms", "node_uid", b"node_uid", "pod_cidr", b"pod_cidr", "replica", b"replica", "service_cidr", b"service_cidr"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "endpoints", b"endpoints", "heartbeat_interval_ms", b"heartbeat_interval_ms", "lineage", b"lineage", "node_uid", b"node_uid", "pod_cidr", b"pod_cidr", "replica", b"replica", "service_cidr", b"service_cidr"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

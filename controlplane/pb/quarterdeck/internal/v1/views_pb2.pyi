@@ -69,7 +69,10 @@ class ViewRequest(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     REVISIONS_FIELD_NUMBER: _builtins.int
+    LINEAGE_FIELD_NUMBER: _builtins.int
     node_name: _builtins.str
+    lineage: _builtins.str
+    """As in quarterdeck.v1.Hello."""
     @_builtins.property
     def resources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The resources that the node needs, such as "services"."""
@@ -89,10 +92,11 @@ class ViewRequest(_message.Message):
         resources: _abc.Iterable[_builtins.str] | None = ...,
         held: _abc.Mapping[_builtins.str, Global___HeldTopic] | None = ...,
         revisions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        lineage: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "node_name", b"node_name", "resources", b"resources", "revisions", b"revisions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["held", b"held", "lineage", b"lineage", "node_name", b"node_name", "resources", b"resources", "revisions", b"revisions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
