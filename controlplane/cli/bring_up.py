@@ -4,6 +4,7 @@ cluster if none is running.
 Every start follows these rules:
 
 - Nothing is started before the specification, the manifest and the ports have been checked.
+- No empty cluster is founded over one that has lost its data, unless the user asks for that.
 - A start that fails or is interrupted stops everything that it started, and nothing else.
 """
 
@@ -19,13 +20,14 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, StorageError
 from controlplane.cli.common import err
 from controlplane.cli.rejoin import wait_members
 from controlplane.cli.waiting import POLL_S, Waiter, wait_nodes
 from controlplane.client import GrpcClient
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.losses import begin_empty, refuse_founding
 from controlplane.local.processes import ProcessError
 from controlplane.local.spec import ARCHIVE, RELAY, ClusterSpec, plan
 from controlplane.local.unhealed import refuse_broken
@@ -48,17 +50,19 @@ async def bring_up(
     runtime: str = "process",
     manifest: Path | None = None,
     timeout_s: float = 60.0,
+    new_cluster: bool = False,
 ) -> LocalCluster:
     """Start the cluster of a folder, or its missing processes. Return when the cluster serves and the manifest's
     workload is ready.
 
     If the start fails or is interrupted with Ctrl-C, everything that it started is stopped, and processes that ran
     before keep running. If a new cluster cannot be started, nothing of it remains. For an existing cluster, options
-    that were not given keep their previous values.
+    that were not given keep their previous values. ``new_cluster`` founds an empty cluster where an earlier one has
+    lost its data.
 
     Raises:
-        ConfigError: a number is out of range, a port is in use, chaos has left a fault, or the folder contains a
-            cluster with other options.
+        ConfigError: a number is out of range, a port is in use, chaos has left a fault, the folder contains a cluster
+            with other options, or its cluster has lost its data.
         ProcessError: a process ended, or the time limit was reached.
         KeyboardInterrupt: SIGINT or SIGTERM.
     """
@@ -88,6 +92,15 @@ async def bring_up(
         LocalCluster(root, wanted).check_ports()
     before_us = root.exists()
     cluster = _open_or_create(root, wanted)
+    try:
+        if new_cluster:
+            begin_empty(cluster)
+        else:
+            refuse_founding(cluster, cluster.names)
+    except StorageError:  # the archive cannot be read
+        if is_new:
+            _forget(cluster, whole=not before_us)
+        raise
     before = cluster.running()
     if _lacks_relays(cluster.spec, wanted):
         _add_relays(cluster)

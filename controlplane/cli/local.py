@@ -32,6 +32,7 @@ from controlplane.client import GrpcClient, NotFoundError
 from controlplane.local import etcdctl, hints
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.kubeconfig import shared_address, write_kubeconfig
+from controlplane.local.losses import refuse_founding
 from controlplane.local.processes import ProcessError
 from controlplane.local.spec import ARCHIVE, HOSTS, RUNTIMES, STORE_VARIABLE, STORES
 from controlplane.local.unhealed import refuse_broken
@@ -98,6 +99,7 @@ def local() -> None:
     show_default=True,
     help="How long to wait until the cluster serves.",
 )
+@click.option("--new-cluster", is_flag=True, help="Found an empty cluster, although an earlier one has lost its data.")
 @click.pass_context
 @coroutine
 async def up(
@@ -112,6 +114,7 @@ async def up(
     archive: str,
     manifest: Path | None,
     timeout_s: float,
+    new_cluster: bool,
 ) -> None:
     """Start the cluster of this folder, or its missing processes, and wait until it serves.
 
@@ -137,6 +140,7 @@ async def up(
         archive=_place_of(archive),
         manifest=manifest,
         timeout_s=timeout_s,
+        new_cluster=new_cluster,
     )
     await warnings
     err.print(f"serving after {time.monotonic() - began:.1f} s")
@@ -261,6 +265,7 @@ async def start(context: click.Context, name: str) -> None:
     """Start one control-plane replica or agent that is stopped."""
     cluster = settings_of(context).local()
     refuse_broken(cluster.root)
+    refuse_founding(cluster, [name])
     before = cluster.processes.pid(name)
     pid = cluster.start(name)
     if before is not None:

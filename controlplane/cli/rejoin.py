@@ -68,7 +68,7 @@ async def _rejoin(cluster: LocalCluster, name: str) -> None:
                 await members.add(me.peer, learner=False)
 
         await _retried(remove)
-        kept = cluster.set_replica_data_aside(name)
+        kept = cluster.set_aside(cluster.replica_dir(name))
         cluster.prepare_rejoin(name)
         await _retried(add)
     cluster.start(name)

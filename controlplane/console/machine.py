@@ -17,6 +17,7 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.facts import facts_of
+from controlplane.local.losses import refuse_founding
 from controlplane.local.unhealed import broken, refuse_broken
 
 __all__ = ["ChaosRunView", "FolderCluster", "LinkSwitch", "state_of"]
@@ -108,7 +109,7 @@ class FolderCluster:
         """Start a process that is not running. Returns a message that says what was done.
 
         Raises:
-            ConfigError: the process does not exist, or chaos has left a fault.
+            ConfigError: the process does not exist, chaos has left a fault, or the cluster has lost its data.
             ProcessError: the process ended at once.
         """
         cluster = self._open()
@@ -116,6 +117,7 @@ class FolderCluster:
         # A replica may start while a link is cut, but not with other faults, because these may concern its disk.
         if set(broken(self._root)) - {says for _, _, says in self._cuts.now()}:
             refuse_broken(self._root)
+        await self._do(lambda: refuse_founding(cluster, [name]))
         await self._do(lambda: cluster.start(name))
         await self._clock.sleep(_START_LOOK_S)
         cluster.check_alive([name])

@@ -18,10 +18,12 @@ class LocalFacts:
     Attributes:
         processes: name → ``runs``, ``frozen`` or ``stopped``.
         faults: the faults that chaos has injected and not undone.
+        lost: name → remedy, for the members of the store that have no data.
     """
 
     processes: Mapping[str, str] = field(default_factory=dict)
     faults: Sequence[str] = ()
+    lost: Mapping[str, str] = field(default_factory=dict)
 
 
 def diagnose(
@@ -53,7 +55,7 @@ def _revive(name: str, state: str, local: LocalFacts) -> str:
         return "Run `qd chaos heal`"
     if state == "frozen":
         return f"Run `qd local kill {name} --signal CONT`"
-    return f"Run `qd local start {name}`"
+    return local.lost.get(name, f"Run `qd local start {name}`")
 
 
 def _faults(local: LocalFacts) -> Iterator[ClusterFinding]:

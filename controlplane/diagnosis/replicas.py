@@ -112,7 +112,7 @@ def _leaderless(replicas: Sequence[ReplicaAnswer], heard: _Heard) -> Iterator[Cl
             "running pods continue, but a machine that restarts runs only stateless pods until the majority is back",
             f"Start {listed(absent)} again, with their data directories. If they run at new addresses, see "
             "`qd join --help`. Only if a majority is lost for good: stop the other replicas; `qd recover --data-dir "
-            "DIR` then shows what can be recovered",
+            "DIR` then shows what can be recovered. If no replica has its data, restore a backup",
             critical=True,
         )
 

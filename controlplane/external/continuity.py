@@ -56,6 +56,8 @@ class Continuity:
         last_change: returns the newest version or tombstone that the replica has seen.
         reopen: called if the offset has changed.
         repair: returns the writes that a restored etcd needs before any replica uses it, given its old offset.
+        signs_of_service: returns the files outside the data directory which show that the cluster with an id has
+            served. Raises ConfigError.
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class Continuity:
         last_change: Callable[[], KeyValue | None],
         reopen: Callable[[StoreChangedError], None],
         repair: Callable[[RawCall, int], Awaitable[Sequence[e.RequestOp]]] | None = None,
+        signs_of_service: Callable[[int], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
+        self._signs_of_service = signs_of_service
         self._repair = repair
         self._connection = connection
         self._path = None if data_dir is None else data_dir / REVISION_FILE
@@ -90,8 +94,9 @@ class Continuity:
             record, written_at = record_in(answer)
             if record.state != EtcdRecord.ACTIVE:
                 raise StatusError(Code.UNAVAILABLE, _INACTIVE.get(record.state, "a newer release uses this etcd"))
+            if not written_at:
+                await self._refuse_empty(call, self._cluster_id or record.cluster_id, has_seen_it=seen > 0)
             if seen and not written_at:
-                await self._refuse_empty(call)
                 record.cluster_id, record.first_cluster_id = self._cluster_id or record.cluster_id, self._first_id
             if self._first_id not in (0, _first_id_of(record)):
                 raise self._refusal("this etcd holds another cluster: check its address. To join that cluster")
@@ -116,16 +121,24 @@ class Continuity:
         self.record, self._cluster_id, self._first_id = record, record.cluster_id, _first_id_of(record)
         return record.revision_offset
 
-    async def _refuse_empty(self, call: RawCall) -> None:
-        """In an empty cluster, the agents would stop all pods."""
+    async def _refuse_empty(self, call: RawCall, cluster_id: int, *, has_seen_it: bool) -> None:
+        """Found no cluster in an etcd without objects if one has served before."""
+        try:
+            signs = await self._signs_of_service(cluster_id) if self._signs_of_service else ()
+        except ConfigError as error:
+            raise StatusError(Code.UNAVAILABLE, str(error)) from error
+        if not (has_seen_it or signs):
+            return
         low, high = OWN_RANGES[-1]
         if not (await call("Range", e.RangeRequest(key=low, range_end=high, count_only=True))).count:
             raise self._refusal(
-                "etcd has none of the cluster's objects: restore its snapshot. To begin an empty cluster"
+                "etcd has none of the cluster's objects: restore its snapshot. To begin an empty cluster", signs
             )
 
-    def _refusal(self, text: str) -> StatusError:
-        forget = "" if self._path is None else f", delete {self._path}"
+    def _refusal(self, text: str, signs: Sequence[str] = ()) -> StatusError:
+        forget = "".join(f", move {sign} away" for sign in signs)
+        if self._path is not None and self._path.exists():
+            forget += f", delete {self._path}"
         return StatusError(Code.UNAVAILABLE, f"{text} instead, stop this replica{forget}, and start it again")
 
     async def _has_lost(self, call: RawCall, change: KeyValue | None, record: EtcdRecord) -> bool:

@@ -9,7 +9,7 @@ Start with ``cluster``. ``spec`` has its names and addresses, and ``programs`` t
 - Processes: ``processes``, ``procfs``, ``ports``, ``native``.
 - Access: ``pki``, ``kubeconfig``, ``etcdctl``.
 - Other programs: ``etcd``, ``containerd``, ``containerd_image``, ``prometheus``.
-- Restores: ``restore``, ``etcd_restore``, ``installation``, ``replaced``, ``snapshot_file``, ``trial``.
+- Restores: ``losses``, ``restore``, ``etcd_restore``, ``installation``, ``replaced``, ``snapshot_file``, ``trial``.
 - Faults: ``relay``, ``hosts``, ``clocks``, ``damage``, ``pods``, ``unhealed``.
 - Messages: ``hints``, ``facts``.
 

@@ -556,10 +556,11 @@ class LocalCluster:
             raise ProcessError(f"{name} is running; kill it before its disk is destroyed")
         shutil.rmtree(self.replica_dir(name), ignore_errors=True)
 
-    def set_replica_data_aside(self, name: str) -> Path | None:
-        """Move a stopped replica's data to a new folder beside its own. Return that folder, or None if there was no
+    @staticmethod
+    def set_aside(directory: Path) -> Path | None:
+        """Move a stopped member's data to a new folder beside its own. Return that folder, or None if there was no
         data."""
-        directory = self.replica_dir(self.replica(name).name)
+        name = directory.name
         if not directory.is_dir() or not any(directory.iterdir()):
             return None
         taken = {path.name for path in directory.parent.iterdir()}

@@ -41,7 +41,7 @@ from controlplane.pb.quarterdeck.internal.v1.archive_pb2 import ArchivedEntry, S
 from controlplane.raft.snapshots import SnapshotInfo, inspect_snapshot_file
 from controlplane.recovery import encryption
 from controlplane.recovery.names import LOG, MANIFEST_SUFFIX, SNAPSHOTS, ClusterName, SegmentName, SnapshotName
-from controlplane.recovery.object_store import BackupStorage, check_room, is_url
+from controlplane.recovery.object_store import BackupStorage, check_room, is_url, open_objects
 from controlplane.recovery.snapshot_file import describe_file
 
 _COPY_BYTES: Final = 1 << 20
@@ -62,6 +62,11 @@ class BackupKeys:
 def clusters(objects: BackupStorage) -> list[ClusterName]:
     """List the clusters that have backups in a store. Raises StorageError."""
     return [name for name in map(ClusterName.parse, objects.folders()) if name is not None]
+
+
+def clusters_at(location: str) -> list[ClusterName]:
+    """Like :func:`clusters`, for a path or URL. Raises ConfigError too."""
+    return clusters(open_objects(location))
 
 
 class Repository:

@@ -5,7 +5,8 @@ Start with ``app``, which runs a replica from its start to its end. ``supervisio
 - The store: ``backend`` is the built-in store, and ``etcd_backend`` an external etcd. ``moving`` changes from one to
   the other, and ``archive`` backs either up. ``etcd_installation`` keeps the settings through a restore of etcd.
   ``member`` finds this replica's identity, and ``slow_leader`` hands leadership over if a follower is much faster.
-- The start: ``pending_connections`` holds early clients, and ``leader_tasks`` has the parts that are loaded late.
+- The start: ``refounding`` keeps replicas without data from founding an empty cluster. ``pending_connections`` holds
+  early clients, and ``leader_tasks`` has the parts that are loaded late.
 - ``leadership`` runs the work of the leader for each term.
 - Stored objects that configure the API: ``custom_kinds``, ``webhooks``, ``flow_schemas``, ``presence``.
 - ``revoked_names`` follows the revocations in the store.

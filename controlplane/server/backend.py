@@ -50,6 +50,7 @@ from controlplane.recovery.readability import read_encryption, why_unreadable
 from controlplane.recovery.recording import Recording, RecordingStore
 from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.member import is_here, keep_published
+from controlplane.server.refounding import note_served
 from controlplane.server.slow_leader import SlowLeader
 from controlplane.server.stream_guard import StreamGuard
 from controlplane.store.kv import Freeze, KVStore
@@ -365,13 +366,15 @@ class EmbeddedBackend:
             loop.create_task(self.kv.sweep(), name="sweep"),
             loop.create_task(self.restoring.run(), name="restoring"),
             loop.create_task(self._clocks.run(), name="peer-clocks"),
-            loop.create_task(
-                keep_published(self.raft, self._config.me, self._clock, moves=self._knows_its_address), name="publish"
-            ),
+            loop.create_task(self._publish(), name="publish"),
             *([loop.create_task(self._backups.run(), name="backups")] if self._backups is not None else []),
         )
         for task in self._work:
             task.add_done_callback(self._note_ended)
+
+    async def _publish(self) -> None:
+        await keep_published(self.raft, self._config.me, self._clock, moves=self._knows_its_address)
+        await asyncio.to_thread(note_served, self._config)
 
     def _describe(self, status: operator_pb2.StatusResponse) -> None:
         status.problems.extend(filter(None, (self._check_space(), self._check_sound())))

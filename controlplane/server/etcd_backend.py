@@ -34,6 +34,7 @@ from controlplane.pb.quarterdeck.v1 import api_pb2, operator_pb2
 from controlplane.recovery.mirror_log import MirrorLog
 from controlplane.server.archive import describe_archive, open_archive
 from controlplane.server.etcd_installation import InstallationCopy
+from controlplane.server.refounding import note_served, signs_of_service
 from controlplane.transport.tls import Reloader
 
 #: The time that a failover takes after the failed leader's lease has expired. etcd checks for expired leases twice a
@@ -78,8 +79,9 @@ class ExternalBackend:
         self._mirror = mirror = Mirror(connection, remote, clock)
         self._installation = InstallationCopy(config, mirror, lambda: self.group.status().cluster_id, clock)
         self._continuity = Continuity(
-            connection, config.own_dir, rand, lambda: mirror.last_change, self._fail, self._installation.repairs
-        )
+            connection, config.own_dir, rand, lambda: mirror.last_change, self._fail, self._installation.repairs,
+            lambda cluster_id: asyncio.to_thread(signs_of_service, config, cluster_id),
+        )  # fmt: skip
         connection.check = self._continuity.check
         self._survey = EtcdSurvey(connection, remote, clock)
         self._compactor = PeriodicCompactor(remote, clock)
@@ -200,6 +202,7 @@ class ExternalBackend:
             failure = self._mirror.failure
             if failure is not None and refuses_credentials(failure) and not self._continuity.has_run_before:
                 raise ConfigError(f"etcd refuses this replica: {failure.message}; check the flags --store-*")
+        await asyncio.to_thread(note_served, self._config)
         cluster_id = self.group.status().cluster_id
         backups = open_archive(self._config, self.log, self.recording, self.kv, cluster_id, self._clock, self._rand)
         archive = [backups.run()] if backups else []

@@ -12,6 +12,7 @@ cluster may get new addresses at once.
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import socket
@@ -30,12 +31,15 @@ from controlplane.pb.etcd import rpc_pb2, rpc_pb2_grpc
 from controlplane.raft.config import MemberConfig
 from controlplane.raft.membership import Founding, Membership, peek_founding
 from controlplane.raft.types import Member, MemberChange, RaftStatus, UpdateMember
+from controlplane.server.refounding import flags_id, refusal, signs_of_service
 from controlplane.transport.channel import Credentials, new_channel
 
 _log = logging.getLogger("quarterdeck.joining")
 
 _ASK_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
+#: The time for other replicas, which may start at the same moment, to load their data and elect a leader.
+_LEADER_WAIT_S: Final = 15.0
 _PUBLISH_TIMEOUT_MS: Final = 5_000
 
 
@@ -48,7 +52,8 @@ async def find_founding(
     Repeats the request until a replica answers, because the other replicas may start at the same time.
 
     Raises:
-        ConfigError: the data directory belongs to another member, or the cluster does not have this member.
+        ConfigError: the data directory belongs to another member, the cluster does not have this member, or the
+            replica would found an empty cluster over an earlier one.
         StorageError, CorruptStateError: the data directory cannot be read.
     """
     if config.store is not None:
@@ -62,10 +67,11 @@ async def find_founding(
                 f"{config.name}; check --data-dir and --name"
             )
         return known
-    if config.initial_cluster_state == "new":
-        return None
     if (config.data_dir / "wal").is_dir():
         return None  # the data was restored or is from version 0.1, and its log contains the rest
+    if config.initial_cluster_state == "new":
+        await _refuse_refounding(config, clock, credentials)
+        return None
     endpoints = config.join or tuple(m.client for m in config.initial_cluster if m.name != config.name)
     if not endpoints:
         raise ConfigError(
@@ -80,6 +86,25 @@ async def find_founding(
             else:
                 return _founding_of(answer, config.me, endpoint)
         await clock.sleep(_RETRY_S)
+
+
+async def _refuse_refounding(config: ReplicaConfig, clock: Clock, credentials: Credentials | None) -> None:
+    """Return if the cluster has never served, or has a leader. Its members then tell a replica that has lost its data
+    from a founder that starts late. Otherwise raise ConfigError."""
+    if not (signs := await asyncio.to_thread(signs_of_service, config, flags_id(config))):
+        return
+    endpoints = [one.client for one in config.initial_cluster if one.name != config.name]
+    deadline_s = clock.monotonic() + _LEADER_WAIT_S
+    while endpoints and clock.monotonic() < deadline_s:
+        for endpoint in endpoints:
+            try:
+                await _ask(endpoint, credentials)
+            except grpc.aio.AioRpcError as error:
+                _log.info("event=founding_waits endpoint=%s error=%r", endpoint, error.details())
+            else:
+                return
+        await clock.sleep(_RETRY_S)
+    raise refusal(config, signs[0])
 
 
 async def _ask(endpoint: str, credentials: Credentials | None) -> rpc_pb2.MemberListResponse:

@@ -48,7 +48,8 @@ def symptom(cause: str) -> list[ClusterFinding]:
 def test_a_fault_that_is_not_undone_is_named_with_the_command_that_heals_it(fault: str, tmp_path: Path) -> None:
     says = REGISTRY[fault].doc
     UndoList(tmp_path / "chaos").add("a-run", Injection(fault, (), {}, (), quorum_lost=False, says=says))
-    cluster = SimpleNamespace(root=tmp_path, names=NAMES, spec=SimpleNamespace(fixtures=()), state=lambda _: "S")
+    spec = SimpleNamespace(fixtures=(), store=(), replicas=())
+    cluster = SimpleNamespace(root=tmp_path, names=NAMES, spec=spec, state=lambda _: "S")
     (found,) = diagnose([up(name) for name in NAMES], "r1", local=facts_of(cluster))
     assert says in found.what
     assert "qd chaos heal" in found.remedy
