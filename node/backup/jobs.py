@@ -80,7 +80,7 @@ class VolumeJobs:
         self._cache = layout.persistent / ".restic-cache"
         users = VolumeUsers(runtime, volumes.users_of, pod_of)
         self._saver = VolumeSaver(layout, layout.persistent / ".backup.json", users, pauses, clock)
-        self._fence = VolumeFence(layout.persistent / ".fence.json", users.containers, silent_s, pauses, clock)
+        self.fence = VolumeFence(layout.persistent / ".fence.json", users.containers, silent_s, pauses, clock)
         self._jobs: dict[str, _StartedJob] = {}
         #: Also the cancelled jobs, until they have cleaned up.
         self._tasks: dict[asyncio.Task[None], _StartedJob] = {}
@@ -97,7 +97,7 @@ class VolumeJobs:
             log.error("event=backup_not_recovered reason=%s", error)
         self._accepts = True
         try:
-            await self._fence.run()
+            await self.fence.run()
         finally:
             self._accepts = False
             for job_id in list(self._jobs):
@@ -123,13 +123,13 @@ class VolumeJobs:
             self._changed.clear()
             await wait_event(self._changed, self._clock, _ANSWER_S)
         try:
-            self._fence.watch(request.fenced_handles)
+            self.fence.watch(request.fenced_handles)
             in_turn = [job for job in self._tasks.values() if job.has_turn.is_set()]
             return VolumeJobsResponse(
                 jobs=[job.status for job in self._jobs.values()],
                 handles=self._volumes.handles(),
                 paused_handles=[handle for job in in_turn for handle in job.message.save.handles],
-                connected_ms=round(1000 * self._fence.connected_s),
+                connected_ms=round(1000 * self.fence.connected_s),
             )
         except OSError as error:
             raise StatusError(Code.FAILED_PRECONDITION, str(error)) from error
