@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from textwrap import indent
@@ -12,12 +14,15 @@ from chaos.cluster.cluster import run_in_thread
 from chaos.cluster.machine_cluster import MachineCluster
 from chaos.experiment.generated import DrawnStep
 from chaos.judge.findings import Finding, worst
+from chaos.owner.breakable import BreakableLocalCluster, BreakableMachines
 from chaos.owner.installation import restore_findings
 from chaos.owner.play import Owner
+from chaos.owner.repair_rules import repair_findings
+from chaos.owner.repairs import RepairPlayer
 from chaos.owner.restores import RestorePlayer
 from chaos.owner.rules import OwnerRecord, operations_finding, owner_findings
 from chaos.owner.site import Site
-from chaos.owner.steps import CLAIMS, MACHINES, RESTORES, draw_history, draw_restores
+from chaos.owner.steps import CLAIMS, MACHINES, RESTORES, draw_breakages, draw_history, draw_restores
 from chaos.releases import RELEASES
 from chaos.run.display import timed_printer
 from chaos.run.machines import empty_machines
@@ -26,7 +31,7 @@ from chaos.workload.fleet import rows_objects
 from controlplane.base.clock import SystemClock
 from controlplane.cli.common import err
 
-__all__ = ["OwnerSearch", "RestoreSearch"]
+__all__ = ["OwnerSearch", "RepairSearch", "RestoreSearch"]
 
 _LOG_LINES, _LOG_BYTES = 20_000, 4_000_000
 #: These releases lack commands with which the judge of restores reads the installation.
@@ -52,6 +57,7 @@ class OwnerSearch(FaultSearch):
         ) as made:
             report.parent.mkdir(mode=0o700, parents=True)
             site = Site(made, SystemClock(), note)
+            site.install_other_build()
             async with site.running():
                 for seed, steps in trials:
                     store, actions = site.store, [str(step) for step in steps]
@@ -99,6 +105,38 @@ class RestoreSearch(FaultSearch):
         trial = JudgedTrial(seed, [str(step) for step in steps], findings, made.machines.store)
         _note_verdict(trial, note)
         return JudgedRun(trial.verdict, [trial], report, counts=player.outcomes)
+
+
+@dataclass(frozen=True, slots=True)
+class RepairSearch(FaultSearch):
+    """A search whose trials break a new cluster, and follow the advice. The cluster is local, or has four machines."""
+
+    is_local: bool = True
+
+    def draw(self, seed: int) -> Sequence[DrawnStep]:
+        return draw_breakages(seed, is_local=self.is_local)
+
+    def replay_command(self, steps: Sequence[DrawnStep], seed: int, run_seed: int) -> str:
+        return f"python -m chaos.owner --break {'local' if self.is_local else 'machines'} --histories 1 --seed {seed}"
+
+    async def play(self, trials: Iterator[DrawnTrial], run_seed: int) -> JudgedRun:
+        seed, steps = next(trials)
+        report, note = _transcript(self.root, lambda _: None)
+        number = 1 if self.is_local else len(MACHINES)
+        async with empty_machines(
+            self.root, number, release=self.release, say=lambda _: None, store=self.store
+        ) as made:
+            report.parent.mkdir(mode=0o700, parents=True)
+            site = Site(made, SystemClock(), note)
+            cluster = BreakableLocalCluster(site) if self.is_local else BreakableMachines(site)
+            async with cluster.running():
+                player = RepairPlayer(cluster)
+                findings = repair_findings(await player.play(steps))
+            for log in filter(Path.exists, cluster.log_paths()):
+                shutil.copy(log, report.with_name("-".join(log.relative_to(made.machines.folder).parts)))
+        trial = JudgedTrial(seed, [str(step) for step in steps], findings, made.machines.store)
+        _note_verdict(trial, note)
+        return JudgedRun(trial.verdict, [trial], report, counts=player.followed)
 
 
 def _transcript(root: Path, say: Callable[[str], None]) -> tuple[Path, Callable[[str], None]]:

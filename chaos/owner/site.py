@@ -6,7 +6,7 @@ import asyncio
 import json
 import shutil
 import subprocess
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from functools import cached_property
 from itertools import count, cycle
@@ -52,7 +52,10 @@ class Site:
         self._services: dict[str, subprocess.Popen[bytes]] = {}
         self._logs, self._errors = LogWatch(lambda: log_paths(cluster)), list[tuple[Path, str]]()
         self._units = {name: self.machines.add_units(name) / NAME for name in cluster.names}
-        self._builds = cycle([self._copy_program("a"), self._copy_program("b")])
+
+    @cached_property
+    def _builds(self) -> Iterator[Path]:
+        return cycle([self._copy_program("a"), self._copy_program("b")])
 
     def _copy_program(self, build: str) -> Path:
         """Return a copy of the release with a build id of its own, so that ``qd upgrade`` has work to do."""
@@ -116,10 +119,10 @@ class Site:
             await self.clock.sleep(pause_s)
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Set up the cluster as the manual does. Then append rows, and restart the services that fail."""
-        self.install_other_build()
-        first, line = MACHINES[0], ["server", *(("--store", self.etcd) if self.store == "etcd" else ())]
+    async def running(self, *options: str) -> AsyncIterator[None]:
+        """Set up the cluster as the manual does. Then append rows, and restart the services that fail. ``options`` are
+        for the first ``qd server``."""
+        first, line = MACHINES[0], ["server", *options, *(("--store", self.etcd) if self.store == "etcd" else ())]
         for name in MACHINES:
             if name != first:
                 line = (await self.qd(first, "token", "create", *["--node"] * (name not in REPLICAS))).split()[1:5]
@@ -197,6 +200,14 @@ class Site:
             await run_in_thread(self.machines.remove_pod_logs, other)
             await self._on_host("umount", "--lazy", self.disk(other))
             self._units[SPARE].unlink(missing_ok=True)
+        await self._switch_on(name)
+
+    async def reinstall(self, name: str) -> None:
+        """Give a machine an empty disk, without the service."""
+        await self._switch_off(name)
+        await run_in_thread(self.machines.remove_pod_logs, name)
+        await self._on_host("find", self.disk(name), "-xdev", "-mindepth", "1", "-delete")
+        self._units[name].unlink(missing_ok=True)
         await self._switch_on(name)
 
     async def _switch_off(self, name: str) -> None:

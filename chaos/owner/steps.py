@@ -1,17 +1,32 @@
 """Draws an owner's history from a seed. The module has no side effects.
 
-All mishaps and removals of a history hit one machine, the victim, so the cluster keeps its majority.
+In a history of maintenance, all mishaps and removals hit one machine, the victim, so the cluster keeps its majority.
 """
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Any, Final
 
-from chaos.cluster.selectors import pick
+from chaos.cluster.selectors import pick, sample
 from chaos.experiment.generated import DrawnStep
 from controlplane.base.rand import SeededRand
 
-__all__ = ["CLAIMS", "MACHINES", "MISHAPS", "REPLICAS", "RESTORES", "SET_UP", "SPARE", "draw_history", "draw_restores"]
+__all__ = [
+    "CLAIMS",
+    "LOCAL_NODE",
+    "LOCAL_REPLICAS",
+    "MACHINES",
+    "MISHAPS",
+    "REPLICAS",
+    "RESTORES",
+    "SET_UP",
+    "SPARE",
+    "Breakage",
+    "draw_breakages",
+    "draw_history",
+    "draw_restores",
+]
 
 REPLICAS: Final = ("m1", "m2", "m3")
 MACHINES: Final = (*REPLICAS, "m4")
@@ -24,6 +39,8 @@ MISHAPS: Final = ("off", "cut off", "unmounted", "cloned", "cloned and off")
 SET_UP: Final = "SET-UP"
 #: Stands for the steps of :func:`draw_restores`, which follow when the cluster is whole again.
 RESTORES: Final = "settings and restores"
+LOCAL_REPLICAS: Final = ("r1", "r2", "r3")
+LOCAL_NODE: Final = "node-1"
 
 #: The variants of each command. Words in capitals get their values when the command is typed.
 _ON_VICTIM: Final = (
@@ -71,6 +88,38 @@ _RECOVERIES: Final = tuple(
     for when in ("", " --to-time TIME", " --to-time TIME --with-settings")
     for authority in ("", " --new-authority")
 )
+
+
+class Breakage(StrEnum):
+    """What happens to a cluster before the owner asks for advice."""
+
+    ERASE = "erase the data"
+    DAMAGE = "damage the log"
+    KILL = "kill the process"
+    FREEZE = "freeze the process"
+    STOP = "stop the process"
+    REINSTALL = "reinstall the machine"
+    FILL = "fill the store"
+
+
+def draw_breakages(seed: int, *, is_local: bool) -> list[DrawnStep]:
+    """Return one or two breakages. Each hits the processes or machines ``of``, and may also kill an ``agent``."""
+    rand = SeededRand(f"breakages-{seed}")
+    replicas, nodes = (LOCAL_REPLICAS, (LOCAL_NODE,)) if is_local else (REPLICAS, MACHINES)
+    own = [Breakage.FREEZE] if is_local else [Breakage.REINSTALL, Breakage.FILL] * 2
+    kinds = [*[Breakage.ERASE] * 3, *[Breakage.DAMAGE] * 2, Breakage.KILL, Breakage.STOP, *own]
+    steps = []
+    for _ in range(rand.randint(1, 2)):
+        kind = pick(kinds, rand)
+        # The archives are on the machines, so one of them must keep its disk.
+        names = sample(replicas, rand.randint(1, 2 if kind is Breakage.REINSTALL else 3), rand)
+        if kind in (Breakage.KILL, Breakage.FREEZE, Breakage.STOP) and rand.random() < 0.5:
+            names.append(nodes[-1])
+        arguments = {"of": ",".join(replicas if kind is Breakage.FILL else sorted(names))}
+        if rand.random() < 0.25:
+            arguments["agent"] = pick(nodes, rand)
+        steps.append(DrawnStep(kind, arguments))
+    return steps
 
 
 def draw_history(seed: int) -> list[DrawnStep]:
