@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import ConfigError, CorruptStateError
+from controlplane.base.options import split_address
 from controlplane.cli.common import coroutine, err
 from controlplane.cli.options import confirm, destructive_options, has_terminal
 from controlplane.diagnosis.timeline import note_offline
 from controlplane.external.config import REVISION_FILE
 from controlplane.machine.admin import login_name
+from controlplane.raft.types import Member
 from controlplane.recovery.lost_quorum import RecoveryPlan, Survivor, inspect, plan, refuse_interrupted
 from controlplane.recovery.lost_quorum import recover as carry_out
 
 __all__ = ["recover"]
 
 _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
+_CONNECT_S = 2.0
 
 
 @click.command()
@@ -37,7 +42,7 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
 
     Give every data directory that is left. The one with the most entries becomes a cluster with one member and the same
     cluster id. Start this replica as before, then add the others again (qd member add). The original directory is kept
-    as a backup. Do not use this while a majority is alive. Without a terminal, only --yes changes the data.
+    as a backup. The command refuses while another member runs. Without a terminal, only --yes changes the data.
     """
     survivors = []
     for data_dir in data_dirs:
@@ -59,6 +64,7 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
             "snapshot restore"
         )
     decided = plan(survivors)
+    await _refuse_running(decided.lost)
     _explain(decided)
     click.echo(
         "  - the old data is kept, but no command goes back, because the old members could form a second cluster"
@@ -76,6 +82,30 @@ async def recover(data_dirs: tuple[Path, ...], yes: bool, dry_run: bool) -> None
         "`qd join`, where --rejoin keeps a surviving machine's volumes; elsewhere with `qd member add` and empty data "
         "directories. For a local cluster, `qd local up` does both."
     )
+
+
+async def _refuse_running(lost: Sequence[Member]) -> None:
+    """Raise ConfigError if a member that counts as lost still runs. It may have newer data, or even a majority."""
+    answers = await asyncio.gather(*(_is_listening(one.peer_address) for one in lost))
+    running = [
+        f"{one.name or f'{one.id:x}'} at {one.peer_address}" for one, runs in zip(lost, answers, strict=True) if runs
+    ]
+    if running:
+        raise ConfigError(
+            f"nothing was changed, because these members still run and may have newer data: {', '.join(running)}. If "
+            "they and this replica are a majority, start this replica again. Otherwise stop them, and also give "
+            "their data directories with --data-dir"
+        )
+
+
+async def _is_listening(address: str) -> bool:
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            _, writer = await asyncio.open_connection(*split_address(address))
+    except OSError:  # includes the timeout
+        return False
+    writer.close()
+    return True
 
 
 def _line(survivor: Survivor) -> str:
