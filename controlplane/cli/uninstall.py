@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -27,18 +28,24 @@ from controlplane.transport.tls import Reloader
 __all__ = ["uninstall"]
 
 _EVERYTHING: Final = "the only control-plane replica, and with it ALL OBJECTS OF THE CLUSTER"
+#: The name of a directory whose volume has moved or was restored; see ``volume_history.retired_handle``.
+_RETIRED: Final = re.compile(r".*\.(data|replaced)-[0-9]+")
 
 
 @click.command()
 @click.option("--data-dir", type=click.Path(path_type=Path, file_okay=False), help="As for `qd server`.")
 @click.option("--force", is_flag=True, help="Do not tell the cluster, for example because it no longer exists.")
+@click.option("--delete-volumes", is_flag=True, help="Also delete the persistent volumes of this machine.")
 @destructive_options
 @click.pass_context
 @coroutine
-async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, force: bool, dry_run: bool) -> None:
+async def uninstall(
+    context: click.Context, data_dir: Path | None, yes: bool, force: bool, delete_volumes: bool, dry_run: bool
+) -> None:
     """Remove Quarterdeck from this machine: its processes, pods, mounts, network settings, service and data.
 
-    A control-plane replica leaves its cluster first. The Python package and files of other programs stay.
+    A control-plane replica leaves its cluster first. The Python package and files of other programs stay. A machine
+    with persistent volumes is refused: move them with `qd drain NODE --move-volumes`, or add --delete-volumes.
     """
     folder = (data_dir or settings_of(context).folder or default_folder()).absolute()
     machine = MachineSettings.load(folder)
@@ -48,7 +55,15 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
         raise ConfigError(f"{folder} belongs to another user: run this as root")
     is_member = machine.replica and bool(machine.endpoints) and not is_removed(folder)
     is_copy = not dry_run and await _is_copy(folder, machine)  # the check marks a copy on its disk
-    err.print(_losses(folder, machine, await _volumes(folder, machine)))
+    volumes = await _volumes(folder, machine)
+    err.print(_losses(folder, machine, volumes))
+    has_original = may_be_copy(folder, machine) if dry_run else is_copy
+    if not (delete_volumes or has_original) and any(map(_may_be_in_use, volumes)):
+        raise ConfigError(
+            f"nothing was removed, because {machine.name} has persistent volumes. To keep their data, first run "
+            f"`qd drain {machine.name} --ignore-daemonsets --move-volumes` on a machine with a control-plane replica. "
+            "To delete their data, add --delete-volumes"
+        )
     action = f"remove machine {machine.name} and delete its data"
     if not may_proceed(action, dry_run=dry_run, yes=yes, in_scripts=True):
         return
@@ -73,6 +88,11 @@ async def uninstall(context: click.Context, data_dir: Path | None, yes: bool, fo
     for path in delete_data(folder):
         err.print(f"kept, because it may belong to others: {path}")
     err.print(f"machine {machine.name} is removed; to remove the program too: pip uninstall quarterdeck")
+
+
+def _may_be_in_use(volume: VolumeNote) -> bool:
+    """A retired directory has a claim in its note only if a pod has used it again, after an undo."""
+    return bool(volume.claim) or not _RETIRED.fullmatch(volume.handle)
 
 
 async def _is_copy(folder: Path, machine: MachineSettings) -> bool:

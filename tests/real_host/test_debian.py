@@ -86,7 +86,7 @@ def site(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) 
 
 
 def _check_uninstall(guest: Guest) -> None:
-    guest.run("qd uninstall --yes")
+    guest.run("qd uninstall --delete-volumes --yes")
     assert guest.run("find /etc/systemd /sys/fs/cgroup /var/lib -name 'quarterdeck*'") == ""
     assert "QUARTERDECK" not in guest.run("iptables -S")
 

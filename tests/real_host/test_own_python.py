@@ -129,6 +129,6 @@ def test_a_machine_uses_no_other_python_from_installation_to_removal(tmp_path_fa
 
         assert machines.stop(_MACHINE) == 0
         assert "Traceback" not in "".join(log.read_text() for log in data.glob("log/*.log"))
-        qd("uninstall", "--yes")
+        qd("uninstall", "--delete-volumes", "--yes")
         assert not unit.exists()
     assert calls.read_text() == ""

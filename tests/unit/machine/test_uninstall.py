@@ -73,17 +73,35 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cluster) -> Path:
 def test_nothing_is_deleted_without_consent(folder: Path) -> None:
     before = sorted(folder.rglob("*"))
     for answer in ("n\n", ""):
-        refused = qd("uninstall", "--data-dir", str(folder), stdin=answer)
+        refused = qd("uninstall", "--delete-volumes", "--data-dir", str(folder), stdin=answer)
         assert refused.exit_code == 1
         assert "1 persistent volumes" in refused.output
         assert "ALL OBJECTS OF THE CLUSTER" in refused.output
     assert sorted(folder.rglob("*")) == before
 
 
+@pytest.mark.parametrize("options", [["--yes"], ["--yes", "--force"], ["--dry-run"]])
+@pytest.mark.parametrize("name", ["data", "pvc-1.data-5"], ids=["usual", "in use after an undo"])
+def test_a_volume_is_deleted_only_if_an_option_says_so(folder: Path, options: list[str], name: str) -> None:
+    """Regression: a script that forgot --move-volumes deleted the only copy of a claim that the cluster still had."""
+    (folder / "node/volumes/data").rename(folder / "node/volumes" / name)
+    note_volume(folder / "node", name, claim="shop/db")
+    before = sorted(folder.rglob("*"))
+    refused = qd("uninstall", "--data-dir", str(folder), *options)
+    assert refused.exit_code == 2
+    assert "qd drain m1 --ignore-daemonsets --move-volumes" in refused.output
+    assert sorted(folder.rglob("*")) == before
+
+
+def test_the_old_directories_of_moved_volumes_need_no_option(folder: Path) -> None:
+    (folder / "node/volumes/data").rename(folder / "node/volumes/pvc-1.data-5")
+    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+
+
 def test_processes_unit_and_data_are_removed(folder: Path, tmp_path: Path) -> None:
     (tmp_path / NAME).write_text(unit_text(Path("/usr/bin/qd"), folder))
     pids = [processes_of(folder).start(name, SLEEP, env=environment(), cwd=folder) for name in (AGENT, REPLICA)]
-    assert qd("uninstall", "--data-dir", str(folder), stdin="y\n").exit_code == 0
+    assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), stdin="y\n").exit_code == 0
     assert list(tmp_path.iterdir()) == []
     assert not any(Path(f"/proc/{pid}/cwd").exists() for pid in pids)
 
@@ -95,7 +113,7 @@ def test_files_of_others_are_kept(folder: Path, tmp_path: Path) -> None:
     for path in theirs:
         path.write_text("mine")
     (folder / "node" / "volumes" / "data" / "link").symlink_to(tmp_path)
-    assert "notes.txt" in qd("uninstall", "--data-dir", str(folder), "--yes").output
+    assert "notes.txt" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
     assert {path for path in tmp_path.rglob("*") if path.is_file()} == {*theirs, tmp_path / NAME}
 
 
@@ -111,13 +129,13 @@ def test_backups_on_another_disk_are_kept(
     else:
         monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
     before = sorted(disk.rglob("*"))
-    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").exit_code == 0
     assert sorted(disk.rglob("*")) == before
 
 
 def test_a_folder_without_a_machine_is_left_alone(folder: Path) -> None:
     (folder / "machine.json").unlink()
-    assert "contains no machine" in qd("uninstall", "--data-dir", str(folder), "--yes").output
+    assert "contains no machine" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
     assert (folder / "pki" / "ca.key").exists()
 
 
@@ -128,7 +146,10 @@ def test_a_replica_that_cannot_leave_its_cluster_keeps_its_data(folder: Path, mo
     monkeypatch.setattr(FakeClient, "members", no_quorum)
     replace(MACHINE, endpoints=("127.0.0.1:1",)).save(folder)
     before = sorted(folder.rglob("*"))
-    assert "cannot leave its cluster: no leader" in qd("uninstall", "--data-dir", str(folder), "--yes").output
+    assert (
+        "cannot leave its cluster: no leader"
+        in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
+    )
     assert sorted(folder.rglob("*")) == before
 
 
@@ -149,13 +170,13 @@ def test_a_replica_that_has_moved_leaves_and_its_successor_at_the_address_stays(
 ) -> None:
     """Regression: the member at the machine's address was removed, and its own member stayed without data."""
     members += [member(1, "127.0.0.7"), member(2, MACHINE.address)]
-    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").exit_code == 0
     assert [one.ID for one in members] == [2]
 
 
 def test_the_last_replica_asks_again_if_it_had_promised_others(folder: Path, members: list[Member]) -> None:
     members.append(member(1, MACHINE.address))
-    assert "ALL OBJECTS" in qd("uninstall", "--data-dir", str(folder), stdin="y\nn\n").output
+    assert "ALL OBJECTS" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), stdin="y\nn\n").output
     assert (folder / "replica").exists()
 
 
@@ -169,14 +190,14 @@ def test_an_interrupted_removal_can_be_repeated(
 
     members += [member(1, MACHINE.address), member(2, "127.0.0.2")]
     monkeypatch.setattr(uninstall, "remove_tree", interrupted)
-    assert "run this command again" in qd("uninstall", "--data-dir", str(folder), "--yes").output
-    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert "run this command again" in qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").output
+    assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").exit_code == 0
     assert not folder.exists()
 
 
 def test_with_force_the_commands_for_the_cluster_are_printed(folder: Path) -> None:
     replace(MACHINE, endpoints=("127.0.0.1:1",)).save(folder)
-    said = qd("uninstall", "--data-dir", str(folder), "--yes", "--force").output
+    said = qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes", "--force").output
     assert "qd member remove m1" in said
     assert "qd delete node m1" in said
 
@@ -188,7 +209,7 @@ def test_each_volume_is_named_with_its_claim_and_last_backup(folder, option):
         (folder / "node/volumes" / name).mkdir()
     note_volume(folder / "node", "data", claim="shop/db")
     note_volume(folder / "node", "data", backup_ms=86_400_000)
-    said = qd("uninstall", "--data-dir", str(folder), option).output
+    said = qd("uninstall", "--delete-volumes", "--data-dir", str(folder), option).output
     assert "2 persistent volumes" in said
     assert "data of the claim shop/db; last backup: 1970-01-02 00:00:00 UTC" in said
     assert "logs of an unknown claim; last backup: none is known" in said
@@ -200,7 +221,7 @@ def test_a_copy_of_the_disk_does_not_remove_its_silent_original(folder, members,
     remember_computer(folder, MACHINE.address)
     if is_copy:
         (folder / HARDWARE_FILE).write_text("02:00:5e:00:53:01")
-    assert qd("uninstall", "--data-dir", str(folder), "--yes").exit_code == 0
+    assert qd("uninstall", "--delete-volumes", "--data-dir", str(folder), "--yes").exit_code == 0
     assert [one.ID for one in members] == [1] * is_copy + [2]
 
 
