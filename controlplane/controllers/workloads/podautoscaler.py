@@ -28,6 +28,7 @@ from controlplane.controllers.workloads.podautoscaler_decide import (
     Timers,
     decide,
     decide_by_range,
+    owns_zero,
     without_selector,
     zero_conditions,
 )
@@ -69,6 +70,7 @@ class _Progress:
     """The state of one autoscaler in this term. Times are monotonic unless stated.
 
     Attributes:
+        is_own_zero: whether the autoscaler may start a target without replicas. Otherwise somebody has stopped it.
         recorded: the content of the history in the stored record, or None if no record is needed.
         renew_s: the time at which the ages in the record are renewed.
         due_s, decided_for: the time of the next decision, and the generation and timers of the last one.
@@ -77,6 +79,7 @@ class _Progress:
     """
 
     history: ScaleHistory
+    is_own_zero: bool
     recorded: object = None
     renew_s: float = -math.inf
     due_s: float = -math.inf
@@ -180,11 +183,13 @@ class PodAutoscaler(Controller):
             progress.replicas = None
             return
         progress.replicas = target.replicas
+        if target.replicas:
+            progress.is_own_zero = False
         if progress.history.scaling is not None:
             self._finish_change(progress, target.replicas, timers, is_exact=False)
         if progress.history.latest is None:
             progress.history.recommend(self.env.clock.monotonic(), target.replicas)
-        made = await self._decide(autoscaler, target, progress.history, timers)
+        made = await self._decide(autoscaler, target, progress, timers)
         for reason, message in made.warnings:
             self._warn(autoscaler, reason, message)
         message = "the HPA controller was able to get the target's current scale"
@@ -193,7 +198,7 @@ class PodAutoscaler(Controller):
             conditions.append(await self._rescale(autoscaler, target, made.replicas, made.why, progress, timers))
         if made.replicas is not None and made.replicas == progress.replicas:
             status.desiredReplicas = made.replicas
-        conditions += zero_conditions(autoscaler, progress.replicas)
+        conditions += zero_conditions(autoscaler, is_own_zero=progress.is_own_zero and not progress.replicas)
         if progress.scaled_at:
             status.lastScaleTime.seconds = progress.scaled_at
         status.currentReplicas = target.replicas
@@ -206,11 +211,11 @@ class PodAutoscaler(Controller):
         return await self._scales.require(namespace, reference.apiVersion, reference.kind, reference.name)
 
     async def _decide(
-        self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale, history: ScaleHistory, timers: Timers
+        self, autoscaler: HorizontalPodAutoscaler, target: CurrentScale, progress: _Progress, timers: Timers
     ) -> ScaleDecision:
         key, clock = queue_key(autoscaler), self.env.clock
         await self._read_selectors(autoscaler.metadata.namespace, but=key)
-        by_range = decide_by_range(autoscaler.spec, target.replicas)
+        by_range = decide_by_range(autoscaler.spec, target.replicas, is_own_zero=progress.is_own_zero)
         try:
             self._put_selector(autoscaler, target)
         except ApiError as error:
@@ -226,7 +231,7 @@ class PodAutoscaler(Controller):
             return without_selector("AmbiguousSelector", f"pods by selector {target.selector} {message}")
         readings = await self._metrics.of(autoscaler, target.selector, pods, timers.period_s)
         state = TargetState(target.replicas, target.status_replicas, pods, clock.wall_ms() / 1000)
-        return decide(autoscaler, state, readings, history, clock.monotonic(), self._settings, timers)
+        return decide(autoscaler, state, readings, progress.history, clock.monotonic(), self._settings, timers)
 
     async def _rescale(
         self,
@@ -238,6 +243,8 @@ class PodAutoscaler(Controller):
         timers: Timers,
     ) -> Condition:
         progress.history.scaling = target.replicas, replicas
+        if not replicas:
+            progress.is_own_zero = True
         await self._store(autoscaler, autoscaler.status, progress, timers)
         try:
             await self._scales.write(target, replicas)
@@ -303,12 +310,13 @@ class PodAutoscaler(Controller):
     # -- the stored status and history ---------------------------------------------------------------------------------
 
     def _inherit(self, autoscaler: HorizontalPodAutoscaler) -> _Progress:
+        history = ScaleHistory()
         if (record := autoscaler.metadata.annotations.get(HISTORY)) is not None:
             try:
-                return _Progress(ScaleHistory.inherit(record, self.env.clock.monotonic(), _digest(autoscaler)))
+                history = ScaleHistory.inherit(record, self.env.clock.monotonic(), _digest(autoscaler))
             except ValueError as error:
                 log.warning("event=unusable_scale_history key=%s reason=%s", queue_key(autoscaler), error)
-        return _Progress(ScaleHistory())
+        return _Progress(history, owns_zero(autoscaler, history))
 
     async def _store(
         self,

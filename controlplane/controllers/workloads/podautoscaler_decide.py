@@ -27,7 +27,16 @@ from controlplane.pb.k8s.autoscaling_v2_pb2 import (
     MetricStatus,
 )
 
-__all__ = ["Condition", "ScaleDecision", "Timers", "decide", "decide_by_range", "without_selector", "zero_conditions"]
+__all__ = [
+    "Condition",
+    "ScaleDecision",
+    "Timers",
+    "decide",
+    "decide_by_range",
+    "owns_zero",
+    "without_selector",
+    "zero_conditions",
+]
 
 
 class Condition(NamedTuple):
@@ -79,9 +88,10 @@ class Timers(NamedTuple):
         history.forget(now_s, self.up_window_s, self.down_window_s, max(self.up_policies_s, self.down_policies_s))
 
 
-def decide_by_range(spec: HorizontalPodAutoscalerSpec, current: int) -> ScaleDecision | None:
-    """Decide without metrics if the target is switched off or outside the range. Otherwise return None."""
-    if not current and spec.minReplicas:
+def decide_by_range(spec: HorizontalPodAutoscalerSpec, current: int, *, is_own_zero: bool) -> ScaleDecision | None:
+    """Decide without metrics if the target is switched off or outside the range. Otherwise return None. A target
+    without replicas is switched off, unless ``is_own_zero`` says that the autoscaler has removed them."""
+    if not current and not is_own_zero:
         message = "scaling is disabled since the replica count of the target is zero"
         return ScaleDecision(0, conditions=[Condition("ScalingActive", False, "ScalingDisabled", message)])
     if current > spec.maxReplicas:
@@ -91,9 +101,18 @@ def decide_by_range(spec: HorizontalPodAutoscalerSpec, current: int) -> ScaleDec
     return None
 
 
-def zero_conditions(autoscaler: HorizontalPodAutoscaler, replicas: int) -> list[Condition]:
+def owns_zero(autoscaler: HorizontalPodAutoscaler, history: ScaleHistory) -> bool:
+    """Return whether the stored autoscaler may start its target if that has no replicas. One that has never decided
+    may, because a restore of the autoscaler loses the condition ``ScaledToZero``."""
+    conditions = {one.type: one.status for one in autoscaler.status.conditions}
+    is_new = "ScalingActive" not in conditions and not autoscaler.spec.minReplicas
+    is_stopping = history.scaling is not None and history.scaling[1] == 0
+    return is_new or is_stopping or conditions.get("ScaledToZero") == "True"
+
+
+def zero_conditions(autoscaler: HorizontalPodAutoscaler, *, is_own_zero: bool) -> list[Condition]:
     """Return the condition ``ScaledToZero``. It first appears when the autoscaler keeps its target without replicas."""
-    if not replicas and not autoscaler.spec.minReplicas:
+    if is_own_zero:
         return [Condition("ScaledToZero", True, "ScaledToZero", "the target has no replicas until a metric rises")]
     ended = Condition("ScaledToZero", False, "NotScaledToZero", "the autoscaler does not keep the target at zero")
     return [ended] if any(one.type == ended.type for one in autoscaler.status.conditions) else []

@@ -9,6 +9,7 @@ import pytest
 
 from controlplane.client.interface import InvalidError
 from controlplane.kube.kinds import info_of
+from controlplane.pb.k8s.apps_v1_pb2 import Deployment
 from controlplane.pb.k8s.autoscaling_v2_pb2 import HorizontalPodAutoscaler
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from tests.unit.api.support import Cluster
@@ -195,6 +196,49 @@ async def test_a_deployment_scales_to_zero_and_back(site: Scaled, target: dict[s
     site.clock.advance(15)
     await site.live(0.2)
     assert (await site.replicas(), (await reasons(site))["ScaledToZero"]) == (1, "NotScaledToZero")
+
+
+async def scale_by_queue(site: Scaled, length: str) -> None:
+    source, eager = {"metric": {"name": "queue"}, "target": AVERAGE}, {"scaleDown": {"stabilizationWindowSeconds": 0}}
+    await scale_by(site, "External", source, f"{EXTERNAL}/queue", [{"value": length}], minReplicas=0, behavior=eager)
+
+
+async def next_decision(site: Scaled) -> None:
+    site.clock.advance(15)
+    await site.live(0.2)
+
+
+async def test_a_target_that_somebody_else_has_scaled_to_zero_stays_stopped(site: Scaled) -> None:
+    """Regression: the autoscaler started pods that a user or a restore had stopped."""
+    await scale_by_queue(site, "20")
+    deployment = await site.client.get(Deployment, "web", namespace="default")
+    deployment.spec.replicas = 0
+    await site.client.update(deployment)
+    for _ in range(2):
+        await next_decision(site)
+        assert (await site.replicas(), (await reasons(site))["ScalingActive"]) == (0, "ScalingDisabled")
+
+
+async def test_a_higher_minimum_starts_a_target_that_the_autoscaler_has_stopped(site: Scaled) -> None:
+    """Regression: the target stayed without pods."""
+    await scale_by_queue(site, "0")
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "minReplicas": 2}})
+    await next_decision(site)
+    assert await site.replicas() == 2
+
+
+async def test_a_new_autoscaler_starts_a_target_without_replicas(site: Scaled) -> None:
+    """A restored autoscaler has no status that says who has stopped its target."""
+    deployment = web("default")
+    deployment.spec.replicas = 0
+    await site.client.create(deployment)
+    site.documents[f"{EXTERNAL}/queue"] = {"items": [{"value": "0"}]}
+    metrics = [{"type": "External", "external": {"metric": {"name": "queue"}, "target": AVERAGE}}]
+    await site.client.apply({**MANIFEST, "spec": {**MANIFEST["spec"], "metrics": metrics, "minReplicas": 0}})
+    await next_decision(site)
+    site.documents[f"{EXTERNAL}/queue"] = {"items": [{"value": "10"}]}
+    await next_decision(site)
+    assert await site.replicas() == 1
 
 
 POD_METRICS = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods?labelSelector=app%3Dweb"

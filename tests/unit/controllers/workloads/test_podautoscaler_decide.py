@@ -71,7 +71,8 @@ def decided(
     ]
     target, chosen = TargetState(current, existing or current, pods, now_s), AutoscalerSettings(**settings)
     timers = Timers.of(scaler.spec, chosen, 15)
-    return decide_by_range(scaler.spec, current) or decide(scaler, target, readings, history, now_s, chosen, timers)
+    by_range = decide_by_range(scaler.spec, current, is_own_zero=not scaler.spec.minReplicas)
+    return by_range or decide(scaler, target, readings, history, now_s, chosen, timers)
 
 
 def by_queue(most: int = 99) -> HorizontalPodAutoscaler:
