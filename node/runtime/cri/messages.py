@@ -17,11 +17,13 @@ from node.dns.pod_names import hostname_of
 from node.rules.reconcile import grace_s_of
 from node.rules.resize import ContainerSize, protected_bytes
 from node.rules.restart import ephemeral_containers
+from node.runtime import procs
 from node.runtime.base import ContainerConfig, ContainerRuntimeError, Mount
 from node.runtime.last_words import falls_back_to_logs
 from node.runtime.seccomp.containers import profile_path, requested_profile
 
 __all__ = [
+    "BOOT_ANNOTATION",
     "GRACE_ANNOTATION",
     "IMAGE_ANNOTATION",
     "LAST_LINES_ANNOTATION",
@@ -40,6 +42,8 @@ __all__ = [
 #: The annotation of a container whose last log lines are the reason for its failure, if it writes no termination
 #: message.
 LAST_LINES_ANNOTATION: Final = "quarterdeck.dev/last-lines-say-why"
+#: The annotation with the ID of the boot in which a container was created.
+BOOT_ANNOTATION: Final = "quarterdeck.dev/boot-id"
 #: The annotation of a container with a terminal.
 TERMINAL_ANNOTATION: Final = "quarterdeck.dev/terminal"
 #: The annotation with the image name from the pod's specification.
@@ -135,6 +139,7 @@ def container_config(
     }
     annotations = {name: "true" for name, is_so in marks.items() if is_so}
     annotations |= {GRACE_ANNOTATION: f"{grace_s_of(pod):g}", IMAGE_ANNOTATION: config.image}
+    annotations[BOOT_ANNOTATION] = procs.boot_id()
     resources = resources_of(pod, container, memory_bytes)
     if has_unified_groups:
         resources.unified["memory.oom.group"] = "1"

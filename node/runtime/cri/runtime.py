@@ -34,7 +34,7 @@ from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
 from node.rules.resize import ContainerSize
-from node.runtime import logs, memory
+from node.runtime import logs, memory, procs
 from node.runtime.base import (
     NO_SANDBOX,
     Command,
@@ -58,6 +58,7 @@ from node.runtime.cri.image_volumes import ImageMounts, has_image_volumes
 from node.runtime.cri.images import Images, policy_of
 from node.runtime.cri.leftovers import kill_leftovers
 from node.runtime.cri.messages import (
+    BOOT_ANNOTATION,
     GRACE_ANNOTATION,
     IMAGE_ANNOTATION,
     LAST_LINES_ANNOTATION,
@@ -791,6 +792,7 @@ def _info(answer: cri.ContainerStatusResponse, runtime: str) -> ContainerInfo:
         log_is_cri=True,
         user=(user.uid, user.gid, *user.supplemental_groups) if status.user.HasField("linux") else (),
         has_recursive_mounts=any(one.recursive_read_only for one in status.mounts),
+        is_before_reboot=status.annotations.get(BOOT_ANNOTATION, "") not in ("", procs.boot_id()),
     )
 
 

@@ -19,6 +19,7 @@ from controlplane.pb.cri.v1 import runtime_pb2 as cri
 from controlplane.pb.k8s.core_v1_pb2 import Container, ImageVolumeSource, Pod
 from node.layout import Layout, read_json, write_json
 from node.rules.resize import ContainerSize
+from node.runtime import procs
 from node.runtime.base import (
     ContainerConfig,
     ContainerInfo,
@@ -775,3 +776,11 @@ async def test_strict_groups_and_recursive_mounts_are_requested_and_reported(fak
     fake.containers[made].user.linux.MergeFrom(cri.LinuxContainerUser(uid=1, gid=2, supplemental_groups=[2, 3]))
     info = await runtime.start_container(made)
     assert (info.user, info.has_recursive_mounts) == ((1, 2, 2, 3), True)
+
+
+async def test_a_run_of_an_earlier_boot_is_recognized(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: init containers did not run again, although the reboot had emptied the pod's volumes in memory."""
+    await run(await start(), a_pod())
+    assert [one.is_before_reboot for one in (await start()).list_containers()] == [False]
+    monkeypatch.setattr(procs, "boot_id", lambda: "next")
+    assert [one.is_before_reboot for one in (await start()).list_containers()] == [True]
