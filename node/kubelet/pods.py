@@ -99,6 +99,9 @@ class NodePods:
         self._saved: dict[str, PodStatus] = {}
         self._saved_stops: dict[str, dict[str, Any]] = {}
         self._forgetting: dict[str, asyncio.Task[None]] = {}
+        #: The pods of an earlier agent whose records cannot be read. They keep their files and their ended runs until
+        #: they start again, or until neither the control plane nor a static pod's file has them.
+        self._unreadable: set[str] = set()
         #: The terminated pods that are being released, or have been.
         self._releasing: dict[str, asyncio.Task[None]] = {}
         self._wake = asyncio.Event()
@@ -118,8 +121,7 @@ class NodePods:
             except (FileNotFoundError, DecodeError):
                 pod.Clear()
             if facts is None or pod.metadata.uid != uid:
-                log.warning("pod directory without a readable pod was removed uid=%s", uid)
-                await self._remove_all(uid)
+                await self._set_aside(uid)
                 continue
             ip = str(facts.get("ip", ""))
             self._ips.hold(uid, ip)
@@ -127,6 +129,16 @@ class NodePods:
             self._begin(pod, ip, int(facts.get("accepted_at_ms", 0)))
         if self.workers:
             log.info("pods of the previous agent continue pods=%d", len(self.workers))
+
+    async def _set_aside(self, uid: str) -> None:
+        """Stop a pod whose records cannot be read, as after a power cut. Its address is unknown."""
+        log.warning("event=pod_record_unreadable pod=%s: the pod waits for the control plane", uid)
+        self._unreadable.add(uid)
+        try:
+            await self._stop_containers(uid)
+            await self._deps.runtime.stop_pod_sandbox(uid)
+        except (ContainerRuntimeError, OSError) as error:
+            log.warning("event=pod_not_stopped pod=%s why=%r", uid, error)
 
     def running_uids(self) -> list[str]:
         """Return the UIDs of the pods with a running container."""
@@ -189,7 +201,18 @@ class NodePods:
                         worker.stop(grace_s, is_urgent=removed and not is_static(worker.pod))
                     case Forget(uid):
                         self._forget(uid)
+        self._remove_unreadable()
         self._allocate()
+
+    def _remove_unreadable(self) -> None:
+        desired = self.desired
+        self._unreadable -= self.workers.keys()
+        if not (self._unreadable and desired.complete and desired.static_complete):
+            return
+        wanted = {uid for uid, pod in desired.pods.items() if not pod_is_finished(pod)} | desired.static.keys()
+        for uid in self._unreadable - wanted:
+            self._unreadable.remove(uid)
+            self._remove_later(uid)
 
     async def run(self) -> None:
         """Repeat failed actions, and read the node's object for new pods, until this call is cancelled."""
@@ -262,7 +285,7 @@ class NodePods:
         states = dict.fromkeys(ContainerState, 0)
         for info in self._deps.runtime.list_containers():
             states[info.state] += 1
-            if info.pod_uid not in self.workers and info.pod_uid not in self._forgetting:
+            if not any(info.pod_uid in known for known in (self.workers, self._forgetting, self._unreadable)):
                 log.warning("container without a pod was stopped pod=%s container=%s", info.pod_uid, info.name)
                 await self._remove_all(info.pod_uid)
         for state, count in states.items():
@@ -494,6 +517,9 @@ class NodePods:
         self._saved.pop(uid, None)
         self._saved_stops.pop(uid, None)
         self._drop(uid)
+        self._remove_later(uid)
+
+    def _remove_later(self, uid: str) -> None:
         task = asyncio.get_running_loop().create_task(self._remove_all(uid))
         self._forgetting[uid] = task
 
@@ -503,14 +529,17 @@ class NodePods:
 
         task.add_done_callback(done)
 
+    async def _stop_containers(self, uid: str) -> None:
+        for info in self._deps.runtime.list_containers():
+            if info.pod_uid == uid and info.state is not ContainerState.EXITED:
+                await self._deps.runtime.stop_container(info.id, 0)
+
     async def _remove_all(self, uid: str) -> None:
         runtime = self._deps.runtime
         if (releasing := self._releasing.pop(uid, None)) is not None:
             await releasing
         try:
-            for info in runtime.list_containers():
-                if info.pod_uid == uid and info.state is not ContainerState.EXITED:
-                    await runtime.stop_container(info.id, 0)
+            await self._stop_containers(uid)
             await release_devices(self._layout, uid)  # first, because after a crash only the pod's directory names it
             await runtime.remove_pod_sandbox(uid)
             release_nfs(self._layout, uid)
