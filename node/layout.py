@@ -7,7 +7,7 @@
       lock                              held by the running agent
       podips.json                       the pod range and the last allocated address
       ranges.json                       the ranges of pods and Services, for a start without a majority
-      lineage.json                      the cluster to which the pods and volumes belong
+      lineage                           the cluster to which the pods and volumes belong
       disk-check                        the file with which the agent tests its disk
       serving.json, serving.sock        its report about the movable addresses, and the socket that renews it
       pods/UID/                         one pod
@@ -68,7 +68,7 @@ _PRIVATE: Final = 0o700
 _PASSABLE: Final = 0o711
 _OWN_NAMES: Final = frozenset(
     {
-        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lineage.json", "lock",
+        "disk-check", "dns.sock", "format.json", "image-volumes", "images", "images.sock", "lineage", "lock",
         "network", "podips.json", "pods", "pulled", "ranges.json", "reserve", "seccomp", "serving.sock", "volumes",
     }
 )  # fmt: skip

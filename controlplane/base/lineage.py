@@ -8,7 +8,7 @@ from typing import Final
 __all__ = ["LINEAGE_FILE", "agent_trace", "release_agent"]
 
 #: Names the cluster to which the agent's pods and volumes belong.
-LINEAGE_FILE: Final = "lineage.json"
+LINEAGE_FILE: Final = "lineage"
 #: An agent writes these only after a cluster has welcomed it. Agents up to 0.9.0 wrote no ``LINEAGE_FILE``.
 _TRACES: Final = (LINEAGE_FILE, "ranges.json", "podips.json", "pods/*", "volumes/[!.]*")
 

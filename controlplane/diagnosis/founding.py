@@ -18,7 +18,7 @@ def of_refused_nodes(names: Iterable[str]) -> Iterator[ClusterFinding]:
             "it has pods or volumes of another cluster, so it keeps them, and does not obey this one",
             "If this cluster has replaced one whose data was lost, restore that one's backups with `qd snapshot "
             "restore LOCATION --force`. To give the node to this cluster instead, which ends its pods, delete "
-            f"{LINEAGE_FILE} in its agent's state directory",
+            f"the file '{LINEAGE_FILE}' in its agent's state directory",
             about=f"Node {name}",
             critical=True,
         )

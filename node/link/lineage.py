@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from controlplane.base.lineage import LINEAGE_FILE
-from node.layout import Layout, read_json, write_json
+from node.layout import Layout, write_atomic
 
 __all__ = ["OwnLineage"]
 
@@ -41,11 +41,14 @@ class OwnLineage:
         self._known = lineage
         try:
             if self._read() != lineage:
-                write_json(self._path, {"uid": lineage}, durable=True)
+                write_atomic(self._path, f"{lineage}\n".encode(), durable=True)
             self._is_unsaved = False
         except OSError as error:
             self._is_unsaved = True
             log.warning("event=lineage_not_saved reason=%s", error)
 
     def _read(self) -> str:
-        return str((read_json(self._path) or {}).get("uid", ""))
+        try:
+            return self._path.read_text(errors="replace").strip()
+        except FileNotFoundError:
+            return ""

@@ -11,7 +11,7 @@ from controlplane.local.facts import facts_of
 from controlplane.local.losses import begin_empty, refuse_founding
 from controlplane.local.spec import plan
 
-TRACES = ["nodes/node-1/lineage.json", "nodes/node-1/ranges.json", "nodes/gone/volumes/pvc-1", "kubeconfig",
+TRACES = ["nodes/node-1/lineage", "nodes/node-1/ranges.json", "nodes/gone/volumes/pvc-1", "kubeconfig",
           "archive/00000000000000ab/snapshots"]  # fmt: skip
 
 
@@ -66,7 +66,7 @@ def test_a_new_cluster_on_purpose_deletes_neither_volumes_nor_backups_nor_a_surv
     token = cluster.spec.token
     begin_empty(cluster)
     assert LocalCluster.open(tmp_path).spec.token != token
-    assert [one for one in TRACES if not (tmp_path / one).exists()] == ["nodes/node-1/lineage.json"]
+    assert [one for one in TRACES if not (tmp_path / one).exists()] == ["nodes/node-1/lineage"]
     assert [one.parent.name for one in tmp_path.glob("replicas/*/wal")] == ["r1-old-1"]
 
 

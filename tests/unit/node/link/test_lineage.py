@@ -44,7 +44,7 @@ def test_a_full_disk_does_not_release_the_agent(layout, monkeypatch):
     def refuse(*_, **__):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(module, "write_json", refuse)
+    monkeypatch.setattr(module, "write_atomic", refuse)
     own = OwnLineage(layout)
     layout.make_pod("1234")
     own.remember("first")
