@@ -1,7 +1,6 @@
-"""Source trees of earlier releases, for rolling upgrades. The module knows the commit of each release and unpacks its
-source tree.
+"""Source trees of earlier releases, for rolling upgrades. ``controlplane.base.releases`` has their commits.
 
-The tag of a release is used if it exists. Otherwise the commit that is listed here is used, so that clones without tags
+The tag of a release is used if it exists. Otherwise the commit in that list is used, so that clones without tags
 work too; both are the same commit. This needs git and the complete history: a shallow clone raises an error.
 """
 
@@ -16,22 +15,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from controlplane.base import releases
 from controlplane.base.errors import ConfigError
 
 __all__ = ["RELEASES", "newest", "source_of", "unpack_trusted"]
 
-#: Version -> commit. Add a line for every release, because an upgrade to this source tree starts from the last release.
-RELEASES: Final[Mapping[str, str]] = {
-    "0.1.0": "022d078b4ddadba7d09a2a2d1e83b5a4ddf8ad74",
-    "0.2.0": "c4fe91ba69c04c87a8c5b166dec76c5f81624a57",
-    "0.3.0": "bc7f175ed2dc01745e9ee51abab9c1bcb6d9daeb",
-    "0.4.0": "29af1ac19c1d954b501f58d6f9f61c7760cda6ea",
-    "0.5.0": "d21687f8e159228bb351e94d700550345b93ef8c",
-    "0.6.0": "756c36a38b64fb901878eb479e80ef0974df8cf1",
-    "0.7.0": "7203a08b8b7cbb2bf3663a0de58a010e4db370a8",
-    "0.8.0": "98239de0ede5489bdfd0fc49fcc27fbb832ffa0f",
-    "0.9.0": "1732c7d776139756ec27e079833634b586c152d3",
-}
+#: Version -> commit.
+RELEASES: Final[Mapping[str, str]] = {one.number: one.commit for one in releases.RELEASES}
 #: The names that two releases had before they got numbers. Users' experiments may contain them.
 _OLD_NAMES: Final = {"c4fe91b": "0.2.0", "bc7f175": "0.3.0"}
 _LAST_WITH_JSONPATCH: Final = "0.4.0"

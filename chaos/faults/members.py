@@ -153,6 +153,8 @@ class RollingRestart(Fault):
             )
         if release == "newest":
             release = releases.newest()
+        if release not in ("", releases.newest()):
+            raise ConfigError(f"{self.name}: a running cluster mixes only with release {releases.newest()}: use newest")
         if cluster.local.remote and (nodes := sorted(set(targets) - set(cluster.seen.replicas))):
             raise ImpossibleError(
                 f"{self.name} of {', '.join(nodes)}: chaos agents do not report the port that shows whether a "

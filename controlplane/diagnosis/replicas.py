@@ -7,10 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from controlplane.base.releases import WAY_FORWARD
 from controlplane.diagnosis.finding import ClusterFinding, listed
 from controlplane.pb.quarterdeck.v1.operator_pb2 import CallerLoad, StatusResponse
 
-__all__ = ["ReplicaAnswer", "busiest_callers", "is_noisy", "of_one_replica", "of_replicas"]
+__all__ = ["ReplicaAnswer", "busiest_callers", "is_noisy", "of_one_replica", "of_replicas", "too_old"]
 
 #: Smaller clock differences do no harm. Besides, a busy machine answers late, which looks like a difference.
 _CLOCK_S: Final = 2.0
@@ -201,7 +202,14 @@ def _unlinked(heard: _Heard) -> Iterator[ClusterFinding]:
                 yield _link_down(name, member.name, member.unreached)
 
 
+def too_old(why: str) -> ClusterFinding:
+    """Return the finding for a refusal of ``base.releases``."""
+    return ClusterFinding("release_too_old", why.removesuffix(f". {WAY_FORWARD}"), WAY_FORWARD, blocks_upgrade=True)
+
+
 def _link_down(name: str, other: str, why: str) -> ClusterFinding:
+    if why.endswith(WAY_FORWARD):
+        return too_old(why)
     remedy = f"Check the network between them, and that no firewall blocks the peer port of {other}"
     return ClusterFinding("link_down", f"{name} cannot connect to {other}: {why}", remedy)
 

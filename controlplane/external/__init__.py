@@ -9,4 +9,5 @@
 
 ``group`` has the role of Raft: ``replicas`` lets the processes find and call one another, ``leadership`` elects one,
 and ``survey`` follows the members of etcd. ``services`` answers ``qd``, and ``metrics`` measures the calls.
+``old_replicas`` finds the processes of releases that are too old.
 """

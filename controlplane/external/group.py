@@ -6,6 +6,9 @@ leader, and carries calls between processes.
 
 A follower holds a call to the leader open. If that call breaks and the leader's port is closed, the follower revokes
 the leader's lease, and does not wait until it expires. A mistake costs only an election, because writes are fenced.
+
+A replica does not start beside one whose release is too old. It cannot keep such a replica from registering later, so
+it then refuses that replica's calls, and revokes its lease whenever it leads.
 """
 
 from __future__ import annotations
@@ -19,8 +22,9 @@ from typing import Final
 
 from controlplane.api.stored.objects import mod_compare, put_op
 from controlplane.base.clock import Clock, run_until_first
-from controlplane.base.errors import Code, RemovedError, StatusError, StoreChangedError
+from controlplane.base.errors import Code, ConfigError, RemovedError, StatusError, StoreChangedError
 from controlplane.base.options import split_address
+from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external.continuity import Continuity
@@ -69,7 +73,7 @@ class ExternalGroup:
         self._continuity = continuity
         self._clock = clock
         self._me = me
-        self._entry = peers_pb2.RosterEntry(token=rand.token(16))
+        self._entry = peers_pb2.RosterEntry(token=rand.token(16), build=version())
         self._entry.MergeFrom(me)
         self._lease = ReplicaLease(remote, ttl_s=ttl_s, clock=clock)
         #: Why etcd does not let this process take part, or an empty string.
@@ -81,8 +85,14 @@ class ExternalGroup:
         self.serve(_LIVENESS, self._answer_late)
 
     async def run(self) -> None:
-        """Take part until cancelled. Raises RemovedError and StoreChangedError."""
-        await run_until_first(self.replicas.run(), self._take_part(), self._follow_leaders(), self._until_removed())
+        """Take part until cancelled. Raises RemovedError, StoreChangedError, and ConfigError beside an old replica."""
+        await run_until_first(
+            self.replicas.run(),
+            self._take_part(),
+            self._follow_leaders(),
+            self._until_removed(),
+            self._watch_releases(),
+        )
 
     async def close(self) -> None:
         """Leave the group. Call this after :meth:`run` was cancelled. Another process may lead at once."""
@@ -148,6 +158,10 @@ class ExternalGroup:
         mark = peers_pb2.RosterEntry(name=name, instance=instance, is_removed=True).SerializeToString()
         await self._kv.put(rpc_pb2.PutRequest(key=MEMBERS_PREFIX + name.encode(), value=mark))
 
+    def old_replicas(self) -> list[str]:
+        """Return why running replicas are too old."""
+        return [why for one in self._others() if (why := self.replicas.old.why_too_old(one))]
+
     def fence(self, term: int) -> api_pb2.Fence:
         """Return the fence with which every write of that term is compared.
 
@@ -181,6 +195,10 @@ class ExternalGroup:
         while not self.replicas.revision:
             await self.replicas.change()
         self._check_membership()
+        if not self.is_registered:
+            await self.replicas.old.ask(self._others())
+            if old := self.old_replicas():
+                raise ConfigError(old[0])
         name, request = self._me.name.encode(), rpc_pb2.TxnRequest()
         running = rpc_pb2.PutRequest(
             key=REPLICAS_PREFIX + name, value=self._entry.SerializeToString(), lease=self._lease.id
@@ -193,6 +211,26 @@ class ExternalGroup:
             raise StoreChangedError("a move has begun without this replica")
         self.is_registered, self.refusal = True, ""
         await self.election.stand(self._lease.id)
+
+    def _others(self) -> list[peers_pb2.RosterEntry]:
+        return [one for name, one in self.replicas.running.items() if name != self._me.name]
+
+    async def _watch_releases(self) -> None:
+        while True:
+            if all(one.build for one in self._others()) and not self.old_replicas():
+                await self.replicas.change()
+                continue
+            if self.is_registered:
+                await self.replicas.old.ask(self._others())
+                await self._depose_old_leader()
+            await self._clock.sleep(_RETRY_S)
+
+    async def _depose_old_leader(self) -> None:
+        leader = self.replicas.leader
+        if leader is not None and (why := self.replicas.old.why_too_old(self.replicas.member(leader.name))):
+            _log.error("event=old_leader_deposed reason=%r", why)
+            with suppress(StatusError):  # another replica was faster, or the next round tries again
+                await self._remote.lease_revoke(rpc_pb2.LeaseRevokeRequest(ID=leader.lease))
 
     async def _until_removed(self) -> None:
         while True:

@@ -24,6 +24,7 @@ from controlplane.base.errors import Code, StatusError
 from controlplane.client.endpoints import CLIENT_CHANNEL_OPTIONS
 from controlplane.client.fenced import LEADER_KEY
 from controlplane.external.keys import MEMBERS_PREFIX, REPLICAS_PREFIX
+from controlplane.external.old_replicas import OldReplicas
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from controlplane.pb.quarterdeck.internal.v1 import peers_pb2, peers_pb2_grpc
 from controlplane.raft.types import PeerHandler
@@ -68,6 +69,7 @@ class ReplicaList:
         self._changed = asyncio.Event()
         #: Every replica that has run, including stopped and removed ones. Releases up to 0.6 do not write these keys.
         self.registered: dict[str, peers_pb2.RosterEntry] = {}
+        self.old = OldReplicas()
         #: The current leader, or None.
         self.leader: Leader | None = None
         #: The term of the last leader.
@@ -200,6 +202,8 @@ class ReplicaCalls(peers_pb2_grpc.PeersServicer):
             raise StatusError(
                 Code.PERMISSION_DENIED, "wrong token: only processes of the control plane may use this service"
             )
+        if why := self._replicas.old.why_too_old(self._replicas.member(request.caller)):
+            raise StatusError(Code.FAILED_PRECONDITION, why)
         payload = await self._handle(request.caller, request.channel, request.payload)
         return peers_pb2.PeerAnswer(payload=payload)
 

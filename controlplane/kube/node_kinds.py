@@ -5,9 +5,17 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from controlplane.base.releases import refusal, why_too_old
 from controlplane.pb.k8s.core_v1_pb2 import Node, PodSpec
 
-__all__ = ["HOST_IMAGE", "has_kubelet", "needs_host_programs", "runs_only_images", "runs_our_agent"]
+__all__ = [
+    "HOST_IMAGE",
+    "has_kubelet",
+    "needs_host_programs",
+    "runs_only_images",
+    "runs_our_agent",
+    "why_agent_is_too_old",
+]
 
 #: The image name of containers that run a command of the node's machine, with the machine's files. Agents and Pod
 #: Security both compare with this exact text. Other spellings, such as ``host:latest``, name ordinary images.
@@ -30,6 +38,14 @@ def runs_our_agent(node: Node) -> bool:
     if info.containerRuntimeVersion.startswith(_CRI_RUNTIMES):
         return not has_kubelet(node) and _AGENT_VERSION.fullmatch(info.kubeletVersion) is not None
     return not has_kubelet(node) and info.containerRuntimeVersion.startswith("process://")
+
+
+def why_agent_is_too_old(name: str, node: Node) -> str:
+    """Return why the agent of a node must not run beside this release, or an empty string."""
+    build = node.status.nodeInfo.kubeletVersion
+    if build == "v0.1.0" and runs_our_agent(node):
+        return refusal(f"the agent of {name}", "0.2.0 or earlier")
+    return why_too_old(f"the agent of {name}", build)
 
 
 def runs_only_images(node: Node) -> bool:

@@ -12,6 +12,7 @@ Start with ``cluster``. ``spec`` has its names and addresses, and ``programs`` t
 - Restores: ``losses``, ``restore``, ``etcd_restore``, ``installation``, ``replaced``, ``snapshot_file``, ``trial``.
 - Faults: ``relay``, ``hosts``, ``clocks``, ``damage``, ``pods``, ``unhealed``.
 - Messages: ``hints``, ``facts``.
+- ``old_processes`` refuses a start beside a release that is too old.
 
 ``relay``, ``clocks`` and ``damage`` serve chaos runs, but the import contracts keep them out of ``chaos``:
 

@@ -42,6 +42,8 @@ from controlplane.base.clock import Clock
 from controlplane.base.errors import ConfigError, StatusError
 from controlplane.base.http import ObservabilityServer
 from controlplane.base.options import split_address
+from controlplane.base.process import version
+from controlplane.base.releases import refusal, why_too_old
 from controlplane.machine.api_address import cannot_hold, host_of, is_movable
 from controlplane.machine.backups import BACKUP_KEY, read_outbox, without_default_backups
 from controlplane.machine.cluster import TOO_MANY_LEARNERS, JoinableCluster
@@ -73,14 +75,13 @@ _WORD_CHARS_MAX: Final = 64
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
     """The request of a new machine. ``word`` is what the machine's ports answer while it joins. ``follows``
-    contains the settings that the machine has checked. It is None if the machine's release does not check them."""
+    contains the settings that the machine has checked. ``build`` is empty up to release 0.9.0."""
 
     machine: MachineSettings
     token: JoinToken
     word: str
     follows: object = None
-    knows_etcd: bool = False
-    knows_revocations: bool = False
+    build: str = ""
     intent: JoinIntent = JoinIntent.NEW
 
     @classmethod
@@ -100,8 +101,11 @@ class JoinRequest:
             raise RefusedError(f"invalid request; `qd join` must be of the same release: {error!r}", 400) from error
         if not machine.serving or not 0 < len(word) <= _WORD_CHARS_MAX:
             raise RefusedError("invalid request: `qd join` must ask for a role", 400)
-        knows = bool(raw.get("knows_etcd")), bool(raw.get("knows_revocations"))
-        return cls(machine, token, word, raw.get("follows"), *knows, intent)
+        build = str(raw.get("build", ""))
+        why = why_too_old(machine.name, build) if "intent" in raw else refusal(machine.name, "0.7.0 or earlier")
+        if why:
+            raise RefusedError(f"{why}. For a new machine, it is enough to install the cluster's release on it")
+        return cls(machine, token, word, raw.get("follows"), build, intent)
 
     @property
     def role(self) -> str:
@@ -116,6 +120,7 @@ class JoinServer:
         self._machine = machine
         self._cluster = cluster
         self._clock = clock
+        version()  # now, because an upgrade may have replaced the files by the first request
         pki = pki_of(folder)
         self._ca = pki.ca
         self._own = Reloader(pki.files(identity.member(machine.name)), clock=clock)
@@ -182,6 +187,7 @@ class JoinServer:
             "now_ms": self._clock.wall_ms(),
             "ca": self._ca.read_text(),
             "cluster": self._machine.cluster_digest,
+            "build": version(),
             "successors": load_proofs(self._folder),
         }
 
@@ -196,8 +202,8 @@ class JoinServer:
         try:
             token = await self._issuer.check_token(newcomer.token, newcomer.role)
             self._issuer.check_authority()
-            await self._check_consent(newcomer, token)
-            if not self._follows_settings(newcomer):
+            _check_build(newcomer, replaces=await self._check_consent(newcomer, token))
+            if newcomer.follows != self._settings():
                 return {"settings": self._settings(), "non_voting": machine.non_voting, "knows_intent": True}
             await self._check_reached(newcomer, request.remote or "")
             if not await self._cluster.claim(machine.name, machine.peer):
@@ -207,9 +213,9 @@ class JoinServer:
                     409,
                 )
             replaces = await self._check_consent(newcomer, token)  # again, because its name may be in use by now
+            _check_build(newcomer, replaces=replaces)
             if machine.replica:
                 await self._check_api_address(machine)
-                await self._check_release(newcomer, replaces=replaces)
             if replaces or await self._cluster.is_being_removed(machine.name):
                 log.warning("event=machine_replaced machine=%s token=%s", machine.name, newcomer.token.id)
                 await self._cluster.remove_machine(machine.name, token.id, keeps_node=newcomer.intent.has_data)
@@ -235,20 +241,6 @@ class JoinServer:
     def _settings(self) -> dict[str, Any]:
         own = self._machine
         return {"cluster_cidr": own.cluster_cidr, "service_cidr": own.service_cidr, "cluster": own.cluster.encode()}
-
-    def _follows_settings(self, newcomer: JoinRequest) -> bool:
-        """Whether the new machine has checked the cluster's settings. Raises RefusedError if its release cannot."""
-        if newcomer.machine.replica and not newcomer.knows_etcd and etcd_of(self._folder):
-            raise RefusedError("this release of `qd join` cannot use the cluster's etcd: install the cluster's release")
-        if newcomer.follows is not None:
-            return newcomer.follows == self._settings()
-        # A replica of such a release still gets the shared flags of replicas, as ``cluster_flags``.
-        if newcomer.machine.node and (flags := self._machine.cluster.agent_flags()):
-            raise RefusedError(
-                f"the agents of this cluster need {' '.join(flags)}, which this release of `qd join` does not set: "
-                "install the release that the cluster runs"
-            )
-        return True
 
     async def _check_consent(self, newcomer: JoinRequest, token: StoredToken) -> bool:
         """Like :meth:`_check_name`. A silent machine may only lack its disk, so its replacement needs the owner's word:
@@ -289,15 +281,6 @@ class JoinServer:
         if member is None and node is not None and (machine.node, machine.agent) != (True, agent_address(node)):
             raise _taken(name, f"qd delete node {name}")
         return member is not None or node is not None
-
-    async def _check_release(self, newcomer: JoinRequest, *, replaces: bool) -> None:
-        """A replica issues its own certificates, and those of an earlier release would be revoked from the start."""
-        revoked = (await self._cluster.revocations()).generations.keys()
-        names = {one.common_name for one in newcomer.machine.identities}
-        if not newcomer.knows_revocations and (replaces or names & revoked):
-            raise RefusedError(
-                "this release of `qd join` cannot use a former name again: install the cluster's release"
-            )
 
     async def _check_reached(self, newcomer: JoinRequest, remote: str) -> None:
         """Check that this machine can reach the new machine at the given address. Its ports must answer with the word
@@ -379,6 +362,18 @@ class JoinServer:
             return await asyncio.to_thread(read_outbox, self._folder, await json_body(request))
         except (ValueError, OSError) as error:
             raise RefusedError(f"cannot read the copy of the backups: {error}", 404) from error
+
+
+def _check_build(newcomer: JoinRequest, *, replaces: bool) -> None:
+    """Refuse a machine of an unknown release if its join would add or remove a member or a Node.
+
+    The requests of 0.8.0 and 0.9.0 are the same. A new node only gets a certificate here, and its session is checked.
+    """
+    if not newcomer.build and (newcomer.machine.replica or replaces):
+        raise RefusedError(
+            f"`qd join` of 0.9.0 or earlier can only add a new node to this cluster, so nothing was changed. Install "
+            f"the cluster's release on {newcomer.machine.name}, which is {version()}, and join again"
+        )
 
 
 def _taken(name: str, removal: str = "") -> RefusedError:

@@ -15,7 +15,7 @@ import os
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
@@ -30,7 +30,9 @@ from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.identity import IdentityKind
 from controlplane.base.options import split_address
 from controlplane.base.pki import KeyPair, read_certificate, write_private, write_public
+from controlplane.base.process import version
 from controlplane.base.rand import Rand
+from controlplane.base.releases import why_too_old
 from controlplane.base.revocations import Revocations
 from controlplane.machine.backups import BACKUP_KEY
 from controlplane.machine.cluster_settings import ClusterSettings
@@ -43,6 +45,7 @@ from controlplane.machine.settings import PORT, MachineSettings, pki_of
 from controlplane.machine.succession import save_proofs
 from controlplane.machine.tokens import JoinToken, authorities_of, authority_digest
 from controlplane.pb.quarterdeck.internal.v1.stores_pb2 import EtcdAccess
+from controlplane.transport.builds import ask_build
 from controlplane.transport.tls import Reloader, TlsFiles, client_context, identity_of, revoked_names_of
 
 __all__ = [
@@ -134,7 +137,7 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
     """Ask a machine for its certificate authority, and compare it with the token.
 
     Raises:
-        JoinError: no machine answers, it belongs to another cluster, or the clocks differ.
+        JoinError: no machine answers, it belongs to another cluster, its release is too old, or the clocks differ.
     """
     entrance = entrance_at(address)
     answer, own_address = await ask_authorities(entrance)
@@ -155,14 +158,29 @@ async def verify_machine(address: str, token: JoinToken, clock: Clock) -> Truste
             f"{'behind' if behind_ms > 0 else 'ahead of'} that of {entrance}, so certificates would be refused: set "
             "the clock, then join"
         )
+    if why := why_too_old(f"the machine at {entrance}", str(answer.get("build") or await _build_beside(entrance))):
+        raise JoinError(f"nothing was changed: {why}")
     return TrustedMachine(entrance, authorities, own_address)
+
+
+async def _build_beside(entrance: str) -> str:
+    """Ask the replica beside a join server for its build, which join servers up to 0.9.0 do not state."""
+    host, port = split_address(entrance)
+    address = MachineSettings("", host, port).http
+    with suppress(TimeoutError):
+        if build := await ask_build(address):
+            return build
+    raise JoinError(
+        f"the replica at {address} does not tell its release, so nothing was changed: check that it runs and that "
+        "this port is open, or use the address of another machine"
+    )
 
 
 def _request(token: JoinToken, machine: MachineSettings, intent: JoinIntent, word: str) -> dict[str, Any]:
     return {
         "name": machine.name, "address": machine.address, "port": machine.port, "replica": machine.replica,
         "node": machine.node, "token": str(token), "word": word, "follows": {}, "non_voting": machine.non_voting,
-        "knows_etcd": True, "knows_revocations": True, "intent": intent,
+        "knows_etcd": True, "knows_revocations": True, "intent": intent, "build": version(),
     }  # fmt: skip
 
 

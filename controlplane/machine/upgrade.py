@@ -16,10 +16,13 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-__all__ = ["MachineState", "UpgradePlan", "UpgradeStep", "describe_missing", "plan", "successor", "to_do"]
+from controlplane.base.releases import why_too_old
+
+__all__ = ["MachineState", "UpgradePlan", "UpgradeStep", "describe_missing", "plan", "successor", "to_do", "too_old"]
 
 #: With fewer voting replicas than this, no replica may be unavailable.
 _SPARE_FROM: Final = 3
+_NAMES_MAX: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,7 @@ def plan(
 
 
 def _refusals(own: MachineState, build: str, parts: Sequence[MachineState], problems: Sequence[str]) -> Iterable[str]:
+    yield from too_old(parts)
     if _release(own.replica or "") > _release(build):
         yield (
             f"{own.name} runs {own.replica}. The older {build} cannot read its files in every case. To go back, "
@@ -113,6 +117,21 @@ def _refusals(own: MachineState, build: str, parts: Sequence[MachineState], prob
                 f"node {part.name} runs {build}, but is not Ready: find the reason first (qd describe node {part.name})"
             )
     yield from problems
+
+
+def too_old(parts: Sequence[MachineState]) -> list[str]:
+    """Return a refusal if any replica or agent must not run beside this release. Waiting does not lift it."""
+    old: dict[str, str] = {}
+    for part in parts:
+        if why := why_too_old(part.name, part.replica or "") or why_too_old(part.name, part.agent or ""):
+            old[part.name] = why
+    if not old:
+        return []
+    first, *others = old
+    if not others:
+        return [old[first]]
+    more = " and others" if len(others) > _NAMES_MAX else ""
+    return [old[first], f"also too old: {', '.join(others[:_NAMES_MAX])}{more}"]
 
 
 def _release(build: str) -> tuple[int, ...]:

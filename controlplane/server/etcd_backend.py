@@ -17,6 +17,7 @@ from controlplane.base.process import Check
 from controlplane.base.rand import Rand
 from controlplane.config import ReplicaConfig
 from controlplane.diagnosis.finding import ClusterFinding
+from controlplane.diagnosis.replicas import too_old
 from controlplane.etcd.compaction import PeriodicCompactor
 from controlplane.external import metrics
 from controlplane.external.config import StoreConfig
@@ -241,6 +242,7 @@ class ExternalBackend:
         elif why := self._mirror.failure or self.group.refusal:
             what, remedy = f"{self._config.name} waits for etcd: {why}", "It continues by itself when etcd serves it"
             yield ClusterFinding("etcd_unavailable", what, remedy, blocks_upgrade=True)
+        yield from map(too_old, self.group.old_replicas())
         if not any(one.endpoint in self._connection.config.endpoints for one in self._survey.members):
             yield _OLD_ADDRESSES
         if self._compactor.is_overdue and self.log.leads:

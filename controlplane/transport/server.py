@@ -21,6 +21,7 @@ from controlplane.base.clock import Clock, SystemClock
 from controlplane.base.errors import ConfigError
 from controlplane.base.limits import GRPC_RECV_BYTES_MAX
 from controlplane.base.options import split_address
+from controlplane.base.releases import SAME_RELEASE
 from controlplane.transport.h2.server import H2Server
 from controlplane.transport.interceptors import StatusInterceptor
 from controlplane.transport.tls import Reloader, warn_if_open
@@ -159,6 +160,7 @@ class HealthService:
     async def set_serving(self, serving: bool, *, is_ready: bool = True) -> None:
         """Set the state of the server and its services. Clients that watch a state are notified if it changes."""
         states = health_pb2.HealthCheckResponse
+        await self._servicer.set(SAME_RELEASE, states.SERVING)
         for name, before in self._states.items():
             self._states[name] = state = states.SERVING if serving and (is_ready or not name) else states.NOT_SERVING
             if state != before:

@@ -2,4 +2,5 @@
 
 ``outbox`` keeps statuses until they are acknowledged, and ``patience`` decides when to try another replica.
 ``node_object`` creates the Node that the agent registers, and ``lineage`` remembers the node's cluster.
+``replica_build`` checks the replica's release.
 """

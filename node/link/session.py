@@ -51,6 +51,7 @@ from controlplane.transport.tls import Reloader
 from node import metrics
 from node.link.outbox import StatusOutbox
 from node.link.patience import Patience
+from node.link.replica_build import why_replica_is_too_old
 
 if TYPE_CHECKING:
     _Call = grpc.aio.StreamStreamCall[AgentMessage, ReplicaMessage]
@@ -436,6 +437,12 @@ async def _stream(
         channel = grpc.aio.secure_channel(endpoint, now, options=_CHANNEL_OPTIONS)
     try:
         await _within(clock, connect_s, _connected(channel), "no connection")
+        try:
+            checking = why_replica_is_too_old(channel, endpoint, credentials)
+            if why := await _within(clock, connect_s + WELCOME_MAX_S, checking, "the replica did not tell its release"):
+                raise SessionEndedError(why)
+        except TimeoutError as error:
+            raise _TooSlowError("the replica did not tell its release") from error
         call = NodesStub(channel).Session()
         try:
             yield call

@@ -187,7 +187,7 @@ def test_waiting_clients_are_reset_when_the_holder_and_their_pod_lose_power(mach
 def test_the_address_stays_up_through_upgrades_and_a_killed_command(machines: Machines) -> None:
     address = machines.hosts.free_address()
     for name in REPLICAS:
-        machines.install(name, releases.source_of("0.5.0", machines.folder / "0.5.0"))
+        machines.install(name, releases.source_of(releases.newest(), machines.folder / "last-release"))
     machines.form_cluster(REPLICAS)
     machines.qd("m1", "api-address", address)
     external = service("web", type="ClusterIP", externalIPs=[address], ports=[{"port": 9000, "targetPort": 8080}])

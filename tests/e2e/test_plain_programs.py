@@ -51,17 +51,18 @@ def go_client(tmp_path_factory):
     return built("plain_client", tmp_path_factory.mktemp("go"))
 
 
-def restart(cluster, name, source=None):
+def restart(cluster, name):
     cluster.stop(name)
-    cluster.sources = {name: source} if source else {}
     cluster.start(name)
 
 
 def as_release(qd, release):
     cluster, source = LocalCluster.open(qd.root), releases.source_of(release, qd.folder / "release")
-    for replica in cluster.spec.replicas:
-        restart(cluster, replica.name, source)
-        qd.wait_healthy()
+    cluster.down()
+    cluster.sources = dict.fromkeys([one.name for one in (*cluster.spec.replicas, *cluster.spec.nodes)], source)
+    for name in cluster.names:
+        cluster.start(name)
+    qd.wait_healthy()
 
 
 @contextmanager
@@ -136,17 +137,15 @@ class TestFaults:
             assert informer_delay_s(said) < STALE_S
             assert {f"k{n}" for n in range(len(said["etcdctl-ok"]) - 2)} <= {one for _, one in said["etcdctl-watch"]}
 
-    def test_an_upgrade_fails_only_calls_to_the_replicas_of_0_8_0_while_they_stop(self, tmp_path, go_client):
+    def test_an_upgrade_from_the_last_release_fails_no_call(self, tmp_path, go_client):
         with running(tmp_path) as qd:
-            as_release(qd, "0.8.0")
+            as_release(qd, releases.newest())
             with programs(qd, go_client) as said:
-                cluster, stops = LocalCluster.open(qd.root), []
+                cluster = LocalCluster.open(qd.root)
                 for replica in cluster.spec.replicas:
-                    began = time.time()
                     restart(cluster, replica.name)
-                    stops.append((began - 1, time.time()))
                     qd.wait_healthy()
-            assert [one for one in failed_calls(said) if not any(a <= one[0] <= b for a, b in stops)] == []
+            assert failed_calls(said) == []
             assert informer_delay_s(said) < STALE_S + BACKOFF_S
 
     def test_clients_leave_an_isolated_leader(self, tmp_path, go_client):

@@ -16,7 +16,6 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, Literal
 
-import grpc
 import pytest
 
 from chaos import releases
@@ -230,17 +229,12 @@ async def relocated(fleet: Fleet, *, nodes: int) -> None:
 
 
 async def role_added(replica: ReplicaSpec) -> None:
-    """Release 0.1 has no users and roles. Its replicas would apply this command as a rejection."""
+    """Release 0.1 has no users and roles, so this needs a newer format of log entries."""
     channel = new_channel(replica.client)
     try:
         await rpc_pb2_grpc.AuthStub(channel).RoleAdd(rpc_pb2.AuthRoleAddRequest(name="after"), timeout=10)
     finally:
         await channel.close()
-
-
-async def refuses_what_the_old_do_not_know(replica: ReplicaSpec) -> None:
-    with pytest.raises(grpc.aio.AioRpcError, match="an older version that does not know this request; upgrade first"):
-        await role_added(replica)
 
 
 class Controllers:
@@ -287,11 +281,8 @@ async def make_objects(client: GrpcClient) -> None:
             await client.apply(manifest)
 
 
-@pytest.mark.parametrize(
-    "version", [*(pytest.param(one, marks=pytest.mark.long) for one in ("0.3.0", "0.4.0")), releases.newest()]
-)
-async def test_a_recent_release_is_upgraded_to_this_tree_and_back_under_load(tmp_path: Path, version: str) -> None:
-    old = await asyncio.to_thread(releases.source_of, version, tmp_path / "old")
+async def test_the_last_release_is_upgraded_to_this_tree_and_back_under_load(tmp_path: Path) -> None:
+    old = await asyncio.to_thread(releases.source_of, releases.newest(), tmp_path / "old")
     # Snapshots are frequent, so that each version starts from its own snapshots and from those of the other version.
     async with running(tmp_path, old, "--snapshot-entries", "150") as fleet, api(fleet) as client:
         assert list((old / "controlplane" / "raft" / "__pycache__").glob("*.pyc")), "the old code did not run"
@@ -306,24 +297,30 @@ async def test_a_recent_release_is_upgraded_to_this_tree_and_back_under_load(tmp
         assert fleet.cluster.running() == [r.name for r in fleet.cluster.spec.replicas]
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("version", list(releases.RELEASES)[:-1])
 @pytest.mark.long
-async def test_an_earlier_release_is_upgraded_under_load_and_refuses_to_start_afterwards(
+async def test_a_stopped_cluster_of_an_earlier_release_opens_whole_and_keeps_its_pods(
     tmp_path: Path, version: str
 ) -> None:
     old = await asyncio.to_thread(releases.source_of, version, tmp_path / "old")
-    async with running(tmp_path, old) as fleet, api(fleet) as client:
+    async with running(tmp_path, old, nodes=1) as fleet, api(fleet) as client:
         assert list((old / "controlplane" / "raft" / "__pycache__").glob("*.pyc")), "the old code did not run"
-        await make_objects(client)
-        async with nothing_deleted(client):
-            half_way = refuses_what_the_old_do_not_know if version == "0.1.0" else None
-            await roll(fleet, tmp_path / "history.jsonl", None, leader="always", half_way=half_way)
-            await relocated(fleet, nodes=1)
+        service = await web(fleet)
+        processes = processes_of_pods(fleet.cluster)
+        for name in fleet.cluster.names:
+            fleet.cluster.kill(name)
+        fleet.cluster.sources.clear()
+        for name in fleet.cluster.names:
+            fleet.cluster.start(name)
+        for name in fleet.cluster.names:
+            await fleet.ready(name)
+        await relocated(fleet, nodes=1)
         await role_added(fleet.cluster.spec.replicas[0])
-        before = await fleet.agreed()
-        await fleet.refuses("r1", old)
-        await fleet.replace("r1", None)
-        assert (await fleet.agreed()).revision >= before.revision
+        assert await web(fleet) == service
+        assert processes_of_pods(fleet.cluster) == processes
+        assert set(await serving(client)) == set(processes)
+        if version in ("0.1.0", "0.2.0"):
+            await fleet.refuses("r1", old)
 
 
 @pytest.mark.long

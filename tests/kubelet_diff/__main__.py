@@ -20,7 +20,7 @@ from chaos.tracebacks import LogWatch, summary
 from controlplane.base.errors import ConfigError
 from controlplane.local import containerd
 from tests.kubelet_diff import recorded
-from tests.kubelet_diff.cluster import AGENTS, is_before_0_8, running_cluster, stage_on, witness_registry
+from tests.kubelet_diff.cluster import AGENTS, running_cluster, stage_on, witness_registry
 from tests.kubelet_diff.comparison import play, shrink
 from tests.kubelet_diff.histories import generate
 from tests.kubelet_diff.restarts import Restarts
@@ -58,6 +58,8 @@ def _arguments():
     # A pod that an earlier release has started keeps the differences of that release, so only the rules judge it.
     is_upgrade = options.faults == "upgrade"
     options.release = options.release or releases.newest() * is_upgrade
+    if is_upgrade and options.release != releases.newest():
+        parser.error(f"agents can only be upgraded from release {releases.newest()}")
     needs_kubelet = not is_upgrade and (options.record or any(isinstance(one, int) for one in options.cases))
     options.runtimes = (KUBELET, *AGENTS) if needs_kubelet else AGENTS
     return options
@@ -129,7 +131,6 @@ async def _compare(cluster, options, reports):
     async with stage_on(cluster, options.runtimes) as stage:
         judge, restarts = _Judge(stage, options, reports), Restarts(cluster.machines, stage, str(options.cases[0]))
         if options.faults == "upgrade":
-            stage.checks_exit_codes = not is_before_0_8(options.release)  # their containers have no keeper
             for start in range(0, len(options.cases), options.jobs):
                 if start:
                     await restarts.switch_to(options.release)

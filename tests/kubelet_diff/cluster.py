@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import aiohttp
-from packaging.version import Version
 
 from chaos import releases
 from chaos.cluster.machine_cluster import MachineCluster
@@ -70,11 +69,6 @@ def witness_registry():
     return data
 
 
-def is_before_0_8(release):
-    """Return whether the release is older than 0.8.0. An empty name means this source tree."""
-    return bool(release) and Version(release) < Version("0.8.0")
-
-
 def install(machines, release):
     """Give the agents' machines a release for their next start. Without one, they get this source tree."""
     source = (
@@ -91,8 +85,9 @@ def running_cluster(folder, logs, runtimes, release):
     with whole_machines(cluster, machine_runtimes, witness_registry(), logs):
         machines = cluster.machines
         install(machines, release)
-        # Releases before 0.8.0 refuse to join a cluster with strict pods.
-        machines.found(_REPLICA, "--no-node", *["--no-strict-pods"] * is_before_0_8(release))
+        if release not in ("", releases.newest()):  # a replica of this source tree would refuse the agents
+            machines.install(_REPLICA, machines.folder / "release")
+        machines.found(_REPLICA, "--no-node")
         for runtime in AGENTS:
             machines.type(NODES[runtime], *machines.join_commands(_REPLICA)[1], f"--node-arg=--runtime={runtime}")
         if KUBELET in runtimes:

@@ -24,7 +24,7 @@ starved containers fail their probes, and so cause false reports.
 `FAULTS=restarts` kills and stops the agents meanwhile, and `FAULTS=upgrade` upgrades them from the last release. In no
 play may a container then be stopped or turn unready without a cause, an init container run again, or a request to a
 Service fail. In an upgrade only these rules judge, because a pod keeps what the earlier release has given it. Exit
-codes must also be right in every play, except in an upgrade from 0.7.0 or earlier.
+codes must also be right in every play.
 
 No history varies these fields, except that steps set `activeDeadlineSeconds` and `ephemeralContainers`:"""
 

@@ -42,7 +42,6 @@ class Stage:
         self.shell = shell
         self._players, self._numbers = {}, itertools.count()
         self._aliases = {}
-        self.checks_exit_codes = True
 
     async def send(self, method, path, body=None):
         form = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
@@ -244,7 +243,7 @@ class Player:
         has = parts_of(self._history, name, "has")
         match step:
             case {"end": _, "code": code}:
-                if self._stage.checks_exit_codes and not (run.is_disturbed or self.containers.may_stop):
+                if not (run.is_disturbed or self.containers.may_stop):
                     run.certain_code = code
                 run.exit(code, has.get("terminationMessagePath", "/dev/termination-log") * step.get("speaks", False))
             case {"probe": _, "purpose": purpose, "passes": passes}:

@@ -48,6 +48,7 @@ from controlplane.base.rand import Rand
 from controlplane.base.revocations import Revocations
 from controlplane.kube.calls import ResourceCalls
 from controlplane.kube.errors import ApiError
+from controlplane.kube.node_kinds import why_agent_is_too_old
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.pb.quarterdeck.internal.v1 import sessions_pb2
 from controlplane.pb.quarterdeck.v1 import api_pb2, node_pb2, node_pb2_grpc
@@ -209,6 +210,8 @@ class Sessions(node_pb2_grpc.NodesServicer):
             return
         hello = first.hello
         check_node_session(caller, hello.node_name)
+        if why := why_agent_is_too_old(hello.node_name, hello.node):
+            raise StatusError(Code.FAILED_PRECONDITION, why)
         await self.lineage.admit(hello.node_name, hello.lineage)
         await self._refuse_duplicate(hello)
         if self._closing:

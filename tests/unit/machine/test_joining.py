@@ -15,7 +15,7 @@ from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -181,18 +181,35 @@ async def test_a_machine_that_cannot_follow_the_settings_is_refused_and_changes_
 
 
 @pytest.mark.usefixtures("entrance")
-async def test_a_release_that_ignores_the_settings_joins_only_without_a_node(
-    token: JoinToken, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("unknown", "stated", "replica", "said"),
+    [
+        (("build",), {}, True, "Install the cluster's release on m2"),
+        (("build", "intent"), {}, False, "m2 runs 0.7.0 or earlier"),
+        ((), {"build": "0.8.0+0123456789"}, False, "m2 runs 0.8.0"),
+    ],
+)
+async def test_a_machine_that_may_be_too_old_is_refused_and_changes_nothing(
+    cluster, token, tmp_path, monkeypatch, unknown, stated, replica, said
 ) -> None:
     ask = newcomer._ask
 
     async def as_older_release(entrance: str, context: ssl.SSLContext, what: str, request: dict[str, Any]) -> Any:
-        return await ask(entrance, context, what, {key: value for key, value in request.items() if key != "follows"})
+        return await ask(entrance, context, what, {key: request[key] for key in request.keys() - unknown} | stated)
 
     monkeypatch.setattr(newcomer, "_ask", as_older_release)
-    with pytest.raises(JoinError, match="need --proxy-mode nftables"):
-        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND))
-    await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, node=False))
+    with pytest.raises(JoinError, match=said):
+        await joined(token, tmp_path / "m2", MachineSettings("m2", SECOND, replica=replica))
+    assert (cluster.added, cluster.claimed, (tmp_path / "m2").exists()) == ([], {}, False)
+
+
+@pytest.mark.usefixtures("entrance")
+@pytest.mark.parametrize(("reported", "said"), [("0.8.0+0123456789", "runs 0.8.0"), ("", "does not tell its release")])
+async def test_a_machine_does_not_join_a_cluster_that_may_be_too_old(token, monkeypatch, reported, said) -> None:
+    monkeypatch.setattr("controlplane.machine.join_server.version", str)
+    monkeypatch.setattr(newcomer, "ask_build", AsyncMock(return_value=reported))
+    with pytest.raises(JoinError, match=said):
+        await verify_machine(FIRST, token, SystemClock())
 
 
 @pytest.mark.usefixtures("entrance")

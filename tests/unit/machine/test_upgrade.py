@@ -42,6 +42,8 @@ def test_a_snapshot_comes_before_anything_that_changes_and_the_leader_hands_over
         ((M1, M2, M3), ("the clock of m3 is 9 s behind",), "the clock of m3 is 9 s behind"),
         ((replace(new(M1), ready=False), M2, M3), (), f"node m1 runs {NEW}, but is not Ready"),
         ((M1, replace(M2, replica="1.11.0+cccccccccc"), M3), (), "cannot read its files"),
+        ((M1, M2, replace(M3, replica="0.8.0+cccccccccc")), (), "m3 runs 0.8.0, but"),
+        ((M1, M2, M3, replace(N4, agent="0.8.0+cccccccccc")), (), "n4 runs 0.8.0, but"),
         ((M1, M3), (), "no control-plane replica at m2 answers"),
     ],
 )

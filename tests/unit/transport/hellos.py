@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from controlplane.base.process import version
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, Hello
 from controlplane.transport.peer_connection import PROTOCOL_VERSION
 
@@ -16,6 +17,7 @@ def hello(**changes: object) -> Frame:
         "member_id": 2,
         "to_member_id": 1,
         "member_name": "r2",
+        "build": version(),
         **changes,
     }
     return Frame(hello=Hello(**fields))  # type: ignore[arg-type]

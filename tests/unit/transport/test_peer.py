@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controlplane.base.clock import Clock, SystemClock
+from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError, StatusError
 from controlplane.base.rand import SeededRand
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, HelloAck, Ping
@@ -16,36 +16,8 @@ from controlplane.transport.peer import _PING_PERIOD_S, PeerAddress, PeerLinks
 from controlplane.transport.peer_connection import HEADER_BYTES, decode, encode, frame_length
 from tests.unit.raft.replica_support import free_ports
 from tests.unit.transport.hellos import hello
-from tests.unit.transport.peer_support import Events, forward
+from tests.unit.transport.peer_support import Events, Pair, forward
 from tests.waiting import eventually, settle
-
-
-class Pair:
-    """The links of the replicas 1 and 2 in cluster 9."""
-
-    def __init__(self) -> None:
-        ports = free_ports(2)
-        self.addresses = {
-            n: PeerAddress(n, f"r{n}", f"127.0.0.1:{port}") for n, port in zip((1, 2), ports, strict=True)
-        }
-        self.events = {1: Events(), 2: Events()}
-        self.links: dict[int, PeerLinks] = {}
-
-    async def start(self, n: int, cluster_id: int = 9, clock: Clock | None = None) -> PeerLinks:
-        links = PeerLinks(
-            cluster_id=cluster_id,
-            me=self.addresses[n],
-            peers=[self.addresses[3 - n]],
-            events=self.events[n],
-            clock=clock or SystemClock(),
-            rand=SeededRand(n),
-        )
-        await links.start()
-        self.links[n] = links
-        return links
-
-    async def stop(self, n: int) -> None:
-        await self.links.pop(n).stop()
 
 
 @pytest.fixture

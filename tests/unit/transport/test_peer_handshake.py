@@ -22,7 +22,7 @@ def handshake(n: int, *, certified: bool = False, epoch: bytes = b"life", empty_
 
 def test_members_of_a_cluster_admit_each_other() -> None:
     ack = handshake(1).answer(Frame(hello=handshake(2).hello(1)), "")
-    assert ack == HelloAck(member_id=1, epoch=b"life", revision=ack.revision)
+    assert ack == HelloAck(member_id=1, epoch=b"life", revision=ack.revision, build=ack.build)
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from prometheus_client import REGISTRY
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.identity import ADMINS, Identity, member, node, user
+from controlplane.base.process import version
 from controlplane.base.rand import SeededRand
 from controlplane.base.revocations import Revocations
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import Frame, Hello
@@ -146,6 +147,7 @@ async def test_a_guest_that_took_anothers_id_is_parted_from_when_the_name_of_tha
         reader, writer = await asyncio.open_connection(host, port, ssl=client_context(pki.files(member("r3"))))
         hello = Hello(
             protocol_version=PROTOCOL_VERSION, cluster_id=9, member_id=99, member_name="r3", to_member_id=1,
+            build=version(),
             peer_address="127.0.0.1:9",
         )  # fmt: skip
         writer.write(encode(Frame(hello=hello)) + encode(Frame(raft=forward(1))))

@@ -11,6 +11,7 @@ from typing import Any, Self, cast
 
 import pytest
 
+from chaos import releases
 from chaos.cluster.cluster import TestCluster
 from chaos.cluster.observe import ObservedPod
 from chaos.cluster.undo import DeviationError, FaultError, ImpossibleError, Injection
@@ -158,9 +159,11 @@ async def test_a_rolling_restart_puts_a_release_in_place_and_upgrades_it_when_un
     monkeypatch.setattr(TestCluster, "look", look)
     monkeypatch.setattr("chaos.releases.source_of", lambda version, into: into)
     fault = fault_named("rolling-restart")
-    injection = fault.plan(on, ["r1", "r3"], {"release": "0.1.0"}, RAND)
+    with pytest.raises(ConfigError, match="mixes only with"):
+        fault.plan(on, ["r1", "r3"], {"release": "0.8.0"}, RAND)
+    injection = fault.plan(on, ["r1", "r3"], {"release": "newest"}, RAND)
     await fault.inject(on, injection)
-    source = tmp_path / "chaos" / "releases" / "0.1.0"
+    source = tmp_path / "chaos" / "releases" / releases.newest()
     assert local.sources == {"r1": source, "r3": source}
     local.calls.clear()
     for undo in injection.undo:

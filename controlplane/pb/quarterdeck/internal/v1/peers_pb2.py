@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n3controlplane/pb/quarterdeck/internal/v1/peers.proto\x12\x17quarterdeck.internal.v1\"K\n\x08PeerCall\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\r\n\x05token\x18\x04 \x01(\x0c\"\x1d\n\nPeerAnswer\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\"\xad\x01\n\x0bRosterEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63lient_endpoint\x18\x02 \x01(\t\x12\x18\n\x10metrics_endpoint\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\x14\n\x0cpeer_address\x18\x05 \x01(\t\x12\x12\n\nnon_voting\x18\x06 \x01(\x08\x12\x12\n\nis_removed\x18\x07 \x01(\x08\x12\x10\n\x08instance\x18\x08 \x01(\t2W\n\x05Peers\x12N\n\x04\x43\x61ll\x12!.quarterdeck.internal.v1.PeerCall\x1a#.quarterdeck.internal.v1.PeerAnswerBe\n\x1aquarterdeck.pb.internal.v1B\nPeersProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n3controlplane/pb/quarterdeck/internal/v1/peers.proto\x12\x17quarterdeck.internal.v1\"K\n\x08PeerCall\x12\x0e\n\x06\x63\x61ller\x18\x01 \x01(\t\x12\x0f\n\x07\x63hannel\x18\x02 \x01(\t\x12\x0f\n\x07payload\x18\x03 \x01(\x0c\x12\r\n\x05token\x18\x04 \x01(\x0c\"\x1d\n\nPeerAnswer\x12\x0f\n\x07payload\x18\x01 \x01(\x0c\"\xbc\x01\n\x0bRosterEntry\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x17\n\x0f\x63lient_endpoint\x18\x02 \x01(\t\x12\x18\n\x10metrics_endpoint\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\x0c\x12\x14\n\x0cpeer_address\x18\x05 \x01(\t\x12\x12\n\nnon_voting\x18\x06 \x01(\x08\x12\x12\n\nis_removed\x18\x07 \x01(\x08\x12\x10\n\x08instance\x18\x08 \x01(\t\x12\r\n\x05\x62uild\x18\t \x01(\t2W\n\x05Peers\x12N\n\x04\x43\x61ll\x12!.quarterdeck.internal.v1.PeerCall\x1a#.quarterdeck.internal.v1.PeerAnswerBe\n\x1aquarterdeck.pb.internal.v1B\nPeersProtoP\x01Z9quarterdeck.invalid/pb/quarterdeck/internal/v1;internalv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,7 +37,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PEERANSWER']._serialized_start=157
   _globals['_PEERANSWER']._serialized_end=186
   _globals['_ROSTERENTRY']._serialized_start=189
-  _globals['_ROSTERENTRY']._serialized_end=362
-  _globals['_PEERS']._serialized_start=364
-  _globals['_PEERS']._serialized_end=451
+  _globals['_ROSTERENTRY']._serialized_end=377
+  _globals['_PEERS']._serialized_start=379
+  _globals['_PEERS']._serialized_end=466
 # @@protoc_insertion_point(module_scope)

@@ -81,6 +81,7 @@ class RosterEntry(_message.Message):
     NON_VOTING_FIELD_NUMBER: _builtins.int
     IS_REMOVED_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
+    BUILD_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     client_endpoint: _builtins.str
     metrics_endpoint: _builtins.str
@@ -93,6 +94,8 @@ class RosterEntry(_message.Message):
     """Whether `qd member remove` has removed the replica."""
     instance: _builtins.str
     """Tells the replica from earlier ones with the same name. Releases up to 0.6 leave it empty."""
+    build: _builtins.str
+    """The release of a running process and the id of its code. Empty up to release 0.9.0."""
     def __init__(
         self,
         *,
@@ -104,10 +107,11 @@ class RosterEntry(_message.Message):
         non_voting: _builtins.bool = ...,
         is_removed: _builtins.bool = ...,
         instance: _builtins.str = ...,
+        build: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_endpoint", b"client_endpoint", "instance", b"instance", "is_removed", b"is_removed", "metrics_endpoint", b"metrics_endpoint", "name", b"name", "non_voting", b"non_voting", "peer_address", b"peer_address", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build", b"build", "client_endpoint", b"client_endpoint", "instance", b"instance", "is_removed", b"is_removed", "metrics_endpoint", b"metrics_endpoint", "name", b"name", "non_voting", b"non_voting", "peer_address", b"peer_address", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

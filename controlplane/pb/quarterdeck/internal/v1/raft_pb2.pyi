@@ -85,6 +85,7 @@ class Hello(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     EMPTY_DISK_FIELD_NUMBER: _builtins.int
     PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    BUILD_FIELD_NUMBER: _builtins.int
     protocol_version: _builtins.int
     cluster_id: _builtins.int
     member_id: _builtins.int
@@ -101,6 +102,8 @@ class Hello(_message.Message):
     """The opener made its data directory in this start: it has never voted and acknowledged nothing."""
     peer_address: _builtins.str
     """Where the opener's peers reach it: for one that has not heard yet that it is a member. Empty: not said (0.1)."""
+    build: _builtins.str
+    """The opener's release and the id of its code. Empty up to release 0.9.0."""
     def __init__(
         self,
         *,
@@ -113,10 +116,11 @@ class Hello(_message.Message):
         revision: _builtins.int = ...,
         empty_disk: _builtins.bool = ...,
         peer_address: _builtins.str = ...,
+        build: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "empty_disk", b"empty_disk", "epoch", b"epoch", "member_id", b"member_id", "member_name", b"member_name", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "revision", b"revision", "to_member_id", b"to_member_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build", b"build", "cluster_id", b"cluster_id", "empty_disk", b"empty_disk", "epoch", b"epoch", "member_id", b"member_id", "member_name", b"member_name", "peer_address", b"peer_address", "protocol_version", b"protocol_version", "revision", b"revision", "to_member_id", b"to_member_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -134,6 +138,7 @@ class HelloAck(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     REMOVED_AT_INDEX_FIELD_NUMBER: _builtins.int
     DISK_LOST_FIELD_NUMBER: _builtins.int
+    BUILD_FIELD_NUMBER: _builtins.int
     member_id: _builtins.int
     epoch: _builtins.bytes
     refused: _builtins.str
@@ -144,6 +149,8 @@ class HelloAck(_message.Message):
     """With refused: the opener was removed from the cluster by the log entry of this index."""
     disk_lost: _builtins.bool
     """With refused: the opener's identity has lived on another disk; the member must be replaced."""
+    build: _builtins.str
+    """As in Hello."""
     def __init__(
         self,
         *,
@@ -153,10 +160,11 @@ class HelloAck(_message.Message):
         revision: _builtins.int = ...,
         removed_at_index: _builtins.int = ...,
         disk_lost: _builtins.bool = ...,
+        build: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_lost", b"disk_lost", "epoch", b"epoch", "member_id", b"member_id", "refused", b"refused", "removed_at_index", b"removed_at_index", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build", b"build", "disk_lost", b"disk_lost", "epoch", b"epoch", "member_id", b"member_id", "refused", b"refused", "removed_at_index", b"removed_at_index", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

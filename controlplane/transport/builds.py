@@ -1,0 +1,30 @@
+"""Asks a running replica or agent for its build."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Final
+
+__all__ = ["ask_build"]
+
+_ASK_S: Final = 2.0
+
+
+async def ask_build(address: str, tls: ssl.SSLContext | None = None) -> str:
+    """Return the build that ``/version`` at ``host:port`` reports, or an empty string if that port reports none.
+
+    Raises:
+        TimeoutError: the process may be starting, busy or paused.
+    """
+    import aiohttp  # a slow import
+
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=_ASK_S)) as session,
+            session.get(f"{'https' if tls else 'http'}://{address}/version", ssl=tls or True) as answer,
+        ):
+            return str((await answer.json())["gitVersion"]).removeprefix("v")
+    except TimeoutError:  # some of these are also ClientErrors
+        raise
+    except (aiohttp.ClientError, ValueError, LookupError, TypeError):
+        return ""
