@@ -13,7 +13,7 @@ from controlplane.cli.address_checks import NOT_TAKEN, check_free, is_taken_up, 
 from controlplane.cli.common import coroutine, err, fail, settings_of
 from controlplane.cli.options import destructive_options, may_proceed, output_option, print_report
 from controlplane.client import EtcdClient, GrpcClient
-from controlplane.machine.api_address import is_movable, load_address, store_address
+from controlplane.machine.api_address import is_movable, load_address, replace_address
 from controlplane.machine.movable.stored import add_address, load_addresses, remove_address
 from controlplane.machine.settings import MachineSettings
 from controlplane.transport.tls import Reloader
@@ -57,7 +57,7 @@ async def api_address(
                 return
             users = await _keep_for_applications(client, before, endpoints, credentials)
             if before:
-                await store_address(client, "")
+                await replace_address(client, before, "")
                 await settings.report(f"removed the API address {before}")
             err.print(
                 f"removed; replace the kubeconfigs that use {before}" if before else "the cluster has no API address"
@@ -76,7 +76,7 @@ async def api_address(
         if not may_proceed(action, dry_run=dry_run, yes=yes or not (before and is_other)):
             return
         users = await _keep_for_applications(client, before, endpoints, credentials) if is_other else []
-        await store_address(client, chosen.client)
+        await replace_address(client, before, chosen.client)
         if is_movable(chosen.client):
             served = False
             try:
@@ -84,7 +84,7 @@ async def api_address(
             finally:  # also after Ctrl-C
                 with keep_cancellation():
                     if not served:
-                        await store_address(client, before)
+                        await replace_address(client, chosen.client, before)
                         if users:
                             await remove_address(client, split_address(before)[0])
             if not served:

@@ -121,7 +121,8 @@ def _trusted(pki: Pki) -> str:
 
 @certs.group()
 def issue() -> None:
-    """Make a certificate. It replaces an existing one with the same name."""
+    """Make a certificate. It replaces an existing one with the same name, and keeps its addresses, groups and role
+    unless you give new ones."""
 
 
 def _authority(context: click.Context) -> Pki:
@@ -139,7 +140,7 @@ def _authority(context: click.Context) -> Pki:
 async def member(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
     """Make a control-plane replica's certificate. It is valid for NAME, localhost and each --address, and for
     connections to other members."""
-    _print([_authority(context).issue(identity.member(name), _served(name, addresses), days=days)])
+    _issue_for_machine(_authority(context), identity.member(name), addresses, days)
 
 
 @issue.command()
@@ -150,7 +151,33 @@ async def member(context: click.Context, name: str, addresses: tuple[str, ...], 
 @coroutine
 async def node(context: click.Context, name: str, addresses: tuple[str, ...], days: int) -> None:
     """Make the certificate of the agent of node NAME. It cannot be used for another node."""
-    _print([_authority(context).issue(identity.node(name), _served(name, addresses), days=days)])
+    _issue_for_machine(_authority(context), identity.node(name), addresses, days)
+
+
+def _issue_for_machine(pki: Pki, who: identity.Identity, addresses: tuple[str, ...], days: int) -> None:
+    if not addresses:
+        earlier = _earlier_certificate(pki, who)
+        addresses = tuple(earlier.names) if earlier is not None else ("127.0.0.1",)
+    _print([pki.issue(who, list(dict.fromkeys([who.name, "localhost", *addresses])), days=days)])
+
+
+def _earlier_certificate(pki: Pki, who: identity.Identity) -> Certificate | None:
+    """Return the certificate that a new one for this name replaces."""
+    path = pki.files(who).cert
+    return next((one.certificate for one in pki.all() if one.path == path), None)
+
+
+def _groups_of(pki: Pki, name: str, given: tuple[str, ...], *, has_role: bool) -> tuple[str, ...]:
+    """Return the groups of a user's new certificate. Only a group with full access lifts the limit of an earlier
+    role."""
+    unlimited = {identity.ADMINS, identity.USERS}
+    certificate = _earlier_certificate(pki, identity.user(name, given))
+    earlier = tuple(certificate.organizations) if certificate is not None else ()
+    if has_role:
+        return (*(group for group in given or earlier if group not in unlimited), identity.LIMITED)
+    if given and identity.LIMITED in earlier and unlimited.isdisjoint(given):
+        return (*given, identity.LIMITED)
+    return given or earlier
 
 
 @issue.command()
@@ -159,7 +186,11 @@ async def node(context: click.Context, name: str, addresses: tuple[str, ...], da
     "--group", "-g", "groups", multiple=True, help=f"A group of the user; members of {identity.ADMINS} may do anything."
 )
 @click.option("--role", metavar="NAME", help="Give the user only this role, such as view, edit or admin.")
-@click.option("--namespace", "-n", help="With --role: the role applies only in this namespace.")
+@click.option(
+    "--namespace",
+    "-n",
+    help="With --role: the role applies only in this namespace. Default: that of the earlier role, or all.",
+)
 @_days
 @click.option(
     "--kubeconfig",
@@ -185,8 +216,8 @@ async def user(
     namespace: str | None,
 ) -> None:
     """Make the certificate of a person or a program. If etcd's authentication is enabled, NAME is the etcd user."""
-    if role == "" or namespace == "" or (namespace and not role):
-        raise click.UsageError("--namespace needs --role, and neither may be empty")
+    if namespace and not role:
+        raise click.UsageError("--namespace needs --role")
     if role and (name == ADMIN.name or {identity.ADMINS, identity.USERS}.intersection(groups)):
         raise click.UsageError(f"--role cannot limit the user {ADMIN.name}, {identity.ADMINS} or {identity.USERS}")
     if role or kubeconfig is not None:
@@ -196,10 +227,11 @@ async def user(
         if kubeconfig.exists():  # the file may contain the user's other clusters
             raise ConfigError(f"{kubeconfig} exists: use another file name, or remove the file first")
         servers = await _servers(settings_of(context))
-    who, pki = identity.user(name, (*groups, identity.LIMITED) if role else groups), _authority(context)
+    pki = _authority(context)
+    who = identity.user(name, _groups_of(pki, name, groups, has_role=bool(role)))
     if role:
         Authority.load(pki.ca, pki.ca.with_suffix(".key"))  # change no binding if the key is missing
-        await bind_role(settings_of(context), who, role, namespace := given_namespace(context))
+        namespace = await bind_role(settings_of(context), who, role, given_namespace(context))
     had_certificate = pki.is_current(who)
     issued = pki.issue(who, days=days)
     if role:
@@ -208,7 +240,9 @@ async def user(
             err.print(f"earlier certificates keep their access; if that is too much, revoke {name} and repeat this")
     elif who.is_admin:
         err.print(f"{name} has full access")
-    elif identity.LIMITED not in groups:
+    elif identity.LIMITED in who.organizations:
+        err.print(f"{name} keeps the roles that are bound to this name")
+    else:
         err.print(f"{name} has full access while the binding users-may-do-everything exists; for less, use --role")
     if kubeconfig is not None:
         text = kubeconfig_of(
@@ -457,10 +491,6 @@ def _as_dict(issued: IssuedCertificate) -> dict[str, object]:
 
 def _who(certificate: Certificate) -> str:
     return "authority" if certificate.is_authority else str(certificate.identity)
-
-
-def _served(name: str, addresses: tuple[str, ...]) -> list[str]:
-    return list(dict.fromkeys([name, "localhost", *(addresses or ("127.0.0.1",))]))
 
 
 def _print(found: list[IssuedCertificate]) -> None:

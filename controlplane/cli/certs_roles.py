@@ -20,8 +20,9 @@ _ENFORCE: Final = "pod-security.kubernetes.io/enforce"
 _WORKLOADS: Final = {"pods", "deployments", "replicasets", "statefulsets", "daemonsets", "jobs", "cronjobs"}
 
 
-async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: str) -> None:
-    """Give a user this role, in place of the role from an earlier call. Raises ApiError and ConfigError."""
+async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: str) -> str:
+    """Give a user this role, in place of the role from an earlier call. Without a namespace, that of the earlier role
+    stays. Return the namespace, which is empty for all of them. Raises ApiError and ConfigError."""
     statuses = await replica_statuses(settings.resolve_endpoints(), settings.credentials())
     if old := old_replicas(statuses):
         raise ConfigError(f"the release of {', '.join(old)} would give this user full access: first run `qd upgrade`")
@@ -31,6 +32,12 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
         )
     name = f"quarterdeck:user:{who.name}"
     async with settings.http() as http:
+        listed = [
+            await http.ask("GET", f"/apis/{_GROUP}/v1/{kind}") for kind in ("clusterrolebindings", "rolebindings")
+        ]
+        bindings = [one for page in listed for one in page["items"]]
+        earlier = (one["metadata"].get("namespace", "") for one in bindings if one["metadata"]["name"] == name)
+        namespace = namespace or next(earlier, "")
         labels: dict[str, str] = {}
         if namespace:
             found = await http.ask("GET", f"/api/v1/namespaces/{quote(namespace, safe='')}")
@@ -40,20 +47,20 @@ async def bind_role(settings: CliSettings, who: Identity, role: str, namespace: 
             "metadata": {"name": name}, "subjects": [{"apiGroup": _GROUP, "kind": "User", "name": who.name}],
             "roleRef": {"apiGroup": _GROUP, "kind": await _kind_of(http, role, namespace), "name": role},
         }  # fmt: skip
-        for resource in ("clusterrolebindings", "rolebindings"):
-            for other in (await http.ask("GET", f"/apis/{_GROUP}/v1/{resource}"))["items"]:
-                place, other_name = other["metadata"].get("namespace", ""), other["metadata"]["name"]
-                where = f" in {place}" if place else ""
-                if other_name == name:
-                    await http.ask("DELETE", _path(place, "rolebindings", name))
-                    err.print(f"removed the earlier role {other['roleRef']['name']}{where}")
-                elif _names(other, who):
-                    err.print(f"warning: the binding {other_name} also gives {other['roleRef']['name']}{where}")
+        for other in bindings:
+            place, other_name = other["metadata"].get("namespace", ""), other["metadata"]["name"]
+            where = f" in {place}" if place else ""
+            if other_name == name:
+                await http.ask("DELETE", _path(place, "rolebindings", name))
+                err.print(f"removed the earlier role {other['roleRef']['name']}{where}")
+            elif _names(other, who):
+                err.print(f"warning: the binding {other_name} also gives {other['roleRef']['name']}{where}")
         await http.ask("POST", _path(namespace, "rolebindings"), body=binding)
         kind = binding["roleRef"]["kind"]
         rules = (await http.ask("GET", _path(namespace if kind == "Role" else "", "roles", role))).get("rules") or ()
         for warning in _escapes(rules, namespace, labels):
             err.print(f"warning: {who.name} {warning}")
+    return namespace
 
 
 def _escapes(rules: Sequence[Mapping[str, Any]], namespace: str, labels: Mapping[str, str]) -> Iterator[str]:

@@ -161,9 +161,13 @@ def _deployment_name(word: str) -> str:
 
 
 async def _set_automatic(client: Client, choice: str, mode: str, output: str) -> None:
-    if choice == "show":
-        stored = await client.get(Namespace, SETTINGS_NAMESPACE)
-    else:
+    stored = await client.get(Namespace, SETTINGS_NAMESPACE)
+    if choice == "on" and mode == ENABLED and stored.metadata.annotations.get(REBALANCE) == WITH_EMPTY_DIRS:
+        raise ConfigError(
+            "automatic rebalancing is on already, also for pods with emptyDir volumes. To keep that, add "
+            "--delete-emptydir-data. To end it, first run `qd rebalance --auto off`"
+        )
+    if choice != "show":
         patch = {"metadata": {"annotations": {REBALANCE: mode if choice == "on" else None}}}
         stored = await client.patch(Namespace, SETTINGS_NAMESPACE, patch)
     states = {ENABLED: "on", WITH_EMPTY_DIRS: "on, also for pods with emptyDir volumes"}

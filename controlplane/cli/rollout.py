@@ -184,8 +184,12 @@ async def undo(context: click.Context, what: Sequence[str], namespace: str, to_r
             click.echo(f"{_label(name)} skipped rollback (current template already matches revision {to_revision})")
             return
         # Replace the whole template with a JSON patch. A merge patch would keep fields that the newer template added.
-        operation = [{"op": "replace", "path": "/spec/template", "value": template}]
-        await client.patch(Deployment, name, operation, namespace=namespace, json_patch=True)
+        # The test refuses it if somebody has changed the Deployment since it was read.
+        operations = [
+            {"op": "test", "path": "/metadata/generation", "value": deployment.metadata.generation},
+            {"op": "replace", "path": "/spec/template", "value": template},
+        ]
+        await client.patch(Deployment, name, operations, namespace=namespace, json_patch=True)
         click.echo(f"{_label(name)} rolled back")
 
 

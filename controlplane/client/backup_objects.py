@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.rand import SystemRand
 from controlplane.client.fenced import FencedClient
 from controlplane.client.interface import ApiClient, ConflictError, NotFoundError
@@ -43,6 +43,7 @@ from controlplane.kube.objects import MIRROR_ANNOTATION, pod_is_finished, queue_
 from controlplane.kube.volume_groups import claim_keys, volume_groups
 from controlplane.kube.volume_history import history_of
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap, PersistentVolume, PersistentVolumeClaim, Pod, Secret
+from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.k8s.meta_v1_pb2 import ObjectMeta
 from controlplane.pb.quarterdeck.v1.api_pb2 import Unstructured
 
@@ -180,15 +181,35 @@ async def read_settings(client: ObjectClient) -> BackupSettings | None:
         return None
 
 
-async def write_settings(client: ApiClient, settings: BackupSettings) -> None:
-    """Store the settings, and then their copy in the ConfigMap, which makes the cluster read them."""
-    for kind, data in ((_SECRETS, settings_data(settings)), (ConfigMap, {"plan": settings.plan.encode()})):
-        try:
-            await client.patch(kind, NAME, {"data": data}, namespace=NAMESPACE)
-        except NotFoundError:
-            made: Any = new_object(kind, NAME, {"data": data}) if kind is _SECRETS else ConfigMap(data=data)
-            made.metadata.name, made.metadata.namespace = NAME, NAMESPACE
-            await client.create(made)
+async def write_settings(client: ApiClient, settings: BackupSettings, *, before: BackupSettings | None = None) -> None:
+    """Store the settings, and then their copy in the ConfigMap, which makes the cluster read them.
+
+    Args:
+        before: the settings from which the new ones were made, or the defaults if none were stored.
+
+    Raises:
+        ApiError, QuarterdeckError: the stored settings are no longer ``before``, and stay as they are.
+    """
+    try:
+        secret = await client.get(_SECRETS, NAME, namespace=NAMESPACE)
+    except NotFoundError:
+        secret = None
+    stored = settings_in(secret) if secret is not None else None
+    if before is not None and before != (stored or BackupSettings()):
+        raise QuarterdeckError("somebody has changed the settings of the backups meanwhile; repeat the command")
+    data = {"data": settings_data(settings)}
+    if secret is None:
+        made = new_object(_SECRETS, NAME, data)
+        made.metadata.namespace = NAMESPACE
+        await client.create(made)
+    else:
+        unchanged = {"metadata": {"resourceVersion": secret.metadata.resourceVersion}}
+        await client.patch(_SECRETS, NAME, data | unchanged, namespace=NAMESPACE)
+    plan = {"plan": settings.plan.encode()}
+    try:
+        await client.patch(ConfigMap, NAME, {"data": plan}, namespace=NAMESPACE)
+    except NotFoundError:
+        await client.create(ConfigMap(metadata=ObjectMeta(name=NAME, namespace=NAMESPACE), data=plan))
 
 
 async def give_order(client: ApiClient, volume: PersistentVolume, order: RestoreOrder) -> None:

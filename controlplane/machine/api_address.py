@@ -20,9 +20,9 @@ from ipaddress import IPv4Address, IPv4Network, ip_address
 from typing import Any, Final, Protocol
 
 from controlplane.base.clock import Clock
-from controlplane.base.errors import ConfigError
+from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
-from controlplane.client.etcd_client import Outcome
+from controlplane.client.etcd_client import EtcdClient, Outcome
 from controlplane.machine.tokens import done
 from controlplane.network.interfaces import networks_of_machine
 from controlplane.pb.etcd import rpc_pb2
@@ -34,7 +34,7 @@ __all__ = [
     "host_of",
     "is_movable",
     "load_address",
-    "store_address",
+    "replace_address",
     "uncertified",
 ]
 
@@ -57,7 +57,10 @@ class AddressKeys(Protocol):
 async def load_address(client: AddressKeys) -> str:
     """Return the cluster's address as ``host:port``, or an empty string. A cluster that was restored on other machines
     has none, because the original cluster may still use it. Raises ApiError."""
-    answer = await client.get_prefix(KEY)
+    return _address_in(await client.get_prefix(KEY))
+
+
+def _address_in(answer: rpc_pb2.RangeResponse) -> str:
     try:
         stored = json.loads(answer.kvs[0].value) if answer.kvs else {}
         return str(stored["address"]) if stored.get("cluster_id") == answer.header.cluster_id else ""
@@ -66,10 +69,20 @@ async def load_address(client: AddressKeys) -> str:
         return ""
 
 
-async def store_address(client: AddressKeys, address: str) -> None:
-    """Set the cluster's address. An empty one removes it. Raises ApiError."""
-    cluster_id = (await client.get_prefix(KEY)).header.cluster_id
-    done(await client.put(KEY, json.dumps({"address": address, "cluster_id": cluster_id}).encode()))
+async def replace_address(client: EtcdClient, before: str, address: str) -> None:
+    """Set the cluster's address. An empty one removes it.
+
+    Raises:
+        QuarterdeckError: the address is no longer ``before``, or the cluster does not answer.
+    """
+    answer = await client.get_prefix(KEY)
+    revision = answer.kvs[0].mod_revision if answer.kvs else 0
+    is_unchanged = rpc_pb2.Compare(key=KEY, target=rpc_pb2.Compare.MOD, mod_revision=revision)
+    stored = {"address": address, "cluster_id": answer.header.cluster_id}
+    put = rpc_pb2.PutRequest(key=KEY, value=json.dumps(stored).encode())
+    request = rpc_pb2.TxnRequest(compare=[is_unchanged], success=[rpc_pb2.RequestOp(request_put=put)])
+    if _address_in(answer) != before or not done(await client.txn(request)).response.succeeded:
+        raise QuarterdeckError("somebody has changed the API address meanwhile, and it stays; see `qd address api`")
 
 
 def host_of(address: str) -> str:

@@ -56,7 +56,7 @@ async def adopt(context: click.Context, cluster: str, yes: bool, dry_run: bool) 
                 with contextlib.suppress(AlreadyExistsError):
                     await client.create(backup_object(backup))
             # Changed settings make the controller read the records. The other catalog stays until ours lists them.
-            await write_settings(client, replace(settings, since_ms=settings.since_ms + 1))
+            await write_settings(client, replace(settings, since_ms=settings.since_ms + 1), before=settings)
             for _ in range(_PATIENCE_S):
                 has_catalog = settings.cluster_id in await files.clusters()
                 listed = (await files.read(settings.cluster_id)).backups if has_catalog else {}

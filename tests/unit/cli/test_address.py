@@ -11,10 +11,10 @@ import pytest
 
 from controlplane.cli import address as command
 from controlplane.client.etcd_client import Acknowledged
-from controlplane.machine.api_address import store_address
 from controlplane.machine.movable.stored import load_addresses
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
 from tests.unit.cli.commands import qd
+from tests.unit.machine.api_address_support import store_address
 
 API, SECOND = "192.0.2.100", "192.0.2.101"
 

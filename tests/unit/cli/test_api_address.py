@@ -11,9 +11,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from controlplane.cli import api_address as command
-from controlplane.machine.api_address import load_address, store_address
+from controlplane.machine.api_address import load_address
 from tests.unit.cli.commands import qd
-from tests.unit.machine.api_address_support import Store
+from tests.unit.machine.api_address_support import Store, store_address
 
 BEFORE = "api.example:7410"
 
@@ -66,3 +66,11 @@ def test_applications_keep_the_address_that_the_api_gives_up(store: Store, monke
     monkeypatch.setattr(command, "add_address", lambda _, ip: asyncio.sleep(0, kept.append(ip)))
     assert "192.0.2.100 still serves the Ingresses" in qd("api-address", "--remove").output
     assert (kept, asyncio.run(load_address(store))) == (["192.0.2.100"], "")
+
+
+@pytest.mark.parametrize("moment", ["check_free", "is_taken_up"])
+def test_an_address_that_somebody_sets_meanwhile_stays(store, monkeypatch, moment) -> None:
+    """Regression: the command overwrote it, and so did its return to the old address."""
+    monkeypatch.setattr(command, moment, lambda *_: store_address(store, "other.example:7410"))
+    done = qd("address", "api", "192.0.2.100")
+    assert (done.exit_code, asyncio.run(load_address(store))) == (1, "other.example:7410")

@@ -14,11 +14,11 @@ from controlplane.api.access.bootstrap_tokens import BootstrapToken
 from controlplane.base import identity
 from controlplane.cli import token as command
 from controlplane.local.pki import Pki
-from controlplane.machine.api_address import store_address, uncertified
+from controlplane.machine.api_address import uncertified
 from controlplane.transport.tls import Reloader
 from tests.unit.chaos.fakes import JumpingClock
 from tests.unit.cli.commands import qd
-from tests.unit.machine.api_address_support import Store
+from tests.unit.machine.api_address_support import Store, store_address
 from tests.unit.machine.maintenance_support import FakeAdmin, FakeCluster
 
 

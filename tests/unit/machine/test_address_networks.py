@@ -14,8 +14,9 @@ from controlplane.cli import address_checks
 from controlplane.client.etcd_client import Acknowledged
 from controlplane.diagnosis.published import READ_ALL, published_in
 from controlplane.machine.address_watch import AddressWatch
-from controlplane.machine.api_address import cannot_hold, store_address
+from controlplane.machine.api_address import cannot_hold
 from controlplane.pb.etcd import kv_pb2, rpc_pb2
+from tests.unit.machine.api_address_support import store_address
 
 
 @pytest.fixture(autouse=True)

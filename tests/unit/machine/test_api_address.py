@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from controlplane.base.errors import ConfigError
-from controlplane.machine.api_address import device_for, load_address, store_address
+from controlplane.machine.api_address import device_for, load_address
 from controlplane.machine.cluster import JoinedReplica
 from controlplane.machine.contexts import contexts_of
-from tests.unit.machine.api_address_support import Store
+from tests.unit.machine.api_address_support import Store, store_address
 
 ADDRESS = "192.0.2.100:7410"
 

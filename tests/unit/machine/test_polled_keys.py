@@ -5,8 +5,9 @@ from unittest.mock import AsyncMock
 
 from controlplane.base.clock import ManualClock
 from controlplane.client import EtcdClient
-from controlplane.machine.api_address import load_address, store_address
+from controlplane.machine.api_address import load_address
 from controlplane.machine.polled_keys import PolledKeys
+from tests.unit.machine.api_address_support import store_address
 
 
 async def test_a_round_needs_one_request_and_sees_earlier_writes(quarterdeck):
