@@ -55,10 +55,13 @@ _JOURNAL_LINES_MAX: Final = 5_000
 _QUOTING_PODS: Final = ("Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook")
 _SETTINGS: Final = ("machine.json", "cluster-settings.json", "cluster.json", "upgrade.json", "chaos/undo.json")
 _TOP: Final = "quarterdeck-bundle"
+#: The beginning of a file that lacks its content, or a part of it.
+_MISSING: Final = "not available: "
 
 
 async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: str) -> list[str]:
-    """Write the bundle, also if the cluster does not answer. Return the names of its files. Raises ConfigError.
+    """Write the bundle, also if the cluster does not answer. Return the names of the files that are missing or
+    incomplete. Raises ConfigError.
 
     Args:
         folder: the folder of the machine or of the local cluster.
@@ -95,7 +98,8 @@ async def write_bundle(path: Path, settings: CliSettings, folder: Path, checks: 
             entry.size, entry.mtime = len(data), SystemClock().wall_ms() // 1000
             archive.addfile(entry, io.BytesIO(data))
     write_private(path, packed.getvalue())
-    return [*files]
+    missing = [name for name in ("status.json", "events.txt") if name not in files]
+    return missing + [name for name, text in files.items() if text.startswith(_MISSING)]
 
 
 async def _text_or_error(reading: Awaitable[str]) -> str:
@@ -103,15 +107,16 @@ async def _text_or_error(reading: Awaitable[str]) -> str:
         async with asyncio.timeout(_TIMEOUT_S):
             return await reading
     except (QuarterdeckError, OSError, subprocess.TimeoutExpired) as error:
-        return f"not available: {str(error) or 'no answer in time'}"
+        return f"{_MISSING}{str(error) or 'no answer in time'}"
 
 
 async def _timeline(settings: CliSettings, *, may_quote: bool) -> str:
-    entries = await read_timeline(settings)
+    entries, silent = await read_timeline(settings)
     for one in entries:
         if not may_quote and one.kind in ("failover", "problem"):
             one.text = f"{one.about}: (left out)"
-    return timeline_text(entries)
+    gap = f"{_MISSING}the entries of {', '.join(silent)}\n" if silent else ""
+    return gap + timeline_text(entries)
 
 
 def _journal() -> str:
@@ -174,7 +179,7 @@ def _end_of(file: Path, bytes_max: int) -> str:
                 opened.seek(0)
             return opened.read(bytes_max).decode(errors="replace")
     except OSError as error:
-        return f"cannot read {file}: {error.strerror}"
+        return f"{_MISSING}cannot read {file}: {error.strerror}"
 
 
 def _own_facts(folder: Path) -> tuple[list[bytes], dict[str, str]]:
@@ -215,4 +220,4 @@ def _metrics_at(address: str) -> str:
             text: str = answer.read(_LOG_BYTES_MAX).decode(errors="replace")
             return text
     except (OSError, HTTPException) as error:
-        return f"# no metrics from {address}: {error}"
+        return f"{_MISSING}no metrics from {address}: {error}"

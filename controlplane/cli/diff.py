@@ -28,7 +28,7 @@ from controlplane.cli.snapshot.save import save_snapshot
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.client import ApiError, UnavailableError
 from controlplane.recovery.objects.selection import in_namespace
-from controlplane.recovery.resources import Contents, Difference, contents_of, differences
+from controlplane.recovery.resources import Contents, Difference, ObjectId, contents_of, differences
 
 __all__ = ["diff", "live_contents", "show_difference"]
 
@@ -83,6 +83,8 @@ async def diff(
         chosen = {*in_namespace(before, namespace), *in_namespace(after, namespace)}
         if not chosen:
             raise ConfigError(f"neither state has the namespace {namespace!r}")
+        unreadable = {*before.unreadable_in(namespace), *after.unreadable_in(namespace)}
+        chosen |= {ObjectId("", "", key) for key in unreadable}  # their stored bytes are compared
         found = [difference for difference in found if difference.id in chosen]
     if output == "json":
         click.echo(json.dumps([difference.as_json() for difference in found], indent=2))

@@ -13,7 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.base.options import split_address
 from controlplane.base.text import printable
 from controlplane.cli.bundle import write_bundle
-from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, find_folder, settings_of
+from controlplane.cli.common import EXIT_REFUSED, CliSettings, coroutine, err, fail, find_folder, settings_of
 from controlplane.cli.options import output_option, print_report
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.doctor.checkup import check_up, role_of_machine
@@ -24,6 +24,7 @@ from controlplane.machine.settings import PORT, default_folder
 __all__ = ["doctor"]
 
 _NAME_WIDTH = 17
+_EXIT_NO_VERDICT = 4
 
 
 @click.command()
@@ -49,7 +50,8 @@ async def doctor(
     """Check this machine, before or after it joins a cluster. Nothing is changed.
 
     Run it as the user who runs the cluster. With the ADDRESS of `qd join`, it also checks the way to that machine and
-    compares the clocks. The exit code is 1 if there is a problem, unless a bundle was written.
+    compares the clocks. The exit code is 1 if there is a problem or the bundle is incomplete, and otherwise 4 if
+    something could not be checked (?).
     """
     settings = settings_of(context)
     if bundle is not None and not bundle.absolute().parent.is_dir():
@@ -60,17 +62,21 @@ async def doctor(
     checks = check_up(role, Host())
     while (result := await asyncio.to_thread(next, checks, None)) is not None:
         problems += len(result[1].defects)
-        reports.append({"name": result[0], "ok": not result[1].defects, **asdict(result[1])})
+        reports.append({"name": result[0], "ok": result[1].is_checked and not result[1].defects, **asdict(result[1])})
         for line in _lines(*result):
             lines.append(line)
             click.echo(line, err=output == "json")
     summary = f"{problems or 'no'} problem{'' if problems == 1 else 's'} on this machine; for the cluster: qd status"
     print_report(output, {"problems": problems, "checks": reports}, summary)
     if bundle is not None:
-        names = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))
-        err.print(f"wrote {bundle} with {len(names)} files. Credentials are removed; names and addresses are not")
-    elif problems:
+        missing = await write_bundle(bundle, _of_folder(settings, folder), folder, "\n".join(lines))
+        err.print(f"wrote {bundle}. Credentials are removed; names and addresses are not")
+        if missing:
+            fail(f"the bundle is incomplete, but you can still send it. It lacks all or a part of {', '.join(missing)}")
+    if problems:
         context.exit(EXIT_REFUSED)
+    if unchecked := [report["name"] for report in reports if not report["is_checked"]]:
+        fail(f"not checked: {', '.join(unchecked)}", _EXIT_NO_VERDICT)
 
 
 def _role(folder: Path, other: str | None, port: int | None) -> MachineRole:
@@ -89,7 +95,7 @@ def _of_folder(settings: CliSettings, folder: Path) -> CliSettings:
 
 def _lines(name: str, checked: CheckReport) -> Iterator[str]:
     if not checked.defects:
-        yield printable(f"ok {name:<{_NAME_WIDTH}}{checked.note}")
+        yield printable(f"{'ok' if checked.is_checked else '? '} {name:<{_NAME_WIDTH}}{checked.note}")
     for defect in checked.defects:
         yield printable(f"!  {name:<{_NAME_WIDTH}}{defect.what}")
         yield printable(f"   {'':<{_NAME_WIDTH}}fix: {defect.fix}")

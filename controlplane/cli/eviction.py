@@ -71,7 +71,9 @@ class NodeEviction:
         if self._is_leaving(pod) or self._retry_at_s.get(meta.uid, 0) > self.clock.monotonic():
             return
         try:
-            await self.client.evict(meta.name, namespace=meta.namespace, grace_period_s=self.grace_period_s)
+            await self.client.evict(
+                meta.name, namespace=meta.namespace, grace_period_s=self.grace_period_s, uid=meta.uid
+            )
             self.say(f"evicting pod {queue_key(pod)}")
             self.evicted.add(meta.uid)
         except (NotFoundError, ConflictError):

@@ -54,7 +54,7 @@ _MARKS: Final = {Severity.LASTING: "!", Severity.TEMPORARY: "~", Severity.NOTE: 
 @click.option("--output", "-o", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 @click.option("--lasting", is_flag=True, help="Leave out what the cluster repairs by itself.")
 @click.option("--verbose", "-v", is_flag=True, help="Show all findings and caveats.")
-@click.option("--check", is_flag=True, help="Exit with 1 if a fault would do harm, or the forecast is incomplete.")
+@click.option("--check", is_flag=True, help="Exit with 1 if a fault would do harm.")
 @click.option("--kubeconfig", type=click.Path(exists=True, dir_okay=False), help="Read any Kubernetes, with kubectl.")
 @click.option("--context", "kube_context", metavar="NAME", help="The context of the kubeconfig.")
 @click.option(
@@ -72,6 +72,7 @@ async def forecast(
     and a lost majority. It covers all namespaces. Name machines or zones to see all of their findings.
 
     If qd finds no cluster of its own, it reads the cluster of the variable KUBECONFIG, which may be any Kubernetes.
+    The exit code is 1 if the forecast is incomplete.
     """
     settings, is_verbose = settings_of(context), source.pop("verbose", False)
     context.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
@@ -105,7 +106,7 @@ async def forecast(
         text = lines(found, is_overview=not (names or is_verbose), only_lasting=lasting, command=command)
         click.echo("\n".join(map(printable, text)))
     harms = (one.severity is not Severity.NOTE for place in found.places for one in (*place.failure, *place.drain))
-    if check and (found.unread or any(harms)):
+    if found.unread or (check and any(harms)):
         context.exit(EXIT_REFUSED)
 
 

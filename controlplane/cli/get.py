@@ -9,8 +9,8 @@ import click
 
 from controlplane.base.clock import SystemClock
 from controlplane.base.errors import Code, ConfigError
-from controlplane.cli.common import Client, coroutine, err, settings_of
-from controlplane.cli.kinds import BUILT_IN, KindType, discover, kind_of, targets
+from controlplane.cli.common import Client, coroutine, err, fail, settings_of
+from controlplane.cli.kinds import KindType, discover, discover_with_gaps, kind_of, targets
 from controlplane.cli.objects import Found, ObjectPrinter, ObjectQuery, listing_order
 from controlplane.cli.options import all_namespaces_option, namespace_option, output_option, print_report
 from controlplane.cli.tables import table
@@ -170,13 +170,9 @@ async def events(
 @click.pass_context
 @coroutine
 async def api_resources(context: click.Context, output: str) -> None:
-    """List the kinds that the cluster serves. Without a cluster, list the most common ones."""
-    try:
-        async with settings_of(context).http() as http:
-            served = await discover(http)
-    except ConfigError as error:
-        err.print(f"showing only the most common kinds: {error}")
-        served = BUILT_IN
+    """List the kinds that the cluster serves. The exit code is 1 if an extension server does not answer."""
+    async with settings_of(context).http() as http:
+        served, silent = await discover_with_gaps(http)
     rows: dict[str, list[str]] = {}
     for info, (short_names, _) in served.items():
         cells = [info.resource, ",".join(short_names), info.api_version, str(info.namespaced).lower(), info.kind]
@@ -187,3 +183,5 @@ async def api_resources(context: click.Context, output: str) -> None:
         for name, short, version, namespaced, kind in rows.values()
     ]  # fmt: skip
     print_report(output, listed, table(["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND"], list(rows.values())))
+    if silent:
+        fail(f"the list is incomplete: the server of {', '.join(silent)} does not answer; see `qd get apiservices`")

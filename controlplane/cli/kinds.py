@@ -25,6 +25,7 @@ __all__ = [
     "PodType",
     "Served",
     "discover",
+    "discover_with_gaps",
     "kind_of",
     "label_of",
     "row_of",
@@ -40,18 +41,26 @@ BUILT_IN: Served = {info: (names_of(info.api_version, info.kind)[3], ()) for inf
 
 async def discover(http: HttpClient) -> Served:
     """Return all kinds that the cluster serves. The core group, and the preferred version of each group, come first."""
+    return (await discover_with_gaps(http))[0]
+
+
+async def discover_with_gaps(http: HttpClient) -> tuple[Served, list[str]]:
+    """Like :func:`discover`, but also return the API versions whose extension server has not told its kinds."""
     served = {}
+    silent = []
     for path in ("/api", "/apis"):
         found = await http.ask(
             "GET", path, accept="application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
         )
         for group, version in ((one, version) for one in found["items"] for version in one.get("versions", ())):
             api_version = f"{group['metadata'].get('name', '')}/{version['version']}".lstrip("/")
+            if version.get("freshness") == "Stale":
+                silent.append(api_version)
             for one in version.get("resources", ()):
                 kind, namespaced = one.get("responseKind", {}).get("kind", ""), one["scope"] == "Namespaced"
                 info = KindInfo(Unstructured, kind, api_version, one["resource"], "unstructured", namespaced)
                 served[info] = one.get("shortNames") or (), one.get("categories") or ()
-    return served
+    return served, silent
 
 
 def _group(info: KindInfo) -> str:

@@ -13,6 +13,7 @@ from controlplane.cli.kinds import PodType, kind_of, targets
 from controlplane.cli.options import namespace_option
 from controlplane.client import UnavailableError
 from controlplane.kube.kinds import info_of
+from controlplane.kube.labels import selector_matches_labels
 from controlplane.pb.k8s.core_v1_pb2 import Pod
 from controlplane.pb.quarterdeck.v1 import api_pb2
 
@@ -68,7 +69,8 @@ async def _pod(client: Client, what: str, namespace: str) -> str:
         raise ConfigError(f"{what}: {info.resource} have no logs; use a pod, a deployment or a replicaset")
     owner = await client.get(info.message, name, namespace=namespace)
     labels = ",".join(f"{key}={value}" for key, value in sorted(owner.spec.selector.matchLabels.items()))
-    pods, _ = await list_all(client, info_of(Pod), namespace, labels)
+    listed, _ = await list_all(client, info_of(Pod), namespace, labels)
+    pods = [pod for pod in listed if selector_matches_labels(owner.spec.selector, pod.metadata.labels)]
     if not pods:
         raise ConfigError(f"{what} has no pods")
     first: str = min(pod.metadata.name for pod in pods)

@@ -23,7 +23,7 @@ __all__ = ["cordon", "drain", "uncordon"]
 def _node_name(word: str) -> str:
     """Return ``node-1`` for ``node-1``, ``node/node-1`` or ``no/node-1``."""
     kind, slash, name = word.rpartition("/")
-    if slash and kind not in {"node", "nodes", "no"}:
+    if not name or (slash and kind not in {"node", "nodes", "no"}):
         raise ConfigError(f"{word}: must be a node, such as node-1")
     return name
 
@@ -138,6 +138,8 @@ async def drain(
             return
         if left := await NodeEviction(client, name, SystemClock(), err.print, grace, force).run(timeout_s):
             fail(f"these pods are still on {name} after {timeout_s:g} s: {', '.join(map(queue_key, left))}")
+        if arrived := [queue_key(pod) for pod in await pods_of_node(client, name) if not is_daemon(pod)]:
+            fail(f"these pods came to {name} during the drain: {', '.join(arrived)}; {state}")
         if move_volumes:
             await move_living(client, name)
         elif any(map(claims_of, pods)) and (staying := await volumes_on(client, name)):

@@ -164,7 +164,7 @@ def _print(console: Console, text: str) -> None:
 async def status(context: click.Context, output: str, watch: bool, check: bool) -> None:
     """Show control-plane replicas (leader marked with *), nodes, pods, and problems (marked with !) with remedies.
 
-    The exit code is 1 if no leader is known.
+    The exit code is 1 if no leader is known, or if nodes and pods cannot be read.
     """
     if watch:
         from controlplane.cli.live_status import follow
@@ -191,5 +191,5 @@ async def status(context: click.Context, output: str, watch: bool, check: bool) 
         if why := await settings_of(context).obstacle():
             click.echo(why, err=True)
         context.exit(EXIT_REFUSED)
-    if check and found.problems:
+    if (check and found.problems) or any(one.cause == "workload_unknown" for one in found.findings):
         context.exit(EXIT_REFUSED)

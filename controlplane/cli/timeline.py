@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from controlplane.base.clock import SystemClock
-from controlplane.cli.common import CliSettings, coroutine, err, settings_of
+from controlplane.cli.common import CliSettings, coroutine, fail, settings_of
 from controlplane.cli.options import Seconds, output_option, print_report
 from controlplane.cli.status import ask_replicas
 from controlplane.cli.tables import table
@@ -29,14 +29,18 @@ __all__ = ["read_timeline", "timeline", "timeline_text"]
 async def timeline(context: click.Context, since: float | None, output: str) -> None:
     """Show maintenance, elections, lost machines, moved addresses, fail-overs and outages of Services.
 
-    It needs an administrator's certificate, but no majority.
+    It needs an administrator's certificate, but no majority. If a replica does not answer, the command shows what the
+    others know, and exits with 1.
     """
-    entries = await read_timeline(settings_of(context), SHOWN_S if since is None else since)
+    entries, silent = await read_timeline(settings_of(context), SHOWN_S if since is None else since)
     print_report(output, [*map(_as_json, entries)], timeline_text(entries))
+    if silent:
+        fail(f"got no timeline from {', '.join(silent)}, so entries may be missing; see `qd status`")
 
 
-async def read_timeline(settings: CliSettings, since_s: float = SHOWN_S) -> list[TimelineEntry]:
-    """Merge the copies of the replicas that answer. If none does, read this machine's files. Raises ApiError."""
+async def read_timeline(settings: CliSettings, since_s: float = SHOWN_S) -> tuple[list[TimelineEntry], list[str]]:
+    """Merge the copies of the replicas that answer. If none does, read this machine's files. Return the entries, and
+    the replicas that did not answer. Raises ApiError."""
     endpoints, credentials = settings.resolve_endpoints(), settings.credentials()
     replicas, _ = await ask_replicas(endpoints, credentials)
     merged, errors = await read_copies(replicas, credentials)
@@ -45,9 +49,7 @@ async def read_timeline(settings: CliSettings, since_s: float = SHOWN_S) -> list
         if refusals or not (files := _own_files(settings, endpoints)):
             raise next(iter(refusals or errors.values()))
         merged = ClusterTimeline(entry for path in files for entry in load_copy(path).entries)
-    if errors:
-        err.print(f"warning: got no timeline from {', '.join(sorted(errors))}, so entries may be missing")
-    return merged.since(SystemClock().wall_ms() - int(1000 * since_s))
+    return merged.since(SystemClock().wall_ms() - int(1000 * since_s)), sorted(errors)
 
 
 def timeline_text(entries: Sequence[TimelineEntry]) -> str:

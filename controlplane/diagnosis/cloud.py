@@ -20,12 +20,15 @@ PROBLEM: Final = "problem"
 
 
 async def read_cloud_findings(client: ApiClient) -> list[ClusterFinding]:
-    """Return the provider's problem, if it has one and the user may read it. Raises StatusError."""
+    """Return the provider's problem, if it has one. Raises StatusError."""
     try:
         status = await client.get(ConfigMap, NAME, namespace=NAMESPACE, serializable=True)
     except StatusError as error:
-        if error.code in (Code.NOT_FOUND, Code.PERMISSION_DENIED):
+        if error.code is Code.NOT_FOUND:
             return []
+        if error.code is Code.PERMISSION_DENIED:
+            what = f"the cloud provider was not checked: {error.message}"
+            return [ClusterFinding("workload_unchecked", what, "Try again, as a user who may read its ConfigMap")]
         raise
     if not (problem := status.data.get(PROBLEM)):
         return []

@@ -26,12 +26,13 @@ def of_ingresses(ingresses: Iterable[Unstructured], classes: Iterable[Unstructur
 
 
 async def read_ingress_findings(client: ApiClient) -> list[ClusterFinding]:
-    """Read and examine all Ingresses. A user who may not list them learns nothing about them. Raises StatusError."""
+    """Read and examine all Ingresses. Raises StatusError."""
     try:
         ingresses = await client.list(INGRESSES, serializable=True)
         classes = await client.list(INGRESS_CLASSES, serializable=True)
     except StatusError as error:
         if error.code is Code.PERMISSION_DENIED:
-            return []
+            what = f"the Ingresses were not checked: {error.message}"
+            return [ClusterFinding("workload_unchecked", what, "Try again, as a user who may list them")]
         raise
     return list(of_ingresses(ingresses.items, classes.items))

@@ -32,10 +32,11 @@ class Defect:
 
 @dataclass(frozen=True, slots=True)
 class CheckReport:
-    """The result of one check. ``note`` says what was found if there is no defect."""
+    """The result of one check. ``note`` says what was found if there is no defect, or why nothing could be checked."""
 
     note: str = ""
     defects: Sequence[Defect] = ()
+    is_checked: bool = True
 
     @classmethod
     def bad(cls, what: str, fix: str) -> CheckReport:

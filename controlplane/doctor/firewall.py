@@ -44,7 +44,7 @@ class _Opening:
 def rules(role: MachineRole, host: Host) -> CheckReport:
     """Check that no firewall of this machine blocks the cluster's ports or its pods."""
     if not host.is_root:
-        return CheckReport("not checked: only root can read the rules")
+        return CheckReport("not checked: only root can read the rules", is_checked=False)
     iptables, needed = _output(host, "iptables", "--wait", "--list-rules"), _openings(role, host)
     defects = [*_closed_by_iptables(needed, iptables), *_closed_by_nftables(needed, host, has_iptables=bool(iptables))]
     if role.pods:

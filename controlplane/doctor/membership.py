@@ -50,7 +50,9 @@ def membership(role: MachineRole, host: Host) -> CheckReport:
             accepting.append(entrance)
     if not machine.entrances:
         return CheckReport("there is no other control-plane replica")
-    return CheckReport(f"accepted by {', '.join(accepting)}" if accepting else "unknown: no other replica confirms it")
+    if not accepting:
+        return CheckReport("unknown: no other replica confirms it", is_checked=False)
+    return CheckReport(f"accepted by {', '.join(accepting)}")
 
 
 def _is_left_behind(certificate: bytes, our_cas: bytes, their_cas: bytes) -> bool:

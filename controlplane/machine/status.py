@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from controlplane.api.columns import node_status
 from controlplane.base.clock import SystemClock
-from controlplane.base.errors import StatusError
+from controlplane.base.errors import Code, StatusError
 from controlplane.base.revocations import Revocations
 from controlplane.client import EtcdClient, GrpcClient, OperatorClient, UnavailableError
 from controlplane.client.etcd_client import prefix_end
@@ -197,8 +197,11 @@ async def _maintenance(endpoints: list[str], tls: Reloader | None) -> list[Clust
             return [
                 ClusterFinding("maintenance_unknown", f"cannot read the maintenance lock: {error.message}", "Try again")
             ]
-        except StatusError:  # this user may not use the etcd API
-            return []
+        except StatusError as error:  # only administrators may use the etcd API
+            if error.code is Code.UNIMPLEMENTED:  # without that API, there is no lock and no token
+                return []
+            what = f"maintenance and join tokens were not checked: {error.message}"
+            return [ClusterFinding("maintenance_unknown", what, "Try again, as an administrator")]
     found = list(state.findings(has_holder_ended=state.holder is not None and has_ended(state.holder.process)))
     if not found and tls is not None and os.access(tls.files.ca.with_name("rotation.json"), os.R_OK):
         from controlplane.machine.rotation import is_rotating  # a slow import

@@ -117,6 +117,10 @@ class Contents:
         """Return the client's kind information for one of the objects."""
         return self.infos.get(which) or info_of(type(self.objects[which]))
 
+    def unreadable_in(self, namespace: str) -> list[str]:
+        """Return the keys of the unreadable objects of a namespace. An empty namespace means all."""
+        return [key for key in self.unreadable if namespace in ("", key.split("/")[-2])]
+
     def ordered(self) -> list[ObjectId]:
         """Return the objects in an order in which they can be created, namespaces first."""
         place = {kind: n for n, kind in enumerate(_FIRST)}

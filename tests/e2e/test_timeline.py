@@ -34,7 +34,7 @@ def wait_shown(read: Callable[[], str], *texts: str) -> None:
 
 def test_the_timeline_outlives_restores_and_needs_no_replica(qd: Qd) -> None:
     def read() -> str:
-        return qd.ok("timeline").stdout
+        return qd.run("timeline").stdout  # it exits with 1 while a replica is down
 
     qd.ok("local", "up", "--nodes", "1", "--port-base", "26300", "--apply", str(WEB))
     qd.ok("rollout", "status", "deployment/web")
@@ -51,14 +51,16 @@ def test_the_timeline_outlives_restores_and_needs_no_replica(qd: Qd) -> None:
     qd.ok("snapshot", "restore", "old.qdsnap", "--yes")
     texts += ["user admin deleted Node node-1", "user admin restored a snapshot", f"{killed} started after a crash"]
     wait_shown(read, *texts)
-    qd.ok("doctor", "--bundle", "report.tar.gz")
+    qd.run("doctor", "--bundle", "report.tar.gz")
     with tarfile.open(qd.folder / "report.tar.gz") as bundle:
         assert b"alice began" in bundle.extractfile("quarterdeck-bundle/timeline.txt").read()
         assert b"Started container" in bundle.extractfile("quarterdeck-bundle/events.txt").read()
 
     for name in ("r1", "r2", "r3"):
         qd.ok("local", "kill", name)
-    assert MAINTENANCE["message"] in [one["text"] for one in json.loads(qd.ok("timeline", "-o", "json").stdout)]
+    from_files = qd.run("timeline", "-o", "json")
+    assert (from_files.returncode, "entries may be missing" in from_files.stderr) == (1, True)
+    assert MAINTENANCE["message"] in [one["text"] for one in json.loads(from_files.stdout)]
     qd.ok("local", "restore", "old.qdsnap", "--yes")
     wait_shown(read, *texts, "restored the local cluster")
 
@@ -66,6 +68,10 @@ def test_the_timeline_outlives_restores_and_needs_no_replica(qd: Qd) -> None:
 @pytest.mark.hosts
 def test_a_pulled_plug_shows_as_an_election_a_lost_machine_and_a_moved_address(tmp_path: Path) -> None:
     with machines_on(tmp_path, ("m1", "m2", "m3"), network=391) as machines:
+
+        def read_on_m2() -> str:
+            return machines.ask("m2", *machines.command("m2"), "timeline").stdout
+
         machines.found("m1")
         machines.qd("m1", "address", "api", machines.hosts.free_address(100))
         wait_shown(lambda: machines.qd("m1", "timeline"), "moved to m1")
@@ -75,6 +81,6 @@ def test_a_pulled_plug_shows_as_an_election_a_lost_machine_and_a_moved_address(t
         machines.qd("m1", "leader", "move", "m1")
         machines.pull_plug("m1")
         texts = ("m1 stopped answering", "node m1 was lost", "replica m1 was lost", "moved from m1", "added a replica")
-        wait_shown(lambda: machines.qd("m2", "timeline"), *texts)
+        wait_shown(read_on_m2, *texts)
         machines.plug_in("m1")
-        wait_shown(lambda: machines.qd("m2", "timeline"), "node m1 returned", "m1 started after a crash or a power cut")
+        wait_shown(read_on_m2, "node m1 returned", "m1 started after a crash or a power cut")

@@ -10,7 +10,7 @@ import click
 
 from controlplane.api.codec import to_dict
 from controlplane.base.errors import ConfigError
-from controlplane.cli.common import coroutine, err
+from controlplane.cli.common import coroutine, err, fail
 from controlplane.cli.global_options import given_namespace
 from controlplane.cli.snapshot.source import Source, encryption_option, snapshot_file, source_options
 from controlplane.kube.encoding.documents import dump_yaml
@@ -59,10 +59,16 @@ async def export(
         click.echo(_stream(found, chosen), nl=False)
     else:
         _files(found, chosen, folder)
-    for key, why in found.unreadable.items():
-        err.print(f"skipped: {key!r}: {why}")
+    unreadable = found.unreadable_in(namespace)
+    for key in unreadable:
+        err.print(f"skipped: {key!r}: {found.unreadable[key]}")
     others = f"; skipped {len(found.keys)} keys that are no objects" if found.keys else ""
     err.print(f"exported {len(chosen)} objects{others}")
+    if unreadable:
+        fail(
+            f"the export is incomplete: {len(unreadable)} objects cannot be read. If they are encrypted, add "
+            "--encryption-provider-config"
+        )
 
 
 def _stream(found: Contents, chosen: list[ObjectId]) -> str:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Sequence
 from dataclasses import asdict
 
 import click
 
 from controlplane.api.columns import age
 from controlplane.base.errors import CorruptStateError
-from controlplane.cli.common import coroutine, err, settings_of
+from controlplane.cli.common import coroutine, fail, settings_of
 from controlplane.cli.options import output_option
 from controlplane.cli.snapshot.place import CLUSTER_OPTION, local_place, open_repository
 from controlplane.cli.tables import table
-from controlplane.recovery.names import ArchivedLog, covered
+from controlplane.recovery.names import ArchivedLog, CoveredRange, SnapshotName, covered
 from controlplane.recovery.point_in_time import format_time
+from controlplane.recovery.repository import Repository, SnapshotManifest
 
 
 @click.command("list")
@@ -29,16 +31,27 @@ async def list_(context: click.Context, place: str | None, cluster: str | None, 
     repository = open_repository(place or local_place(settings_of(context)), cluster)
     snapshots, log = repository.snapshots(), ArchivedLog(repository.segments())
     manifests = []
+    damaged = []
     for name in snapshots:
         try:
             manifests.append((name, repository.manifest(name)))
         except CorruptStateError as error:
-            err.print(str(error))
+            damaged.append(str(error))
     stretches = covered(snapshots, log)
     if output == "json":
         rows = [{"location": repository.locate(name), **asdict(manifest)} for name, manifest in manifests]
         click.echo(json.dumps({"snapshots": rows, "covered": [asdict(stretch) for stretch in stretches]}, indent=2))
-        return
+    else:
+        _print(repository, manifests, stretches)
+    if damaged:
+        fail("the list is incomplete:\n" + "\n".join(damaged))
+
+
+def _print(
+    repository: Repository,
+    manifests: Sequence[tuple[SnapshotName, SnapshotManifest]],
+    stretches: Sequence[CoveredRange],
+) -> None:
     now_s = time.time()
     cells = [
         [

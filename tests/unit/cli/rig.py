@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 
 import yaml
@@ -30,12 +31,14 @@ from controlplane.client.interface import ApiError
 from controlplane.etcd.kv import LocalKV
 from controlplane.kube.objects import ObjT
 from controlplane.pb.k8s.core_v1_pb2 import Namespace
+from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
 from controlplane.pb.quarterdeck.v1 import api_pb2
+from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.rest.server import KubernetesApi
 from controlplane.store.store import Store
 from tests.fakes.raft import FakeRaft
 
-__all__ = ["Rig"]
+__all__ = ["Rig", "save"]
 
 T = TypeVar("T")
 
@@ -71,7 +74,8 @@ class Rig:
         self.raft = FakeRaft(store)
         clock = SystemClock()
         self.rand = SeededRand(1)  # shared by all: two equal sequences would give two writes the same request ID
-        self.api = ApiServer(LocalKV(self.raft, store, clock=clock, rand=self.rand), clock=clock, rand=self.rand)
+        self.kv = LocalKV(self.raft, store, clock=clock, rand=self.rand)
+        self.api = ApiServer(self.kv, clock=clock, rand=self.rand)
         self.log_answers: list[Sequence[bytes] | ApiError] = []
         self.logs_asked: list[api_pb2.LogsRequest] = []
         self.http_timeout_ms = 30_000
@@ -151,3 +155,14 @@ class Rig:
     def delete(self, kind: type[ObjT], name: str, namespace: str = "default") -> None:
         """Delete an object at once."""
         self.do(self.client().delete(kind, name, namespace=namespace, grace_period_s=0))
+
+
+def save(rig: Rig, path: Path) -> str:
+    """Save a snapshot of the rig's store, and return its path."""
+    store = rig.store
+    header = SnapshotHeader(
+        cluster_id=store.cluster_id, members=[SnapshotMember(name="r1")], index=store.applied_index, term=1,
+        revision=store.revision, created_at_ms=1_700_000_000_000, state_format_version=1,
+    )  # fmt: skip
+    path.write_bytes(b"".join(encode_snapshot_file(header, store.snapshot())))
+    return str(path)

@@ -64,7 +64,7 @@ def test_only_check_turns_findings_into_an_exit_code(rig: Rig) -> None:
 
 def test_an_unreadable_kind_gives_no_all_clear(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     lists = refuse(monkeypatch, "Service")
-    result = rig.run("forecast", "n1", "--check")
+    result = rig.run("forecast", "n1")
     assert (result.exit_code, set(lists.values())) == (1, {1})
     assert result.stdout == (
         "No findings in what could be read: n1\n"

@@ -95,7 +95,8 @@ def test_a_machine_that_is_down_gives_a_bundle_without_keys_and_tokens(tmp_path:
     assert CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder)], obj=CliSettings()).exit_code == 1
     result = CliRunner().invoke(doctor.doctor, ["--data-dir", str(folder), "--bundle", str(file)], obj=CliSettings())
 
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == 1, result.output
+    assert "It lacks all or a part of status.json, events.txt, timeline.txt" in result.output
     assert "read it before you share it" in " ".join(result.output.split())
     assert file.stat().st_mode & 0o777 == 0o600
     with tarfile.open(file) as archive:
