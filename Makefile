@@ -97,6 +97,8 @@ down: setup ## Stop the cluster, and keep its data
 	@$(BIN)/qd local down
 
 clean: ## Stop the cluster, and delete .quarterdeck, .venv, dist and caches
+	@[ "$${QD_FOLDER-.quarterdeck}" = .quarterdeck ] || [ "$$QD_FOLDER" -ef .quarterdeck ] || { \
+	  echo "make clean deletes ./.quarterdeck, but QD_FOLDER names another folder. Unset it, or run: qd local down --destroy"; exit 2; }
 	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/machines/network ]; then $(BIN)/qd chaos heal; fi
 	@if [ -x $(BIN)/qd ] && [ -f .quarterdeck/cluster.json ]; then $(BIN)/qd local down --destroy --yes; fi
 	@rm -rf .quarterdeck $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist

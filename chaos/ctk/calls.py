@@ -6,7 +6,8 @@ own thread, whichever of Chaos Toolkit's threads they come from.
 
 The cluster is the one in the folder that the environment variable QD_FOLDER names, or in the nearest ``.quarterdeck``.
 QD_CHAOS_NAMESPACE, QD_CHAOS_WORKLOAD and QD_CHAOS_URL name the target, as the options of ``qd chaos run`` do; spaces
-separate several values. Without them, QD_CHAOS_APP may choose the pods of ``default`` by their label ``app``.
+separate several values. QD_NAMESPACE counts if QD_CHAOS_NAMESPACE is not set.
+Without them, QD_CHAOS_APP may choose the pods of ``default`` by their label ``app``.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ from chaos.experiment.file import arguments_of
 from chaos.run.observers import ReplicaObserver
 from chaos.run.trial import ActiveFault, Trial
 from controlplane.base.errors import ConfigError, QuarterdeckError, StatusError
-from controlplane.cli.common import find_folder
+from controlplane.cli.common import CliSettings, find_folder
+from controlplane.cli.empty_values import is_empty
+from controlplane.cli.global_rules import names_other_cluster
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
@@ -42,6 +45,8 @@ _EXPERIMENT: Final = "chaos-toolkit"
 _SETTLE_S: Final = 1.0
 _ENDS_S: Final = 10.0
 _UNDO_S: Final = 120.0
+#: The variables that choose the cluster and the target. If one were empty, a fault would hit the default instead.
+_CHOOSING: Final = ("QD_FOLDER", "QD_NAMESPACE", "QD_CHAOS_NAMESPACE", "QD_CHAOS_WORKLOAD", "QD_CHAOS_APP")
 _STARTING: Final = threading.Lock()
 
 
@@ -106,12 +111,17 @@ def on_trial(work: Callable[[Trial], Awaitable[Any]], *, is_probe: bool = False)
         ConfigError: there is no cluster here, or a chaos run is active on it.
         QuarterdeckError: raised by ``work``.
     """
+    if empty := [name for name in _CHOOSING if is_empty(os.environ.get(name, "unset"))]:
+        raise ConfigError(f"{empty[0]} is set, but empty. Give it a value, or unset it")
     folder = Path(os.environ["QD_FOLDER"]) if "QD_FOLDER" in os.environ else find_folder()
     if folder is None or not LocalCluster.exists(folder):
         raise ConfigError(f"no local cluster here: start one with {hints.start()}, or set QD_FOLDER")
     local = LocalCluster.open(folder)
+    endpoints = tuple(os.environ.get("QD_ENDPOINTS", "").replace(",", " ").split())
+    if endpoints and names_other_cluster(CliSettings(endpoints, folder)):
+        raise ConfigError(f"QD_ENDPOINTS names another cluster than {folder}, on which the actions work: unset it")
     workloads, urls = (tuple(os.environ.get(name, "").split()) for name in ("QD_CHAOS_WORKLOAD", "QD_CHAOS_URL"))
-    choice = TargetChoice(os.environ.get("QD_CHAOS_NAMESPACE", ""), workloads, urls)
+    choice = TargetChoice(os.environ.get("QD_CHAOS_NAMESPACE") or os.environ.get("QD_NAMESPACE", ""), workloads, urls)
     app = os.environ.get("QD_CHAOS_APP", "")
     if app and choice.names_application:
         raise ConfigError("QD_CHAOS_APP cannot be combined with another target; use QD_CHAOS_WORKLOAD instead")

@@ -11,9 +11,10 @@ the settings and the error handling that all of them share.
 The other modules support the commands:
 
 - Arguments: ``lazy``, ``options``, ``candidates``, ``kinds``, ``manifests``, ``examples``, ``included_files``,
-  ``restore_choices``.
+  ``restore_choices``, ``empty_values``.
 - The options before the sub-command: ``global_options`` reads them, ``global_rules`` has each command's rules,
-  and ``global_check`` applies these. ``kubeconfig`` finds the cluster if nothing else names one.
+  and ``global_check`` applies these. ``kubeconfig`` finds the cluster if nothing else names one, and otherwise
+  ``kubeconfig_check`` compares the two.
 - Output: ``objects``, ``tables``, ``live_view``, ``live_status``; the reason why no replica answers: ``reach``.
 - Local clusters: ``bring_up``, ``waiting``, ``local_restore``, ``local_settings``, ``rejoin``.
 - Parts of one command: ``bundle`` (``qd doctor``), ``kubeadm`` (``qd token``), ``server_restore`` (``qd server``),

@@ -114,6 +114,8 @@ class CliSettings:
         namespace: the namespace for commands that name none. Empty: ``default``.
         connect: creates the client for endpoints, instead of GrpcClient.
         connect_http: the same for the client of the HTTP API.
+        context_namespace, context_tls: the namespace and the user of ``KUBECONFIG``, if it names the same cluster as
+            the other settings do.
     """
 
     endpoints: tuple[str, ...] = ()
@@ -122,6 +124,8 @@ class CliSettings:
     connect: Callable[[Sequence[str]], Client] | None = None
     namespace: str = ""
     connect_http: Callable[[Sequence[str]], AbstractAsyncContextManager[HttpClient]] | None = None
+    context_namespace: str = ""
+    context_tls: TlsFiles | None = None
     _kubeconfigs: dict[str, KubeconfigCluster | ConfigError] = field(default_factory=dict, init=False, compare=False)
 
     @classmethod
@@ -186,19 +190,23 @@ class CliSettings:
         with suppress(ConfigError):
             if self.kubeconfig() is not None:
                 return True
-        return bool(self.endpoints or self.folder or self.tls or find_folder() or self._machine())
+        return self.tls is not None or self.has_own_cluster()
+
+    def has_own_cluster(self) -> bool:
+        """Whether the options, the current folder or this machine name a cluster."""
+        return bool(self.endpoints or self.folder or find_folder() or self._machine())
 
     def default_namespace(self) -> str:
-        """Return the given namespace, or that of the kubeconfig if it chooses the cluster, or ``default``."""
+        """Return the given namespace, or that of the kubeconfig if it names the cluster, or ``default``."""
         with suppress(ConfigError):  # the command reports the error when it connects
             if not self.namespace and (named := self.kubeconfig()) is not None:
                 return named.namespace or "default"
-        return self.namespace or "default"
+        return self.namespace or self.context_namespace or "default"
 
     def kubeconfig(self) -> KubeconfigCluster | None:
         """Return the cluster of ``KUBECONFIG``, unless anything else names a cluster. Raises ConfigError."""
         files = os.environ.get("KUBECONFIG", "").strip(os.pathsep)
-        if not files or self.endpoints or self.folder or find_folder() or self._machine():
+        if not files or self.has_own_cluster():
             return None
         if files not in self._kubeconfigs:
             from controlplane.cli.kubeconfig import read_kubeconfig  # a slow import: YAML
@@ -312,8 +320,8 @@ class CliSettings:
     def tls_files(self) -> TlsFiles | None:
         """Return the given certificate files, or the administrator's files of the local cluster to which the endpoints
         belong."""
-        if self.tls is not None:
-            return self.tls
+        if (given := self.tls or self.context_tls) is not None:
+            return given
         if (named := self.kubeconfig()) is not None:
             return named.tls
         if (machine := self._machine()) is not None and set(self.endpoints) <= set(machine[0]):

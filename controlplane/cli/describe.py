@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from controlplane.base.errors import ConfigError
 from controlplane.base.text import printable
 from controlplane.cli.common import coroutine, err, settings_of
 from controlplane.cli.kinds import KindType, discover, kind_of, targets
@@ -78,7 +79,9 @@ async def describe(context: click.Context, what: Sequence[str], namespace: str, 
     described: list[Any] = []
     async with settings_of(context).http() as http:
         for info, name in targets(what, await discover(http)):
-            for found in (await ObjectQuery(info, namespace, name, "" if name else selector).read(http))[0]:
+            if name and selector:
+                raise ConfigError("use either names or a selector, not both")
+            for found in (await ObjectQuery(info, namespace, name, selector).read(http))[0]:
                 value, text = await _description(http, found, as_table=output != "json")
                 if output != "json":
                     click.echo(f"\n\n{text}" if described else text)

@@ -19,8 +19,10 @@ __all__ = [
     "Refusal",
     "Rule",
     "Use",
+    "command_name",
     "decide",
     "given_namespace",
+    "has_own_namespace",
     "is_typed",
 ]
 
@@ -44,12 +46,13 @@ class Refusal:
     Attributes:
         reason: what the command does, in the form "it saves the whole cluster".
         advice: what the user can do instead.
-        variable: what happens if the value comes from an environment variable.
+        variable: what happens if the value comes from an environment variable. A command that only reads warns
+            instead of refusing.
     """
 
     reason: str
     advice: str = "Leave out the option"
-    variable: Literal["ignore", "warn", "refuse"] = "ignore"
+    variable: Literal["ignore", "warn", "refuse"] = "refuse"
 
 
 #: A decision, or a function that decides from the context of the command.
@@ -58,12 +61,21 @@ Rule: TypeAlias = Use | Refusal | Callable[[click.Context], Use | Refusal]
 
 @dataclass(frozen=True, slots=True)
 class CommandRules:
-    """The rules of a command. Each attribute is named after a global option. ``cert`` also covers --ca and --key."""
+    """The rules of a command. Each attribute is named after a global option. ``cert`` also covers --ca and --key.
+
+    ``kubeconfig`` is IRRELEVANT if the command can only mean this folder, this machine or its own arguments.
+    """
 
     endpoints: Rule
     folder: Rule
     cert: Rule
     namespace: Rule
+    kubeconfig: Rule = HONOURED
+
+
+def command_name(context: click.Context) -> str:
+    """Return the words of a command after ``qd``, such as ``snapshot restore``."""
+    return "" if context.parent is None else f"{command_name(context.parent)} {context.info_name}".lstrip()
 
 
 def is_typed(context: click.Context, option: str) -> bool:
@@ -71,10 +83,16 @@ def is_typed(context: click.Context, option: str) -> bool:
     return context.find_root().get_parameter_source(option) is ParameterSource.COMMANDLINE
 
 
+def has_own_namespace(context: click.Context) -> bool:
+    """Whether ``--namespace`` is on the command line after the sub-command."""
+    return context.get_parameter_source("namespace") is ParameterSource.COMMANDLINE
+
+
 def given_namespace(context: click.Context) -> str:
     """Return the namespace on the command line, before or after the sub-command, or an empty string.
 
-    This is for commands that otherwise cover all namespaces. ``QD_NAMESPACE`` does not narrow them.
+    This is for commands that otherwise cover all namespaces. ``QD_NAMESPACE`` does not narrow them, so those that
+    change anything refuse it.
     """
     before = settings_of(context).namespace if is_typed(context, "namespace") else ""
     return context.params.get("namespace") or before

@@ -16,11 +16,21 @@ import click
 
 from controlplane.base.errors import QuarterdeckError
 from controlplane.cli.common import CliSettings, find_folder, settings_of
-from controlplane.cli.global_options import HONOURED, IRRELEVANT, CommandRules, Refusal, Rule, Use, decide, is_typed
+from controlplane.cli.global_options import (
+    HONOURED,
+    IRRELEVANT,
+    CommandRules,
+    Refusal,
+    Rule,
+    Use,
+    command_name,
+    decide,
+    is_typed,
+)
 from controlplane.local.cluster import FOLDER, LocalCluster
 from controlplane.local.spec import plan
 
-__all__ = ["RULES", "names_other_cluster"]
+__all__ = ["AS_IN_KUBECTL", "RULES", "addresses_of", "is_reading", "names_other_cluster"]
 
 #: Returns the folder on which a command acts.
 _Folder = Callable[[click.Context], Path]
@@ -52,7 +62,8 @@ def _nearest_folder(context: click.Context) -> Path:
 # -- comparing options with a folder -----------------------------------------------------------------------------------
 
 
-def _addresses(endpoints: Iterable[str]) -> set[str]:
+def addresses_of(endpoints: Iterable[str]) -> set[str]:
+    """Return endpoints in a form in which they can be compared."""
     return {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}
 
 
@@ -63,16 +74,16 @@ def _endpoints_in(folder: Path) -> set[str]:
     with suppress(QuarterdeckError, OSError):  # the command itself reports files that it cannot read
         if LocalCluster.exists(folder):
             spec = LocalCluster.open(folder).spec
-            return _addresses([*spec.endpoints, spec.api_address])
+            return addresses_of([*spec.endpoints, spec.api_address])
         if (machine := MachineSettings.load(folder)) is not None:
-            return _addresses(machine.replicas)
+            return addresses_of(machine.replicas)
     return set()
 
 
 def names_other_cluster(settings: CliSettings) -> bool:
-    """Whether the given folder has a cluster to which the given endpoints do not belong."""
+    """Whether the given folder has a cluster to which none of the given endpoints belongs."""
     own = _endpoints_in(settings.folder) if settings.folder is not None else set()
-    return bool(own) and not _addresses(settings.endpoints) <= own
+    return bool(own) and own.isdisjoint(addresses_of(settings.endpoints))
 
 
 def _is_copy(file: Path, original: Path) -> bool:
@@ -83,7 +94,7 @@ def _is_copy(file: Path, original: Path) -> bool:
 
 
 def _other_endpoints(folder: Path, advice: str) -> Refusal:
-    return Refusal(f"it acts on {folder}, to which these endpoints do not belong", advice, "warn")
+    return Refusal(f"it acts on {folder}, to which these endpoints do not belong", advice)
 
 
 def _own_endpoints(folder_of: _Folder, advice: str = "Leave out the option, or choose a cluster with --folder") -> Rule:
@@ -91,7 +102,7 @@ def _own_endpoints(folder_of: _Folder, advice: str = "Leave out the option, or c
 
     def rule(context: click.Context) -> Use | Refusal:
         folder = folder_of(context)
-        is_own = _addresses(settings_of(context).endpoints) <= _endpoints_in(folder)
+        is_own = addresses_of(settings_of(context).endpoints) <= _endpoints_in(folder)
         return IRRELEVANT if is_own else _other_endpoints(folder, advice)
 
     return rule
@@ -104,8 +115,8 @@ def _started_endpoints(context: click.Context) -> Use | Refusal:
     if not own:
         with suppress(QuarterdeckError):  # the command itself reports wrong numbers
             spec = plan(**{name: context.params[name] for name in ("replicas", "nodes", "port_base", "store", "hosts")})
-            own = _addresses([*spec.endpoints, spec.api_address])
-    is_own = _addresses(settings_of(context).endpoints) <= own
+            own = addresses_of([*spec.endpoints, spec.api_address])
+    is_own = addresses_of(settings_of(context).endpoints) <= own
     return IRRELEVANT if is_own else _other_endpoints(folder, "Leave out the option, or choose a cluster with --folder")
 
 
@@ -115,17 +126,15 @@ def _this_machine(folder_of: _Folder) -> Rule:
     def rule(context: click.Context) -> Use | Refusal:
         from controlplane.machine.settings import MachineSettings  # a slow import: cryptography
 
-        folder, given = folder_of(context), _addresses(settings_of(context).endpoints)
+        folder, given = folder_of(context), addresses_of(settings_of(context).endpoints)
         own = _endpoints_in(folder)
         with suppress(QuarterdeckError, OSError):
             if LocalCluster.exists(folder) and given <= own:
                 return IRRELEVANT
             machine = MachineSettings.load(folder)
-            if machine is not None and (given == own or (machine.replica and _addresses([machine.client]) <= given)):
+            if machine is not None and (given == own or (machine.replica and addresses_of([machine.client]) <= given)):
                 return IRRELEVANT
-        return Refusal(
-            "it acts only on this machine", "Run it on the machine that you mean, without the option", "warn"
-        )
+        return Refusal("it acts only on this machine", "Run it on the machine that you mean, without the option")
 
     return rule
 
@@ -149,6 +158,21 @@ def _if(option: str, given: Rule, otherwise: Rule) -> Rule:
     return lambda context: decide(given if context.params[option] else otherwise, context)
 
 
+def _harmless(rule: Rule) -> Rule:
+    """Only warn about the variable, because the command does no harm without it."""
+
+    def lenient(context: click.Context) -> Use | Refusal:
+        decision = decide(rule, context)
+        return replace(decision, variable="warn") if isinstance(decision, Refusal) else decision
+
+    return lenient
+
+
+def _only_starting(rules: CommandRules) -> CommandRules:
+    """Return the rules of a command that starts processes here, and destroys nothing."""
+    return replace(rules, endpoints=_harmless(rules.endpoints), cert=_harmless(rules.cert))
+
+
 def _only_default(refusal: Refusal) -> Rule:
     """Accept only the namespace ``default``."""
     return lambda context: IRRELEVANT if settings_of(context).namespace == "default" else refusal
@@ -158,7 +182,7 @@ def _data_dir(context: click.Context) -> Use | Refusal:
     data_dir, folder = context.params["data_dir"], settings_of(context).folder
     if data_dir is None or folder is None or data_dir.resolve() == folder.resolve():
         return HONOURED
-    return Refusal(f"--data-dir names another folder, {data_dir}", "Leave out one of the two options")
+    return Refusal(f"--data-dir names another folder, {data_dir}", "Leave out one of the two options", "ignore")
 
 
 # -- qd certs ----------------------------------------------------------------------------------------------------------
@@ -176,7 +200,7 @@ def _pki_folder(context: click.Context) -> Use | Refusal:
     pki, folder = _given_pki(context), settings_of(context).folder
     if pki is None or folder is None or pki.resolve().parent == folder.resolve():
         return HONOURED
-    return Refusal(f"--pki names another folder, {pki}", "Leave out one of the two options")
+    return Refusal(f"--pki names another folder, {pki}", "Leave out one of the two options", "ignore")
 
 
 def _pki_authority(context: click.Context) -> Use | Refusal:
@@ -189,11 +213,15 @@ def _pki_authority(context: click.Context) -> Use | Refusal:
     return Refusal(f"it acts on the files in {pki.folder}", "Choose the CA with `qd certs --pki FOLDER`")
 
 
+def _pki_kubeconfig(context: click.Context) -> Use | Refusal:
+    return HONOURED if _given_pki(context) is None or context.params.get("role") else IRRELEVANT
+
+
 def _pki_endpoints(context: click.Context) -> Use | Refusal:
     from controlplane.cli.certs import pki_of_command  # a slow import: cryptography
 
     folder = pki_of_command(context).folder
-    is_own = _addresses(settings_of(context).endpoints) <= _endpoints_in(folder.parent)
+    is_own = addresses_of(settings_of(context).endpoints) <= _endpoints_in(folder.parent)
     if is_own or _pki_authority(context) is IRRELEVANT:
         return IRRELEVANT
     return _other_endpoints(folder, "Choose the CA with `qd certs --pki FOLDER`")
@@ -202,10 +230,10 @@ def _pki_endpoints(context: click.Context) -> Use | Refusal:
 # -- single commands ---------------------------------------------------------------------------------------------------
 
 
-def _restored_namespace(context: click.Context) -> Use | Refusal:
-    if is_typed(context, "namespace") or context.params["namespace"] or context.params["objects"]:
-        return HONOURED
-    return Refusal("it restores the whole cluster unless --namespace is on the command line", variable="warn")
+def _typed_namespace(otherwise: str) -> Rule:
+    """Accept a namespace only from the command line. ``otherwise`` says what the command does without one."""
+    refusal = Refusal(f"{otherwise}, unless --namespace is on the command line")
+    return lambda context: HONOURED if is_typed(context, "namespace") or context.params.get("namespace") else refusal
 
 
 def _for_application(rule: Rule) -> Rule:
@@ -225,25 +253,32 @@ _NAMESPACED: Final = CommandRules(endpoints=HONOURED, folder=HONOURED, cert=HONO
 #: Commands that connect to a cluster, and deal with things that have no namespace, such as nodes and replicas.
 _CLUSTER: Final = replace(_NAMESPACED, namespace=IRRELEVANT)
 #: Commands that use only their own arguments, and no cluster.
-_OFFLINE: Final = CommandRules(endpoints=IRRELEVANT, folder=IRRELEVANT, cert=IRRELEVANT, namespace=IRRELEVANT)
+_OFFLINE: Final = CommandRules(IRRELEVANT, IRRELEVANT, IRRELEVANT, IRRELEVANT, kubeconfig=IRRELEVANT)
 #: Commands that manage the processes of the local cluster, without a connection.
 _LOCAL: Final = replace(_OFFLINE, endpoints=_own_endpoints(_local_folder), folder=HONOURED)
 _LOCAL_ADMIN: Final = replace(_LOCAL, cert=_administrator(_local_folder))
 #: Commands that start the local cluster if it does not run.
 _STARTING: Final = replace(_LOCAL, endpoints=_started_endpoints, cert=_administrator(_started_folder))
 #: Commands that run or change the machine of `qd server` or `qd join`.
-_MACHINE: Final = CommandRules(_this_machine(_machine_folder), _data_dir, _administrator(_machine_folder), IRRELEVANT)
-_CERTS: Final = CommandRules(_pki_endpoints, _pki_folder, _pki_authority, IRRELEVANT)
+_MACHINE: Final = replace(
+    _OFFLINE, endpoints=_this_machine(_machine_folder), folder=_data_dir, cert=_administrator(_machine_folder)
+)
+_CERTS: Final = CommandRules(_pki_endpoints, _pki_folder, _pki_authority, IRRELEVANT, _pki_kubeconfig)
 
-_OWN_CLUSTER: Final = Refusal("it uses a temporary cluster of its own", "Leave out the options that choose a cluster")
-_TEMPORARY: Final = CommandRules(_OWN_CLUSTER, _OWN_CLUSTER, _OWN_CLUSTER, IRRELEVANT)
+_OWN_CLUSTER: Final = Refusal(
+    "it uses a temporary cluster of its own", "Leave out the options that choose a cluster", "ignore"
+)
+_TEMPORARY: Final = replace(_OFFLINE, endpoints=_OWN_CLUSTER, folder=_OWN_CLUSTER, cert=_OWN_CLUSTER)
 
 _WITH_AGENTS: Final = _own_endpoints(_local_folder, "For another cluster, use `qd chaos run --agents HOST:PORT,...`")
 #: Chaos commands that act on the local cluster, or on the cluster of ``--agents``.
 _CHAOS: Final = replace(
-    _NAMESPACED, endpoints=_if("agents", HONOURED, _WITH_AGENTS), cert=_if("agents", HONOURED, _LOCAL_ADMIN.cert)
+    _NAMESPACED,
+    endpoints=_if("agents", HONOURED, _WITH_AGENTS),
+    cert=_if("agents", HONOURED, _LOCAL_ADMIN.cert),
+    kubeconfig=IRRELEVANT,
 )
-_ONLY_WEB: Final = Refusal("it tests only default/web", "For your application, use: qd chaos run", "refuse")
+_ONLY_WEB: Final = Refusal("it tests only default/web", "For your application, use: qd chaos run")
 
 
 def _whole_cluster(reason: str, advice: str = "Leave out the option") -> CommandRules:
@@ -254,7 +289,8 @@ def _whole_cluster(reason: str, advice: str = "Leave out the option") -> Command
 def _backups(argument: str) -> CommandRules:
     """Return the rules of a command that reads the backups of the local cluster, unless an argument names others."""
     endpoints = _own_endpoints(_nearest_folder, "Give the folder or URL of that cluster's backups")
-    return replace(_OFFLINE, endpoints=_if(argument, IRRELEVANT, endpoints), folder=_if(argument, IRRELEVANT, HONOURED))
+    here = _if(argument, IRRELEVANT, HONOURED)
+    return replace(_OFFLINE, endpoints=_if(argument, IRRELEVANT, endpoints), folder=here, kubeconfig=here)
 
 
 def _all(rules: CommandRules, *names: str) -> dict[str, CommandRules]:
@@ -268,9 +304,18 @@ def _verbs(rules: CommandRules, group: str, verbs: str) -> dict[str, CommandRule
 _FOR_ONE_NAMESPACE: Final = "To restore one namespace, use `qd backup restore` or `qd snapshot restore` with -n"
 _RESTORES_ALL: Final = Refusal("it restores the whole cluster", _FOR_ONE_NAMESPACE)
 _WITH_OTHER: Final = _if("other", IRRELEVANT, HONOURED)
-_FOREIGN: Final = Refusal("it reads the cluster that --kubeconfig, --context or --file names")
-_FORECAST: Final = _if("kubeconfig", _FOREIGN, _if("kube_context", _FOREIGN, _if("files", _FOREIGN, HONOURED)))
+_FOREIGN: Final = Refusal("it reads the cluster that --kubeconfig, --context or --file names", variable="ignore")
 _WITH_NAME: Final = _if("name", IRRELEVANT, HONOURED)
+_RESTORED_NAMESPACE: Final = _if("objects", HONOURED, _typed_namespace("it restores the whole cluster"))
+_ALL_BACKUPS: Final = Refusal("backups always cover all namespaces")
+
+
+def _unless_foreign(foreign: Rule) -> Rule:
+    """Apply a rule if ``qd forecast`` reads the cluster of its own options."""
+    return _if("kubeconfig", foreign, _if("kube_context", foreign, _if("files", foreign, HONOURED)))
+
+
+_FORECAST: Final = _unless_foreign(_FOREIGN)
 
 #: Maps the words of each command to its rules.
 RULES: Final[dict[str, CommandRules]] = {
@@ -285,21 +330,25 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_CLUSTER, "token", "create list revoke"),
     "drain": _whole_cluster("it evicts the pods of all namespaces from the node"),
     "timeline": _CLUSTER,
-    "forecast": CommandRules(_FORECAST, _FORECAST, _FORECAST, Refusal("it covers all namespaces")),
+    "forecast": CommandRules(
+        _FORECAST, _FORECAST, _FORECAST, Refusal("it covers all namespaces"), _unless_foreign(IRRELEVANT)
+    ),
     "prometheus": replace(
-        _CLUSTER, endpoints=_if("run", _LOCAL.endpoints, HONOURED), cert=_if("run", IRRELEVANT, HONOURED)
+        _CLUSTER, endpoints=_if("run", _LOCAL.endpoints, HONOURED), cert=_if("run", IRRELEVANT, HONOURED),
+        kubeconfig=_if("run", IRRELEVANT, HONOURED),
     ),
     # backups and snapshots
     **_verbs(_NAMESPACED, "backup", "list status restore undo accept"),
-    **_verbs(_whole_cluster("backups always cover all namespaces"), "backup", "enable disable adopt now trial"),
+    **_verbs(replace(_CLUSTER, namespace=_ALL_BACKUPS), "backup", "enable disable adopt"),
+    **_verbs(replace(_CLUSTER, namespace=_harmless(_ALL_BACKUPS)), "backup", "now trial"),
     "backup move": _whole_cluster("it restores the volumes of all namespaces on these nodes", _FOR_ONE_NAMESPACE),
-    "diff": CommandRules(_WITH_OTHER, _WITH_OTHER, _WITH_OTHER, HONOURED),
-    "snapshot restore": CommandRules(_WITH_NAME, _WITH_NAME, _WITH_NAME, _restored_namespace),
+    "diff": CommandRules(_WITH_OTHER, _WITH_OTHER, _WITH_OTHER, HONOURED, _WITH_OTHER),
+    "snapshot restore": CommandRules(_WITH_NAME, _WITH_NAME, _WITH_NAME, _RESTORED_NAMESPACE, _WITH_NAME),
     "snapshot save": _whole_cluster(
         "a snapshot contains all namespaces", "Leave out the option; `qd -n NAME snapshot export` extracts one later"
     ),
     "snapshot cut": _CLUSTER,
-    "snapshot import": _NAMESPACED,
+    "snapshot import": replace(_NAMESPACED, namespace=_typed_namespace("it imports all namespaces")),
     "snapshot export": replace(_OFFLINE, namespace=HONOURED),
     "snapshot list": _backups("place"),
     "snapshot inspect": _backups("path"),
@@ -307,8 +356,8 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_OFFLINE, "snapshot", "verify keygen"),
     "recover": replace(_OFFLINE, namespace=_RESTORES_ALL),
     # this machine
-    "server": replace(_MACHINE, namespace=_if("source", _RESTORES_ALL, IRRELEVANT)),
-    "join": _MACHINE,
+    "server": replace(_only_starting(_MACHINE), namespace=_if("source", _RESTORES_ALL, IRRELEVANT)),
+    "join": _only_starting(_MACHINE),
     "upgrade": replace(_MACHINE, folder=HONOURED),
     "uninstall": replace(
         _MACHINE,
@@ -316,7 +365,7 @@ RULES: Final[dict[str, CommandRules]] = {
     ),
     "doctor": CommandRules(
         _if("bundle", HONOURED, _this_machine(_nearest_folder)), _data_dir, _if("bundle", HONOURED, IRRELEVANT),
-        IRRELEVANT,
+        IRRELEVANT, kubeconfig=IRRELEVANT,
     ),
     **_all(
         replace(_LOCAL, endpoints=_this_machine(_nearest_folder)), "images", "images list", "images pull", "images rm"
@@ -327,14 +376,18 @@ RULES: Final[dict[str, CommandRules]] = {
         _CERTS,
         endpoints=_if("kubeconfig", HONOURED, _if("role", HONOURED, _pki_endpoints)),
         folder=_if("kubeconfig", HONOURED, _if("role", HONOURED, _pki_folder)),
-        namespace=_if("role", HONOURED, Refusal("a certificate is valid in all namespaces", "Add --role")),
+        namespace=_if(
+            "role", _typed_namespace("it gives the role in all namespaces"),
+            Refusal("a certificate is valid in all namespaces", "Add --role"),
+        ),
     ),
     # the local cluster
-    **_verbs(_LOCAL, "local", "down status start stop kill add-node"),
+    **_verbs(_LOCAL, "local", "down status stop kill"),
+    **_verbs(_only_starting(_LOCAL), "local", "start add-node"),
     **_verbs(_LOCAL_ADMIN, "local", "env remove-node"),
     "local restore": replace(_LOCAL_ADMIN, namespace=_RESTORES_ALL),
     "local up": replace(
-        _STARTING,
+        _only_starting(_STARTING),
         namespace=_if(
             "manifest",
             _only_default(Refusal("--apply uses the namespace default", "Run `qd -n NAME apply` afterwards")),
@@ -345,11 +398,12 @@ RULES: Final[dict[str, CommandRules]] = {
     **_verbs(_CHAOS, "chaos", "run dry-run heal"),
     **_verbs(replace(_STARTING, namespace=_only_default(_ONLY_WEB)), "chaos", "demo all soak"),
     "chaos describe": CommandRules(
-        _for_application(_LOCAL.endpoints), _for_application(HONOURED), _for_application(_LOCAL_ADMIN.cert), HONOURED
+        _for_application(_LOCAL.endpoints), _for_application(HONOURED), _for_application(_LOCAL_ADMIN.cert), HONOURED,
+        kubeconfig=IRRELEVANT,
     ),
     "chaos list": CommandRules(
         _if("faults", _CHAOS.endpoints, IRRELEVANT), _if("faults", HONOURED, IRRELEVANT),
-        _if("faults", _CHAOS.cert, IRRELEVANT), IRRELEVANT,
+        _if("faults", _CHAOS.cert, IRRELEVANT), IRRELEVANT, kubeconfig=IRRELEVANT,
     ),
     "chaos report": replace(
         _OFFLINE,
@@ -361,8 +415,33 @@ RULES: Final[dict[str, CommandRules]] = {
     ),
     "chaos app": replace(_TEMPORARY, folder=HONOURED, namespace=HONOURED),
     "operator test": replace(
-        _TEMPORARY, namespace=_only_default(Refusal("it takes namespaces from the manifests", "Name it there"))
+        _TEMPORARY,
+        namespace=_only_default(Refusal("it takes namespaces from the manifests", "Name it there", "ignore")),
     ),
     **_verbs(_TEMPORARY, "envtest", "env run start"),
     **_all(_OFFLINE, "chaos agent", "chaos verify", "verify", "completion", "examples", "failpoints", "proto"),
 }  # fmt: skip
+
+#: Commands that kubectl has too. As kubectl does, they act as the user of ``KUBECONFIG``.
+AS_IN_KUBECTL: Final = frozenset({
+    "get", "describe", "apply", "delete", "scale", "logs", "events", "api-resources", "cordon", "uncordon", "drain",
+    *(name for name in RULES if name.startswith("rollout ")),
+})  # fmt: skip
+
+#: Commands that change no cluster, machine, certificate or backup. A command that is missing here counts as dangerous.
+_READING: Final = frozenset({
+    "get", "describe", "logs", "events", "api-resources", "console", "status", "timeline", "forecast", "prometheus",
+    "diff", "doctor", "verify", "completion", "examples", "failpoints", "proto", "images", "images list",
+    "rollout status", "rollout history", "address list", "member list", "token list", "backup list", "backup status",
+    "snapshot save", "snapshot export", "snapshot list", "snapshot inspect", "snapshot verify", "snapshot keygen",
+    "certs show", "certs revoked", "local status", "local env",
+    "chaos describe", "chaos list", "chaos report", "chaos verify",
+})  # fmt: skip
+
+
+def is_reading(context: click.Context) -> bool:
+    """Whether a command only reads. A dry run does not count, because it must predict a refusal of the real run."""
+    name = command_name(context)
+    if name in ("address api", "api-address"):
+        return not (context.params["host"] or context.params["remove"])
+    return name in _READING or (name == "rebalance" and context.params["auto"] == "show")

@@ -20,11 +20,11 @@ import click
 
 from controlplane.base.errors import ConfigError, QuarterdeckError
 from controlplane.base.options import split_address
-from controlplane.base.pki import read_certificate
+from controlplane.base.pki import read_certificate, split_certificates
 from controlplane.kube.encoding.config_file import Section, read_settings
 from controlplane.transport.tls import Reloader, TlsFiles, client_context
 
-__all__ = ["KubeconfigCluster", "read_kubeconfig"]
+__all__ = ["CurrentContext", "KubeconfigCluster", "current_context", "read_kubeconfig"]
 
 _AUTHORITY: Final = "certificate-authority"
 _ADVICE: Final = "Use kubectl, or a kubeconfig from `qd certs issue user NAME --kubeconfig FILE`"
@@ -75,42 +75,82 @@ class _NamedEntry(NamedTuple):
         raise self.fields.invalid("must be https://HOST:PORT of a Quarterdeck replica", "server")
 
 
-def read_kubeconfig(files: str, tls: TlsFiles | None = None) -> KubeconfigCluster:
-    """Read the current context from a list of files. ``tls`` replaces its user.
+@dataclass(frozen=True, slots=True)
+class CurrentContext:
+    """The current context of a kubeconfig, which may name any Kubernetes. The methods raise ConfigError."""
 
-    Raises:
-        ConfigError: a file is damaged, the cluster is not Quarterdeck, or the user has no client certificate.
-    """
-    current, entries = _merged(files)
-    if (context := entries.get(("context", current))) is None:
-        raise ConfigError(f"{files}: current-context names no context; choose one with `kubectl config use-context`")
+    name: str
+    entry: _NamedEntry
+    entries: dict[tuple[str, str], _NamedEntry]
 
-    def named(kind: str) -> _NamedEntry:
-        if (entry := entries.get((kind, context.fields.text(kind)))) is None:
-            raise context.fields.invalid(f"no {kind} has this name", kind)
+    @property
+    def namespace(self) -> str:
+        return self.entry.fields.text("namespace")
+
+    @property
+    def cluster(self) -> _NamedEntry:
+        return self.named("cluster")
+
+    def named(self, kind: str) -> _NamedEntry:
+        """Return the context's cluster or user."""
+        if (entry := self.entries.get((kind, self.entry.fields.text(kind)))) is None:
+            raise self.entry.fields.invalid(f"no {kind} has this name", kind)
         # Without these, requests would take another way, or have more permissions than the user expects.
         for key in ("proxy-url", "as", "as-groups"):
             if entry.fields.values.get(key):
                 raise entry.fields.invalid(f"is not supported. {_ADVICE}", key)
         return entry
 
-    cluster, is_ours = named("cluster"), False
+    def authorities(self) -> set[bytes]:
+        """Return the CA certificates of the cluster, which may be none."""
+        return set(split_certificates(pem)) if (pem := self.cluster.pem(_AUTHORITY)) else set()
+
+    def user_files(self, ca: Path) -> TlsFiles:
+        """Return the user's certificate and key, together with this CA."""
+        user = self.named("user")
+        return TlsFiles(ca, user.pem_file("client-certificate"), user.pem_file("client-key"))
+
+
+def current_context(files: str) -> CurrentContext | None:
+    """Read the current context from a list of files. Return None if the files define nothing, as /dev/null does.
+
+    Raises:
+        ConfigError: no file exists, a file is damaged, or the current context is not defined.
+    """
+    current, entries = _merged(files)
+    if not (current or entries):
+        return None
+    if (entry := entries.get(("context", current))) is None:
+        raise ConfigError(f"{files}: current-context names no context; choose one with `kubectl config use-context`")
+    return CurrentContext(current, entry, entries)
+
+
+def read_kubeconfig(files: str, tls: TlsFiles | None = None) -> KubeconfigCluster:
+    """Read the Quarterdeck cluster of the current context from a list of files. ``tls`` replaces its user.
+
+    Raises:
+        ConfigError: a file is damaged, the cluster is not Quarterdeck, or the user has no client certificate.
+    """
+    if (current := current_context(files)) is None:
+        raise ConfigError(f"{files}: there is no context")
+    cluster = current.cluster
+    is_ours = False
     with suppress(QuarterdeckError):
         is_ours = read_certificate(cluster.pem(_AUTHORITY)).common_name.startswith("quarterdeck-ca")
     if tls is None and cluster.server()[0] == "https":
-        user = named("user")
+        user = current.named("user")
         if not (is_ours or (cluster.pem(_AUTHORITY) and user.pem("client-certificate"))):
             raise cluster.fields.invalid(f"this is not a Quarterdeck cluster with client certificates. {_ADVICE}")
-        tls = TlsFiles(cluster.pem_file(_AUTHORITY), user.pem_file("client-certificate"), user.pem_file("client-key"))
+        tls = current.user_files(cluster.pem_file(_AUTHORITY))
         try:
             (Reloader if is_ours else client_context)(tls)
         except QuarterdeckError:
             why = "the certificate has expired, does not match its key, or it or the CA is damaged"
             raise user.fields.invalid(f"{why}. {_ADVICE}") from None
-    endpoints = _replicas(context, cluster, entries, is_ours=is_ours)
+    endpoints = _replicas(current.entry, cluster, current.entries, is_ours=is_ours)
     if not (is_ours or any(_is_quarterdeck(endpoint, tls) for endpoint in endpoints)):
         raise cluster.fields.invalid(f"this is not a Quarterdeck cluster, or it does not answer. {_ADVICE}")
-    return KubeconfigCluster(endpoints, tls, context.fields.text("namespace"), current)
+    return KubeconfigCluster(endpoints, tls, current.namespace, current.name)
 
 
 def _merged(files: str) -> tuple[str, dict[tuple[str, str], _NamedEntry]]:

@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from controlplane.base.system import exit_unless_linux, is_linux
+from controlplane.cli.empty_values import refuse_empty
 from controlplane.cli.options import GroupWithAliases
 
 __all__ = ["LazyGroup"]
@@ -43,6 +44,11 @@ class LazyGroup(GroupWithAliases):
         self._hints = hints or {}
         self._linux_only = linux_only
         self._sections = sections or {}
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the global options, and refuse empty ones."""
+        refuse_empty(self, ctx, args)
+        return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names in the table's order."""

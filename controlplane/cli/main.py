@@ -97,7 +97,8 @@ _EPILOG = """
 Use kubectl for pods and all other objects, with KUBECONFIG=.quarterdeck/kubeconfig. The most common kubectl
 commands are also here, for machines without it.
 
-A command refuses a global option if it cannot honour it, and ignores that option's variable.
+A command refuses a global option if it cannot honour it. A command that changes anything also refuses if KUBECONFIG
+names another cluster than this folder or machine; then choose with --folder or --endpoints.
 
 Commands that report have -o json. Commands that destroy have --dry-run, and ask on a terminal unless you add --yes.
 Durations look like 90 (seconds), 500ms, 5m, 1h30m or 7d.

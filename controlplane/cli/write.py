@@ -13,6 +13,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.cli.common import CommandError, api_error_text, coroutine, err, fail, settings_of
 from controlplane.cli.deletion_notice import announce_deletion
 from controlplane.cli.examples import ExampleFile
+from controlplane.cli.global_options import has_own_namespace
 from controlplane.cli.kinds import KindType, Served, discover, kind_of, label_of, row_of, targets, title_of
 from controlplane.cli.manifests import LIMIT_NOTE, Manifests, read_manifests, refusal_text
 from controlplane.cli.objects import ObjectQuery
@@ -26,6 +27,7 @@ from controlplane.cli.options import (
     wants_questions,
 )
 from controlplane.client import ApiError, NotFoundError, UnavailableError
+from controlplane.kube.encoding.values import at
 from controlplane.kube.kinds import unwrap_any
 from controlplane.pb.quarterdeck.v1.api_pb2 import ApplyResponse
 
@@ -60,6 +62,7 @@ async def apply(
     If a manifest is refused or a file cannot be read, the others are still applied, and the exit code is 1.
     """
     manifests = read_manifests(filenames, recursive=recursive)
+    await _refuse_other_namespaces(context, manifests)
     refused = list(manifests.faults)
     async with settings_of(context).connected() as client:
         for file, manifest in manifests.found:
@@ -77,6 +80,30 @@ async def apply(
             click.echo(f"{label_of(row_of(obj), obj.metadata.name)} {_WORD[response.outcome]}{suffix}")
     if refused:
         raise CommandError("\n".join(refused))
+
+
+def _is_limited_to_namespace(context: click.Context) -> bool:
+    """Whether ``-n`` or ``QD_NAMESPACE`` limits the command. The namespace of a kubeconfig is only a default."""
+    return has_own_namespace(context) or bool(settings_of(context).namespace)
+
+
+async def _refuse_other_namespaces(context: click.Context, manifests: Manifests) -> None:
+    """End the command if it is limited to one namespace, and a manifest of a namespaced kind names another."""
+    wanted = context.params["namespace"]
+    others = [
+        (file, one) for file, one in manifests.found if at(one, "metadata", "namespace") not in (None, "", wanted)
+    ]
+    if not others or not _is_limited_to_namespace(context):
+        return
+    async with settings_of(context).http() as http:
+        cluster_scoped = [(info.api_version, info.kind) for info in await discover(http) if not info.namespaced]
+    for file, manifest in others:
+        if (manifest.get("apiVersion"), manifest.get("kind")) not in cluster_scoped:
+            fail(
+                f'{file}: the namespace from the provided object "{manifest["metadata"]["namespace"]}" does not match '
+                f'the namespace "{wanted}". Nothing was changed. Leave out --namespace and QD_NAMESPACE, or give the '
+                "object's namespace"
+            )
 
 
 @click.command()
@@ -129,6 +156,8 @@ async def delete(
     """
     if bool(what) == bool(filenames):
         raise ConfigError("nothing to delete: give KIND NAME, KIND/NAME, KIND -l SELECTOR, KIND --all, or -f FILE")
+    if filenames and (selector or everything or all_namespaces):
+        raise ConfigError("use either -f or -l, --all or -A, not both")
     if grace_period_s < -1:
         raise ConfigError("--grace-period must be a duration, or -1 for the pod's own setting")
     grace = 0 if force else None if grace_period_s < 0 else grace_period_s
@@ -140,9 +169,14 @@ async def delete(
     async with settings_of(context).http() as http:
         served = await discover(http)
         if filenames:
-            chosen, refused = _of_manifests(read_manifests(filenames, recursive=recursive), namespace, served)
+            manifests = read_manifests(filenames, recursive=recursive)
+            await _refuse_other_namespaces(context, manifests)
+            chosen, refused = _of_manifests(manifests, namespace, served)
         else:
             wanted = [ObjectQuery(info, namespace, name, selector) for info, name in targets(what, served)]
+            unlimited = [one.info.resource for one in wanted if not (one.name or one.info.namespaced)]
+            if unlimited and _is_limited_to_namespace(context) and not all_namespaces:
+                raise ConfigError(f"{unlimited[0]} are in no namespace: name them, or leave out -n and QD_NAMESPACE")
             chosen = await _selected(http, wanted, all_namespaces=all_namespaces, everything=everything)
         suffix = f" (server dry run){context_note()}" if dry_run else ""
         machines = await announce_deletion(settings_of(context), http, chosen)

@@ -196,7 +196,7 @@ class ClusterUnderTest:
         began_s = time.monotonic()
         child = await asyncio.create_subprocess_exec(
             sys.executable, "-c", "from controlplane.cli.main import main; main()", *argv,
-            env={**os.environ, "QD_FOLDER": str(self.root), "QD_ENDPOINTS": "", "COLUMNS": "200"},
+            env={**os.environ, "QD_FOLDER": str(self.root), "QD_ENDPOINTS": "", "KUBECONFIG": "", "COLUMNS": "200"},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:

@@ -13,6 +13,7 @@ from controlplane.local.spec import plan
 from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
 from controlplane.raft.snapshots import encode_snapshot_file
 from controlplane.store.store import Store
+from tests.unit.cli.bench import bench, offline  # noqa: F401 - fixtures
 from tests.unit.cli.commands import PORT_BASE
 from tests.unit.cli.rig import Rig
 from tests.unit.local.support import script

@@ -8,21 +8,9 @@ import pytest
 
 from controlplane.cli.snapshot import restore
 from controlplane.pb.k8s.core_v1_pb2 import ConfigMap
-from controlplane.pb.quarterdeck.internal.v1.snapshot_pb2 import SnapshotHeader, SnapshotMember
-from controlplane.raft.snapshots import encode_snapshot_file
-from tests.unit.cli.rig import Rig
+from tests.unit.cli.rig import Rig, save
 
 NAMESPACES = ("default", "shop")
-
-
-def save(rig: Rig, path: Path) -> str:
-    store = rig.store
-    header = SnapshotHeader(
-        cluster_id=store.cluster_id, members=[SnapshotMember(name="r1")], index=store.applied_index, term=1,
-        revision=store.revision, created_at_ms=1_700_000_000_000, state_format_version=1,
-    )  # fmt: skip
-    path.write_bytes(b"".join(encode_snapshot_file(header, store.snapshot())))
-    return str(path)
 
 
 @pytest.fixture
@@ -68,13 +56,13 @@ def test_dry_run_accepts_the_namespace_before_the_command(rig: Rig, file: str) -
     assert restored(rig) == []
 
 
-def test_variable_does_not_narrow_a_full_restore_and_is_reported(
+def test_a_full_restore_refuses_the_variable(
     rig: Rig, file: str, full_restores: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("QD_NAMESPACE", "shop")
     result = rig.run("snapshot", "restore", file, "--yes")
-    assert (result.exit_code, full_restores) == (0, [Path(file)])
-    assert "ignores QD_NAMESPACE: it restores the whole cluster" in result.stderr
+    assert (result.exit_code, full_restores) == (2, [])
+    assert "cannot honour QD_NAMESPACE: it restores the whole cluster" in result.stderr
 
 
 def test_variable_is_the_default_namespace_of_an_object(rig: Rig, file: str, monkeypatch: pytest.MonkeyPatch) -> None:
