@@ -122,7 +122,7 @@ def test_no_dry_run_changes_an_object_or_a_file(bench: Bench, rig: Rig) -> None:
     """The rig has only the resource API, so commands that need more get as far as their first connection."""
 
     def state() -> tuple[int, dict[Path, bytes]]:
-        files = (path for path in bench.folder.rglob("*") if path.is_file() and path.stat().st_size)  # no locks
+        files = (path for path in bench.folder.rglob("*") if path.is_file() and "lock" not in path.name.lower())
         return rig.store.revision, {path: path.read_bytes() for path in files}
 
     rig.put("{apiVersion: v1, kind: Node, metadata: {name: a}}")
