@@ -324,6 +324,8 @@ _SEARCHES: Final[Mapping[str, Callable[[int], None]]] = {
     ),
     "move": lambda seed: _pytest("tests/e2e/test_store_move.py", "-k", "killed_move", QD_MOVE_SEED=str(seed)),
     "restores": lambda seed: _make("restores", "COUNT=6", f"SEED={seed}"),
+    "advice": lambda seed: _make("restores", "BREAK=local", "COUNT=10", "JOBS=1", f"SEED={seed}"),
+    "advice-on-machines": lambda seed: _make("restores", "BREAK=machines", "COUNT=4", "JOBS=1", f"SEED={seed}"),
     "forecast": _forecasts,
     "machines": partial(_soak, "soak", "--hours 0.07"),
 }

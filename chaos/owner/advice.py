@@ -28,9 +28,11 @@ _FOLLOWED: Final = re.compile(
     r" [^-\s]\S*)( --.*)?"
 )
 _PLACEHOLDER: Final = re.compile(r" (?!ADDRESS|TOKEN|CONT|(?<=recover --data-dir )DIR)[A-Z][A-Z-]+\b| --help")
-#: Advice for a loss, which the owner follows only after that loss. The owner never wants to undo a command.
-_CONDITION: Final = re.compile(r"\b(if [^,:]*\b(gone|lost|never|stolen)|to (go back|undo))\b", re.IGNORECASE)
-_SUBJECT: Final = re.compile(r"\b(all|majority|data|disk|machine)\b")
+#: Advice for a loss, which the owner follows only after that loss. The owner wants no undo and no new cluster.
+_CONDITION: Final = re.compile(
+    r"\b(if [^,:]*\b(gone|lost|never|stolen|others|want|has the data)|to (go back|undo))\b", re.IGNORECASE
+)
+_SUBJECT: Final = re.compile(r"\b(all|no machine|majority|data|disk|machine)\b")
 #: A join server logs the advice that it has given to another machine.
 _FOR_ANOTHER: Final = re.compile(r"event=newcomer_refused .*")
 _MACHINE: Final = re.compile(r"\b[Oo]n (m\d|a(?:nother| control-plane)? machine)\b")
@@ -79,6 +81,6 @@ def read_advice(message: str, here: str, lost: Collection[str] = ()) -> list[Adv
 def _applicable(sentence: str, lost: Collection[str]) -> str:
     """Cut a sentence at its first condition that does not hold."""
     for condition in _CONDITION.finditer(sentence):
-        if (subject := _SUBJECT.search(condition[0])) is None or subject[0] not in lost:
+        if (subject := _SUBJECT.search(condition[0])) is None or subject[0].replace("no machine", "all") not in lost:
             return sentence[: condition.start()]
     return sentence

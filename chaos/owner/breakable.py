@@ -38,6 +38,8 @@ class BreakableCluster(ABC):
     """A cluster with three replicas, and with pods that append rows to their volumes. Methods raise FaultError."""
 
     replicas: Sequence[str]
+    #: The machines that run ``qd server``.
+    machines: Sequence[str]
     #: The claim on each node that has one.
     claims: Mapping[str, str]
     is_encrypted: bool
@@ -119,6 +121,7 @@ class BreakableLocalCluster(BreakableCluster):
     """The cluster of ``qd local up``, with one node."""
 
     replicas = LOCAL_REPLICAS
+    machines = ()
     claims: Mapping[str, str] = {LOCAL_NODE: f"rows-{LOCAL_NODE}"}
     is_encrypted = False
 
@@ -128,7 +131,7 @@ class BreakableLocalCluster(BreakableCluster):
         objects = rows_objects(self.claims[LOCAL_NODE], LOCAL_NODE, ports=ports)
         manifest = site.machines.folder / "objects.json"
         manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-        options = ["--nodes", "1", "--store", site.store, "--apply", str(manifest), "--timeout", f"{PATIENCE_S:g}"]
+        options = ["--nodes", "1", "--store", "embedded", "--apply", str(manifest), "--timeout", f"{PATIENCE_S:g}"]
         await site.qd(MACHINES[0], "local", "up", *options)
         yield
 
@@ -162,6 +165,7 @@ class BreakableMachines(BreakableCluster):
     """The machines of a :class:`Site`. Their replicas encrypt Secrets."""
 
     replicas = REPLICAS
+    machines = MACHINES
     claims = CLAIMS
     is_encrypted = True
 

@@ -68,10 +68,10 @@ class RepairPlayer:
     async def _break(self, step: DrawnStep) -> None:
         cluster, site, names = self._cluster, self._site, step.arguments["of"].split(",")
         await self._wait_until_archived()
+        for name in cluster.machines:
+            site.read_journal(name)  # earlier advice is outdated
         self._last = f"the breakage '{step}'"
         site.note(self._last)
-        for name in site.cluster.names:
-            site.read_journal(name)  # earlier advice is outdated
         match step.action:
             case Breakage.ERASE | Breakage.DAMAGE:
                 self._lost = set(names)
@@ -119,11 +119,15 @@ class RepairPlayer:
                     break
                 continue
             unhealthy_s = now_s
-            printed += [one for name in site.cluster.names for one in self._advice_in(site.read_journal(name), name)]
+            printed += [
+                one for name in self._cluster.machines for one in self._advice_in(site.read_journal(name), name)
+            ]
             wanted = [one for one in [*printed, *advice] if tries[one] < _TRIES and now_s >= due_s.get(one, 0.0)]
             if chosen := next(filter(self._is_possible, sorted(wanted, key=lambda one: one.deletes)), None):
-                answer = await self._follow(chosen)
-                printed = [*answer, *(one for one in printed if one != chosen)]
+                # The rest of a message still applies when qd status no longer shows it.
+                rest = [one for one in wanted if one.message == chosen.message]
+                answer, has_failed = await self._follow(chosen)
+                printed = [one for one in dict.fromkeys([*answer, *rest, *printed]) if has_failed or one != chosen]
                 tries[chosen] += 1
                 acted_s = clock.monotonic()
                 due_s[chosen] = acted_s + _AGAIN_S
@@ -169,17 +173,19 @@ class RepairPlayer:
         return min(self._cluster.replicas, key=lambda name: name in self._lost)
 
     def _is_possible(self, advice: Advice) -> bool:
-        """Nobody starts a machine that runs, or that is new."""
+        """Nobody starts a machine that runs or is new, and a local cluster has no machines."""
         site = self._site
+        if advice.line.startswith(("server", "join")) and advice.on and advice.on not in self._cluster.machines:
+            return False
         return advice.line != "server" or (site.has_data(advice.on) and not site.machines.is_running(advice.on))
 
-    async def _follow(self, advice: Advice) -> list[Advice]:
-        """Do what the advice says, and return the advice in the answer."""
+    async def _follow(self, advice: Advice) -> tuple[list[Advice], bool]:
+        """Do what the advice says. Return the advice in the answer, and whether the command has failed."""
         cluster, site, on, line = self._cluster, self._site, advice.on or self._desk, advice.line
         self.followed[f"advice to run {' '.join(line.split()[: 1 if line.startswith(('join', 'rm')) else 2])}"] += 1
         if line.startswith("rm "):
             self._remove(on, Path(line.removeprefix("rm ")))
-            return []
+            return [], False
         if line == DISARM:
             flags = etcdctl.flags(cluster.endpoint(self._survivor), tls=pki_of(site.disk(on)).admin)
             done = await run_in_thread(site.machines.ask, on, "etcdctl", *flags, *line.split()[1:])
@@ -191,6 +197,8 @@ class RepairPlayer:
         elif line.startswith("recover"):  # the advice says to stop the survivors first
             await cluster.stop(self._survivor)
             done = await self._type(on, line.replace("DIR", str(cluster.replica_dir(self._survivor))))
+            if done.returncode == 0 and cluster.machines:  # "Start it as before. Then add the others again"
+                return [Advice(on, "server"), *(Advice(name, f"{JOIN} --rejoin") for name in sorted(self._lost))], False
         elif line.startswith(JOIN):
             done = await self._type(self._desk, f"token create{'' if on in cluster.replicas else ' --node'}")
             if token := re.search(r"--token (\S+)", done.stdout):
@@ -198,7 +206,7 @@ class RepairPlayer:
                 done = await self._type(on, line.replace("ADDRESS", address).replace("TOKEN", token[1]))
         else:
             done = await self._type(on, line)
-        return self._advice_in(done.stdout + done.stderr, on)
+        return self._advice_in(done.stdout + done.stderr, on), done.returncode != 0
 
     async def _type(self, on: str, line: str) -> CompletedProcess[str]:
         """Run a command of ``qd``, and answer its question with yes."""

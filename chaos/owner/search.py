@@ -124,7 +124,7 @@ class RepairSearch(FaultSearch):
         report, note = _transcript(self.root, lambda _: None)
         number = 1 if self.is_local else len(MACHINES)
         async with empty_machines(
-            self.root, number, release=self.release, say=lambda _: None, store=self.store
+            self.root, number, release=self.release, say=lambda _: None, store="embedded"
         ) as made:
             report.parent.mkdir(mode=0o700, parents=True)
             site = Site(made, SystemClock(), note)

@@ -1,4 +1,4 @@
-"""Adds replicas of a local cluster as new members if the other members refuse them.
+"""Adds replicas of a local cluster as new members if the other members refuse them, or if their data is damaged.
 
 Members refuse a replica after `qd recover` from another replica, after `qd member remove`, and if it returns without
 its data. The replica then ends. Its old data is kept beside the new data.
@@ -16,19 +16,17 @@ from controlplane.cli.common import err
 from controlplane.cli.waiting import Waiter, wait_replicas
 from controlplane.client.members_client import MembersClient
 from controlplane.local.cluster import LocalCluster
+from controlplane.local.losses import is_damaged, is_refused
 from controlplane.local.processes import ProcessError
 
 __all__ = ["wait_members"]
 
-#: Parts of the last log message of a replica that can return only as a new member (``raft.member_directory``,
-#: ``raft.storage``).
-_REFUSALS: Final = ("was removed from the cluster at index", "has lived before, as", "is superseded:")
 _CHANGE_TIMEOUT_S: Final = 30.0
 _RETRY_S: Final = 0.2
 
 
 async def wait_members(cluster: LocalCluster, waiter: Waiter) -> None:
-    """Wait until every replica is ready. Replicas that the others refuse are added as new members.
+    """Wait until every replica is ready. Refused and damaged replicas are added as new members.
 
     Raises:
         ProcessError: a process ended for another reason, or the time limit was reached.
@@ -38,7 +36,7 @@ async def wait_members(cluster: LocalCluster, waiter: Waiter) -> None:
         try:
             await wait_replicas(cluster, waiter)
         except ProcessError:
-            refused = [replica.name for replica in cluster.spec.replicas if _is_refused(cluster, replica.name)]
+            refused = [replica.name for replica in cluster.spec.replicas if _needs_replacement(cluster, replica.name)]
             if len(refused) in (0, len(cluster.spec.replicas)):
                 raise
             for name in refused:
@@ -47,11 +45,8 @@ async def wait_members(cluster: LocalCluster, waiter: Waiter) -> None:
             return
 
 
-def _is_refused(cluster: LocalCluster, name: str) -> bool:
-    if cluster.processes.pid(name) is not None:
-        return False
-    last = cluster.processes.log_tail(name, lines=1)
-    return any(refusal in last for refusal in _REFUSALS)
+def _needs_replacement(cluster: LocalCluster, name: str) -> bool:
+    return is_refused(cluster, name) or (is_damaged(cluster, name) and not cluster.spec.store)
 
 
 async def _rejoin(cluster: LocalCluster, name: str) -> None:

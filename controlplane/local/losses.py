@@ -5,16 +5,24 @@ Invariant: while the folder shows that a cluster has served, no command starts m
 
 from __future__ import annotations
 
+import re
 import shlex
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from controlplane.base.errors import ConfigError
 from controlplane.base.lineage import agent_trace, release_agent
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 
-__all__ = ["DataLoss", "begin_empty", "find_loss", "refuse_founding"]
+__all__ = ["DataLoss", "begin_empty", "find_loss", "is_damaged", "is_refused", "refuse_founding"]
+
+#: The last message of a replica whose data is unusable.
+_DAMAGE: Final = re.compile(r"replica \S+ stopped: .*(damaged|is missing|/CORRUPT:)")
+#: The last message of a replica that the other members refuse (``raft.member_directory``, ``raft.storage``).
+_REFUSAL: Final = re.compile(r"was removed from the cluster at index|has lived before, as|is superseded:")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,10 +38,25 @@ class DataLoss:
     is_majority: bool
 
 
-def find_loss(cluster: LocalCluster) -> DataLoss | None:
-    """Return None if every member has its data. A cluster that has never started has lost all."""
+def is_damaged(cluster: LocalCluster, name: str) -> bool:
+    """Whether a replica has ended because of damaged data."""
+    return _has_ended_with(cluster, name, _DAMAGE)
+
+
+def is_refused(cluster: LocalCluster, name: str) -> bool:
+    """Whether a replica has ended because it can return only as a new member."""
+    return _has_ended_with(cluster, name, _REFUSAL)
+
+
+def _has_ended_with(cluster: LocalCluster, name: str, message: re.Pattern[str]) -> bool:
+    return cluster.processes.pid(name) is None and bool(message.search(cluster.processes.log_tail(name, lines=1)))
+
+
+def find_loss(cluster: LocalCluster, damaged: Collection[str] = ()) -> DataLoss | None:
+    """Return None if every member has its data, and none is ``damaged``. A cluster that has never started has lost
+    all."""
     folders = _data_folders(cluster)
-    survivors = {name: folder for name, folder in folders.items() if _has_data(folder)}
+    survivors = {name: folder for name, folder in folders.items() if _has_data(folder) and name not in damaged}
     if not (lost := tuple(name for name in folders if name not in survivors)):
         return None
     was_recovered = any(any(folder.glob("before-recovery-*")) for folder in survivors.values())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.owner.advice import JOIN, read_advice
+from chaos.owner.advice import DISARM, JOIN, LARGER_QUOTA, read_advice
 
 
 @pytest.mark.parametrize(
@@ -17,6 +17,12 @@ from chaos.owner.advice import JOIN, read_advice
         ("run `qd token create --node` on a machine with a replica, and the printed command here", [("m2", JOIN)]),
         (f"run `qd token create` on m1, and `qd {JOIN}` on m4", [("m4", JOIN)]),
         ("Start it (`qd server`). If its disk is lost, run `qd member remove m2` and join again", [("m2", "server")]),
+        ("Run `qd local kill r1 --signal CONT`", [("", "local kill r1 --signal CONT")]),
+        (
+            "remove it first: qd local down --destroy; or run `qd local up`",
+            [("", "local up"), ("", "local down --destroy")],
+        ),
+        ("use a larger --quota-backend-bytes, and then run etcdctl alarm disarm", [("", LARGER_QUOTA), ("", DISARM)]),
         ("run `qd uninstall`; to join again, remove /a", [("m2", JOIN), ("m2", "uninstall"), ("m2", "rm /a")]),
     ],
 )
@@ -32,9 +38,18 @@ def test_advice_has_its_machine_and_deletions_come_last(message: str, expected: 
         "to fix this: qd server --data-dir DIR",
         "use `qd certs revoke`, and see `qd store move --help`",
         "event=newcomer_refused reason='make one with `qd token create --node`'",
+        "Only if you want a new and empty cluster: `qd local up --new-cluster`",
         "to go back: qd snapshot restore /a/before",
         "run `qd chaos heal`, or `systemctl start quarterdeck`",
     ],
 )
 def test_mentions_incomplete_commands_and_other_programs_are_not_followed(message: str) -> None:
     assert read_advice(message, "m2") == []
+
+
+@pytest.mark.parametrize(
+    ("lost", "expected"), [((), []), (("disk",), ["member remove m2"]), (("majority",), ["recover --data-dir DIR"])]
+)
+def test_advice_for_a_loss_is_followed_only_after_that_loss(lost: tuple[str, ...], expected: list[str]) -> None:
+    message = "If its disk is lost, run `qd member remove m2`. If a majority is lost, run `qd recover --data-dir DIR`"
+    assert [one.line for one in read_advice(message, "m2", lost)] == expected

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import pairwise, product
 
 from chaos.experiment.generated import DrawnStep
-from chaos.owner.steps import MISHAPS, RESTORES, SET_UP, draw_history, draw_restores
+from chaos.owner.steps import MISHAPS, RESTORES, SET_UP, Breakage, draw_breakages, draw_history, draw_restores
 
 HISTORIES = [draw_history(seed) for seed in range(1500)]
 OPERATIONS = ("upgrade", "certs rotate", "store move", "snapshot restore", "member remove", "delete node")
@@ -57,3 +57,12 @@ def test_every_restore_follows_every_change_and_every_restore() -> None:
 def test_a_cluster_of_several_machines_gets_no_recovery() -> None:
     lines = {step.action for seed in range(200) for step in draw_restores(seed, with_recoveries=False)}
     assert not any(line.startswith("server") for line in lines)
+
+
+def test_breakages_destroy_the_data_of_one_two_and_all_replicas_but_never_all_archives() -> None:
+    for is_local in (True, False):
+        steps = [step for seed in range(200) for step in draw_breakages(seed, is_local=is_local)]
+        drawn = {(step.action, step.arguments["of"].count(",") + 1) for step in steps}
+        assert drawn >= set(product((Breakage.ERASE, Breakage.DAMAGE, Breakage.KILL, Breakage.STOP), (1, 2, 3)))
+        assert (Breakage.REINSTALL, 3) not in drawn
+        assert is_local or drawn >= {(Breakage.REINSTALL, 1), (Breakage.REINSTALL, 2), (Breakage.FILL, 3)}
