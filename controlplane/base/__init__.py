@@ -5,6 +5,7 @@ the times of all failure detectors.
 
 - A process: ``process``, ``signals``, ``options``, ``controller_choice``, ``autoscaler_settings``, ``packages``,
   ``failpoints``, ``stderr_copy``, ``log_files``; other systems than Linux: ``system``.
+- Earlier releases, and which of them may run beside this one: ``releases``.
 - Sharing the event loop: ``cooperative``, ``gaps``, ``pacing``, ``rate``; finding slow steps:
   ``long_steps``, ``work_marks``; ending tasks: ``cancellation``; retries: ``backoff``.
 - Ports and HTTP: ``listener``, ``paced_port``, ``paced_transport``, ``low_ports``, ``http``, ``https``,

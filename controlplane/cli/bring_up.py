@@ -28,6 +28,7 @@ from controlplane.client import GrpcClient
 from controlplane.local import hints
 from controlplane.local.cluster import LocalCluster
 from controlplane.local.losses import begin_empty, refuse_founding
+from controlplane.local.old_processes import refuse_old_processes
 from controlplane.local.processes import ProcessError
 from controlplane.local.spec import ARCHIVE, RELAY, ClusterSpec, plan
 from controlplane.local.unhealed import refuse_broken
@@ -101,6 +102,7 @@ async def bring_up(
         if is_new:
             _forget(cluster, whole=not before_us)
         raise
+    await refuse_old_processes(cluster)
     before = cluster.running()
     if _lacks_relays(cluster.spec, wanted):
         _add_relays(cluster)

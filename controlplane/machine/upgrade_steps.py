@@ -12,7 +12,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -41,6 +41,7 @@ from controlplane.machine.upgrade import (
     plan,
     successor,
     to_do,
+    too_old,
 )
 from controlplane.pb.k8s.core_v1_pb2 import Node, Pod
 from controlplane.recovery.download import download_snapshot
@@ -169,6 +170,10 @@ class _Run:
             await self.lock.check_free()
             _refuse(name, decided)
             return
+        with suppress(StatusError):  # the plan checks this again, and waits for an election
+            parts, _ = await self._look()
+            if not any(part.name == name and part.replica == version() for part in parts):
+                _refuse(name, UpgradePlan(refusals=tuple(too_old(parts))))
         async with self.lock:
             decided = await self._safe_plan()
             _refuse(name, decided)

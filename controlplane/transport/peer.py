@@ -17,6 +17,7 @@ requests and answers over links.
   memory is limited.
 - If a link breaks and the peer's address then refuses connections, the process of the peer is dead. ``peer_died``
   reports this.
+- A peer whose release is too old is refused; see ``peer_builds``.
 - With TLS, the calling side must present the certificate of the member in its ``Hello``, and the other side that of the
   member that was called. Any other connection is closed before its data is read.
 """
@@ -39,6 +40,7 @@ from controlplane.base.identity import IdentityError
 from controlplane.base.limits import FRAME_BYTES_MAX
 from controlplane.base.listener import Listener
 from controlplane.base.options import split_address
+from controlplane.base.process import version
 from controlplane.base.rand import Rand
 from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
     CallRequest,
@@ -50,6 +52,7 @@ from controlplane.pb.quarterdeck.internal.v1.raft_pb2 import (
     Pong,
     RaftMessage,
 )
+from controlplane.transport.peer_builds import PeerBuilds
 from controlplane.transport.peer_connection import (
     PROTOCOL_REVISION,
     PROTOCOL_VERSION,
@@ -163,6 +166,7 @@ class PeerLinks:
             certified=tls is not None,
         )
         self._handshake.set_peers({peer.id: peer.name for peer in self._peers.values()}, removed or {})
+        self._builds = PeerBuilds(clock, self._handshake.name)
         self._tls = tls
         context = tls.server() if tls is not None else None
         if context is not None:
@@ -381,6 +385,7 @@ class PeerLinks:
                 raise FrameError(ack.refused)
             if ack.member_id != peer.id:
                 raise FrameError(f"{peer.address} is member {ack.member_id:x}, not {peer.name} ({peer.id:x})")
+            await self._builds.check(connection, ack)
         except BaseException:
             if connection is not None:
                 connection.abort()
@@ -483,7 +488,9 @@ class PeerLinks:
         if self._incoming.get(peer_id) is not connection:
             return  # a newer connection replaced this one, or it was refused; its remaining frames are stale
         kind = frame.WhichOneof("kind")
-        if kind == "raft":
+        if peer_id in self._builds.unchecked and kind != "ping":
+            self._builds.hear(connection, frame)
+        elif kind == "raft":
             self._events.receive(peer_id, frame.raft, connection.frame_bytes)
         elif kind == "ping":
             connection.send(Frame(pong=Pong(seq=frame.ping.seq)))
@@ -496,7 +503,9 @@ class PeerLinks:
 
     def _welcome(self, connection: PeerConnection, frame: Frame) -> None:
         hello = frame.hello
-        ack = self._handshake.answer(frame, connection.certified, is_revoked=self._is_distrusted(connection))
+        is_revoked = self._is_distrusted(connection)
+        too_old = self._builds.why_too_old(hello) or ""
+        ack = self._handshake.answer(frame, connection.certified, is_revoked=is_revoked, too_old=too_old)
         self._unidentified.discard(connection)
         connection.send(Frame(hello_ack=ack))
         if ack.refused:
@@ -509,6 +518,7 @@ class PeerLinks:
         connection.frame_bytes_max = FRAME_BYTES_MAX
         older = self._incoming.get(hello.member_id)
         self._incoming[hello.member_id] = connection
+        self._builds.note_accepted(hello)
         if _is_address(hello.peer_address):
             self._said[hello.member_id] = hello.peer_address
         self._called[hello.member_id].set()
@@ -633,15 +643,17 @@ class Handshake:
             revision=PROTOCOL_REVISION,
             empty_disk=self._empty_disk,
             peer_address=self._address,
+            build=version(),
         )
 
-    def answer(self, frame: Frame, certified: str, *, is_revoked: bool = False) -> HelloAck:
+    def answer(self, frame: Frame, certified: str, *, is_revoked: bool = False, too_old: str = "") -> HelloAck:
         """Answer the first frame of a connection. The peer is accepted if ``refused`` in the answer is empty; otherwise
         it contains the reason.
 
         Args:
             certified: the name in the certificate that the peer presented, or an empty string without TLS.
             is_revoked: such a peer still learns that it was removed, because it then deletes its keys.
+            too_old: why the peer's release is too old, if that is known.
         """
         hello = frame.hello
         refused, disk_lost = "", False
@@ -663,9 +675,12 @@ class Handshake:
             certified == hello.member_name and self._name_of(hello.member_id) in (None, "", hello.member_name)
         ):
             refused = f"your certificate is that of {certified}, you say {hello.member_name[:64]!r}"
+        elif too_old:
+            refused = too_old
         elif disk_lost := hello.empty_disk and self._first_epochs.get(hello.member_id, hello.epoch) != hello.epoch:
             refused = f"member {hello.member_name[:64]!r} has lived before and comes with an empty disk"
         ack = HelloAck(member_id=self._member_id, epoch=self._epoch, refused=refused, revision=PROTOCOL_REVISION)
+        ack.build = version()
         if refused:
             ack.removed_at_index = self._removed.get(hello.member_id, 0) if hello.cluster_id == self._cluster_id else 0
             ack.disk_lost = disk_lost
