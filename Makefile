@@ -153,7 +153,8 @@ soak: setup ## Inject random faults until a check fails; takes SEED too
 restores: setup ## Change settings and restore at random (root, restic); takes SEED, STORE
 ## COUNT=20 JOBS=3         the number of histories, and how many run at a time
 ## RELEASE=0.8.0           test this earlier release
-	@$(BIN)/python -m chaos.owner $(COUNT:%=--histories %) $(JOBS:%=--jobs %) $(SEED:%=--seed %) $(RELEASE:%=--release %)
+## BREAK=local|machines    instead, break such a cluster, and follow the printed advice
+	@$(BIN)/python -m chaos.owner $(BREAK:%=--break %) $(COUNT:%=--histories %) $(JOBS:%=--jobs %) $(SEED:%=--seed %) $(RELEASE:%=--release %)
 
 bench: setup-dev ## Compare speed with etcd and Kubernetes; about 45 minutes (needs Go)
 ## BENCH=--help            options, such as --quick

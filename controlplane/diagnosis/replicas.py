@@ -156,7 +156,10 @@ def _why_silent(
             "If it is loading its state, its log shows the progress. Otherwise it hangs, or a firewall blocks its "
             "client port",
         )
-    remedy = f"{_RESTART}, or check its network. If its disk is lost, run `qd member remove {name}` and join again"
+    remedy = (
+        f"{_RESTART}, or check its network. If its data is lost or damaged, run `qd token create`, and on {name} "
+        "`qd join ADDRESS --token TOKEN --rejoin`; in a manual setup, use `qd member remove` and `add`"
+    )
     return ClusterFinding("replica_down", effect, remedy, about, "does not answer")
 
 

@@ -24,7 +24,7 @@ def test_a_dead_replica_is_a_problem_although_the_others_serve() -> None:
     answers = [up("r1", unreached=dead), up("r2", unreached=dead), down("r3")]
     (said,) = diagnose(answers, "r1")
     assert said.startswith("Replica r3: does not answer")
-    assert "qd member remove r3" in said
+    assert "on r3 `qd join ADDRESS --token TOKEN --rejoin`" in said
     assert diagnose(answers, "r1", processes={"r3": "stopped"})[0].endswith("Run `qd local start r3`")
     assert diagnose(answers, "r1", processes={"r3": "frozen"})[0].endswith("Run `qd local kill r3 --signal CONT`")
 
