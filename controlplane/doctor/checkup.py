@@ -12,6 +12,7 @@ from controlplane.base.errors import ConfigError
 from controlplane.doctor import clock, firewall, network, system
 from controlplane.doctor.check import CheckReport, Host, MachineRole
 from controlplane.doctor.membership import membership
+from controlplane.machine.flags import merge_flags, remove_flags
 from controlplane.machine.routes import default_pods, is_loopback
 from controlplane.machine.running import COMMAND, processes_of
 from controlplane.machine.settings import PORT, MachineSettings, flag_value, own_address
@@ -38,7 +39,8 @@ def role_of_machine(folder: Path, options: Mapping[str, Any]) -> MachineRole:
             port=machine.port, pods=machine.cluster_cidr, replicas=machine.endpoints,
             is_running=processes_of(folder).pid(COMMAND) is not None, node_args=machine.node_args,
         )  # fmt: skip
-    role = replace(role, node_args=options.get("node_args") or role.node_args)
+    node_args = remove_flags(role.node_args, options.get("remove_node_args", ()))
+    role = replace(role, node_args=merge_flags(node_args, options.get("node_args", ())))
     return replace(role, pods="") if is_loopback(role.pods) else role
 
 
@@ -51,11 +53,13 @@ def check_up(role: MachineRole, host: Host, *, is_starting: bool = False) -> Ite
     has_peers = not role.is_local and not is_loopback(role.address)
     has_joined = not role.is_local and not role.planned_address
     uses_cri = flag_value(role.node_args, "--runtime") == "cri"  # its CNI network may have a bridge of any name
+    # With --reserve, the agent may create no group for all its pods.
+    limits_pods = role.is_running and not is_starting and not uses_cri and not flag_value(role.node_args, "--reserve")
     checks: list[tuple[str, _Check, bool]] = [
         ("user namespaces", system.user_namespaces, role.node),
         ("uidmap", system.uidmap, role.node),
         ("tun device", system.tun_device, role.node and not uses_cri and not (host.is_root and role.pods)),
-        ("control groups", system.control_groups, role.node),
+        ("control groups", system.control_groups if limits_pods else system.kernel_control_groups, role.node),
         ("open files", system.open_files, True),
         ("pod logs", system.pod_logs, role.node and (has_peers or uses_cri)),
         ("forwarding", network.forwarding, not role.is_local),

@@ -24,6 +24,7 @@ from controlplane.network.commands import NetworkError
 __all__ = [
     "control_groups",
     "disk",
+    "kernel_control_groups",
     "open_files",
     "pod_logs",
     "sync_times_s",
@@ -97,7 +98,7 @@ def pod_logs(role: MachineRole, host: Host) -> CheckReport:
     return CheckReport("no kubelet deletes them")
 
 
-def control_groups(role: MachineRole, host: Host) -> CheckReport:
+def kernel_control_groups(role: MachineRole, host: Host) -> CheckReport:
     """Check that the kernel can limit the memory and the processor time of containers."""
     mounts = [line.split() for line in host.read("/proc/self/mounts").splitlines()]
     hierarchies = [(kind, place, options.split(",")) for _, place, kind, options, *_ in mounts if "cgroup" in kind]
@@ -122,6 +123,20 @@ def control_groups(role: MachineRole, host: Host) -> CheckReport:
         what = "they are read-only, so the processor time of containers is not limited"
         return CheckReport.bad(what, "start this container with `docker run --privileged`")
     return CheckReport(f"version {2 if found['memory'][0] == 'cgroup2' else 1}, with memory and cpu")
+
+
+def control_groups(role: MachineRole, host: Host) -> CheckReport:
+    """Check that the running agent has got a control group for its pods."""
+    report = kernel_control_groups(role, host)
+    if report.defects or not host.is_root:
+        return report
+    groups = host.run("find", "/sys/fs/cgroup", "-ignore_readdir_race", "-name", "quarterdeck-pods-*", "-prune")
+    if any(host.read(f"{group}/cpu.max") or host.read(f"{group}/cpu.cfs_quota_us") for group in groups.splitlines()):
+        return report
+    return CheckReport.bad(
+        "the agent has no control group that it may divide, so the processor time of containers is not limited",
+        "stop this machine, and run `qd server --install`; systemd must use version 2 of control groups",
+    )
 
 
 def open_files(role: MachineRole, host: Host) -> CheckReport:

@@ -128,6 +128,8 @@ def relay_argv(python: str, folder: Path) -> list[str]:
 def environment() -> dict[str, str]:
     """Return the environment of every process: the inherited variables, and variables that keep the logs readable."""
     kept = {k: v for k, v in os.environ.items() if k in _ENVIRONMENT or k.startswith(_ENVIRONMENT_PREFIXES)}
+    if "HOME" not in kept and (home := os.path.expanduser("~")) != "~":  # systemd sets it only for units with User=
+        kept["HOME"] = home
     if (path := native.python_path(kept.get("PYTHONPATH"))) is not None:
         kept["PYTHONPATH"] = with_our_node(path)
     # gRPC's own log would fill ours with failed connection attempts, which are normal here.

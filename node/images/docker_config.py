@@ -41,7 +41,7 @@ def read() -> dict[str, Any]:
     Raises:
         ConfigError: the file cannot be read, or is invalid.
     """
-    file = Path(os.environ.get("DOCKER_CONFIG") or Path(os.environ.get("HOME", "/"), ".docker"), "config.json")
+    file = Path(os.environ.get("DOCKER_CONFIG") or os.path.expanduser("~/.docker"), "config.json")
     if not os.path.exists(file):
         return {}
     top = read_settings(file, has_secrets=True)

@@ -1,8 +1,9 @@
 """Uses control groups to limit the memory and the processor time of containers.
 
 The agent can use control groups if it may create its own. This is the case if no other program manages them, as in a
-container, or if systemd has delegated the agent's group: a scope with ``Delegate=yes``, or a service that also has
-``DelegateSubgroup=agent``. Otherwise the agent measures memory itself (``memory``), and processor time is not limited.
+container, or if systemd has delegated the agent's group: a scope or a system service with ``Delegate=yes``. A user's
+service also needs ``DelegateSubgroup=agent``. Otherwise the agent measures memory itself (``memory``), and processor
+time is not limited.
 
 The pods of a service NAME run in the scope ``NAME-pods.scope``. Newer versions of systemd cannot start a process in a
 service whose group has controllers enabled, so pods in that group would prevent the service's restart.
@@ -297,11 +298,16 @@ def _unified_parent(own: Path, top: Path) -> Path | None:
     sees."""
     if own == top or (own.suffix == ".scope" and _is_delegated(own)):
         return own
+    if _is_system_service(own) and _is_delegated(own):  # systemd knows DelegateSubgroup= only since version 254
+        return _scope_of(own) if _start_scope(own) else None
     unit = own.parent
     if own != top / _LEAF and not _is_delegated(unit):
         return None
-    is_system_service = unit.suffix == ".service" and not any(above.suffix == ".service" for above in unit.parents)
-    return _scope_of(unit) if is_system_service and _start_scope(unit) else unit
+    return _scope_of(unit) if _is_system_service(unit) and _start_scope(unit) else unit
+
+
+def _is_system_service(group: Path) -> bool:
+    return group.suffix == ".service" and not any(above.suffix == ".service" for above in group.parents)
 
 
 def _scope_of(service: Path) -> Path:

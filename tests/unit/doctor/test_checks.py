@@ -108,8 +108,20 @@ def test_missing_subordinate_ids_get_a_package_or_a_free_range(tmp_path: Path, m
 )
 def test_control_groups(tmp_path: Path, mounts: str, controllers: str, fix: str | None) -> None:
     machine = host(tmp_path, {"proc/self/mounts": mounts, "sys/fs/cgroup/cgroup.controllers": controllers})
-    found = fixes(system.control_groups(MachineRole(tmp_path), machine))
+    found = fixes(system.kernel_control_groups(MachineRole(tmp_path), machine))
     assert [fix in one for one in found] == ([True] if fix else [])
+
+
+@pytest.mark.parametrize("group", ["/sys/fs/cgroup/system.slice/quarterdeck-pods.scope/quarterdeck-pods-1a", ""])
+def test_a_running_agent_without_a_control_group_is_a_defect(tmp_path: Path, group: str) -> None:
+    """Regression: the kernel had control groups, so the doctor was content, but CPU limits had no effect."""
+    files = {
+        "proc/self/mounts": "cgroup2 /sys/fs/cgroup cgroup2 rw 0 0",
+        "sys/fs/cgroup/cgroup.controllers": "cpu memory",
+        f"{group.lstrip('/') or 'elsewhere'}/cpu.max": "max 100000",
+    }
+    report = system.control_groups(MachineRole(tmp_path), host(tmp_path, files, {"find": group}))
+    assert len(report.defects) == (0 if group else 1)
 
 
 def test_only_a_low_hard_limit_of_open_files_is_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -258,12 +258,12 @@ def test_a_resize_to_zero_removes_the_limit(tmp_path: Path, unified: bool, expec
     assert {name: (group / name).read_text() for name in expected} == expected
 
 
-@pytest.mark.parametrize("gets_scope", [True, False])
+@pytest.mark.parametrize(("subgroup", "gets_scope"), [("/agent", True), ("/agent", False), ("", True)])
 def test_the_pods_of_a_delegated_service_get_a_scope_or_else_the_services_group(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, gets_scope: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, subgroup: str, gets_scope: bool
 ) -> None:
     """Regression: with controllers enabled in the service's group, systemd could not restart it while pods ran."""
-    proc = _proc(tmp_path, mounted="/", own="/system.slice/qd.service/agent", unified=True)
+    proc = _proc(tmp_path, mounted="/", own=f"/system.slice/qd.service{subgroup}", unified=True)  # none before 254
     unit, scope = (tmp_path / "groups/system.slice" / name for name in ("qd.service", "qd-pods.scope"))
     (unit / "agent").mkdir(parents=True)
     (unit / "cgroup.controllers").write_text("memory")
